@@ -6,6 +6,7 @@
 
 pub mod backup;
 pub mod enrollment;
+pub mod key_file;
 pub mod keys;
 mod peer;
 pub mod peers;
@@ -18,8 +19,8 @@ pub mod x509;
 pub use keys::private_key::{Key, KeyError};
 pub use keys::unlock_key::{UnlockKey, UnlockKeyError};
 pub use peer::{ConnectInfo, Connection, LocalConnection, Peer, listen_local};
-pub use peers::pinned_keys::PinnedKeys;
 pub use tls::credentials::{Credentials, CredentialsError, Identity};
+pub use tls::pinned_keys::PinnedKeys;
 #[cfg(any(test, feature = "authority"))]
 pub use x509::authority::{Authority, IssueError};
 pub use x509::bundle::{Bundle, BundleError};

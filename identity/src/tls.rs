@@ -7,16 +7,14 @@ mod client;
 mod connection_limit;
 pub(crate) mod credentials;
 pub mod ingress_cert;
+pub mod pinned_keys;
 mod server;
 #[cfg(test)]
 mod tests;
-mod verifier;
 
 use std::sync::Arc;
 
-pub(crate) use bulkhead_platform::tls::{
-    client_builder, finish_client, finish_server, provider, server_builder,
-};
+pub(crate) use bulkhead_platform::tls::{finish_client, finish_server, server_builder};
 use rustls::sign::CertifiedKey;
 use rustls_pki_types::CertificateDer;
 
@@ -26,7 +24,6 @@ pub use client::{ExpectedServer, bundle_channel, channel, fetch_clock};
 pub(crate) use client::{channel_over, client_config, fetch_roots, open};
 pub(crate) use server::server_config;
 pub use server::{Incoming, TlsConnection, incoming};
-pub(crate) use verifier::verifying_servers;
 
 /// The application protocol of ordinary connections (RFC 7301): HTTP/2.
 pub const ALPN_H2: &[u8] = b"h2";

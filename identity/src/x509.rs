@@ -5,7 +5,9 @@ pub mod authority;
 pub mod bundle;
 pub mod certificate;
 pub mod csr;
+pub(crate) mod key_rollover;
 pub mod pem;
 #[cfg(any(test, feature = "authority"))]
 pub mod template;
+pub(crate) mod verifier;
 pub mod workload;

@@ -27,7 +27,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bulkhead_identity::enrollment::join::JoinAttempts;
-use bulkhead_identity::keys::key_file::{KeyFile, StoreError};
+use bulkhead_identity::key_file::{KeyFile, StoreError};
 use bulkhead_identity::{LocalConnection, listen_local};
 use bulkhead_identity::{UnlockKey, UnlockKeyError};
 use bulkhead_platform::grpc::SingleMessageLayer;

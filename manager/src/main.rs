@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use anyhow::Context as _;
-use bulkhead_identity::keys::key_file::ensure_private_dir;
+use bulkhead_identity::key_file::ensure_private_dir;
 use bulkhead_manager::api::status_error::format_error_chain;
 use bulkhead_manager::daemon::{self, Config, UnattendedJoin};
 use bulkhead_platform::hardening::{self, DaemonKind};

@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use bulkhead_identity::UnlockKey;
-use bulkhead_identity::keys::key_file::KeyFile;
+use bulkhead_identity::key_file::KeyFile;
 use bulkhead_manager::daemon::{self, Config, DaemonError};
 use bulkhead_platform::environment::SystemEntropy;
 use bulkhead_platform::unix_socket;

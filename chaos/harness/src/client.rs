@@ -8,8 +8,9 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use bulkhead_identity::enrollment::reenroll::reenroll;
-use bulkhead_identity::keys::key_file::KeyFile;
-use bulkhead_identity::root_rotation::{AnnouncedRoots, Renewal, RotationAction, next_action};
+use bulkhead_identity::enrollment::renewal::Renewal;
+use bulkhead_identity::key_file::KeyFile;
+use bulkhead_identity::root_rotation::{AnnouncedRoots, RotationAction, next_action};
 use bulkhead_identity::tls::{self, ExpectedServer};
 use bulkhead_identity::{Bundle, Credentials, Identity};
 use bulkhead_platform::environment::{Entropy as _, SystemEntropy};

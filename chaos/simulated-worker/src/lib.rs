@@ -17,7 +17,7 @@ use std::time::Duration;
 use anyhow::{Context as _, ensure};
 use bulkhead_identity::Identity;
 use bulkhead_identity::enrollment::join::{self, JoinAttempts, JoinOptions};
-use bulkhead_identity::keys::key_file::KeyFile;
+use bulkhead_identity::key_file::KeyFile;
 use bulkhead_identity::tls::{self, ExpectedServer};
 use bulkhead_platform::environment::SystemClock;
 use bulkhead_proto::wire::{ManagerAddress, NodeDescription};

@@ -4,7 +4,8 @@ use std::sync::Arc;
 
 use anyhow::{Context as _, anyhow};
 use bulkhead_identity::enrollment::reenroll::RenewError;
-use bulkhead_identity::root_rotation::{self, AnnouncedRoots, Renewal, RotationAction};
+use bulkhead_identity::enrollment::renewal::Renewal;
+use bulkhead_identity::root_rotation::{self, AnnouncedRoots, RotationAction};
 use bulkhead_identity::tls::{self, ExpectedServer};
 use bulkhead_identity::{Bundle, Identity};
 use bulkhead_platform::environment::{Clock as _, SystemClock, SystemEntropy};

@@ -2,7 +2,7 @@
 
 use anyhow::Context as _;
 use bulkhead_harness::client::{new_id, poll_until};
-use bulkhead_identity::keys::key_file::KeyFile;
+use bulkhead_identity::key_file::KeyFile;
 use bulkhead_identity::x509::csr::public_key;
 use bulkhead_identity::{Key, Subject};
 use bulkhead_proto::wire::{

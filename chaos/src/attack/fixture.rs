@@ -11,7 +11,7 @@ use bulkhead_harness::client::{
 };
 use bulkhead_harness::{Machine, TestCluster, TestClusterConfig, nodes, status};
 use bulkhead_identity::Authority;
-use bulkhead_identity::keys::key_file::KeyFile;
+use bulkhead_identity::key_file::KeyFile;
 use bulkhead_proto::wire::{
     ClusterStatus, GetRotationRequest, Kind, ListRequest, Node, NodeChange, NodeRequest, Role,
     RotateRootRequest, RotationPhase, Task,

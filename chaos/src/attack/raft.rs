@@ -1,7 +1,7 @@
 //! The attacker's Raft client. It sends arbitrary wire messages and bypasses the cluster's own transport.
 
 use anyhow::Context as _;
-use bulkhead_identity::keys::key_file::KeyFile;
+use bulkhead_identity::key_file::KeyFile;
 use bulkhead_proto::wire::raft_client::RaftClient;
 use bulkhead_proto::wire::{
     AppendEntries, EntryId, LeaderVote, MemberStatus, RaftMessage, VoteMessage, Watermark,

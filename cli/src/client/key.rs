@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use bulkhead_identity::enrollment::join::{self, JoinAttempts, JoinOptions};
 use bulkhead_identity::enrollment::join_token::JoinTokenError;
-use bulkhead_identity::keys::key_file::KeyFile;
+use bulkhead_identity::key_file::KeyFile;
 use bulkhead_identity::{Bundle, Certificate, Credentials, Identity, Key};
 use bulkhead_platform::environment::SystemClock;
 use bulkhead_proto::wire::{EnrollResponse, JoinProgress, ManagerAddress};

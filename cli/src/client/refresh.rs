@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use bulkhead_identity::Bundle;
 use bulkhead_identity::enrollment::reenroll::reenroll;
-use bulkhead_identity::root_rotation::{AnnouncedRoots, Renewal, RotationAction, next_action};
+use bulkhead_identity::enrollment::renewal::Renewal;
+use bulkhead_identity::root_rotation::{AnnouncedRoots, RotationAction, next_action};
 use bulkhead_identity::tls::ExpectedServer;
 use bulkhead_platform::environment::SystemEntropy;
 use bulkhead_proto::wire::ClusterStatus;

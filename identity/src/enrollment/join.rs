@@ -262,7 +262,9 @@ impl Joiner<'_> {
         let stream = steps.run("tcp", address, dial::connect(address, &found)).await?;
         let sent_at_ms = self.clock.now_ms();
         // Boxed, because the handshake state makes the future large.
-        let roots = Box::pin(tls::fetch_roots(address, stream, &self.request.join_token));
+        let roots = Box::pin(tls::fetch_roots(address, stream, |root| {
+            self.request.join_token.matches_root(root)
+        }));
         let (bundle, theirs) = steps.run("root", address, roots).await?;
         let compared = compare_clocks(sent_at_ms.midpoint(self.clock.now_ms()), theirs);
         steps.run("clock", address, async { compared }).await?;

@@ -18,7 +18,7 @@ use sha2::{Digest as _, Sha256};
 use tokio::time::timeout;
 use tonic::transport::Channel;
 
-use crate::root_rotation::Renewal;
+use crate::enrollment::renewal::Renewal;
 use crate::x509::certificate::parse;
 use crate::{BundleError, Certificate, Credentials, CredentialsError, KeyError, ProfileError, Subject, tls};
 use bulkhead_platform::environment::{Entropy, EntropyError, millis, random};

@@ -1,4 +1,91 @@
-//! The schedule of certificate renewal.
+//! Certificate renewal: the request and its schedule.
+
+use bulkhead_proto::limits;
+use bulkhead_proto::wire::dispatcher_client::DispatcherClient;
+use bulkhead_proto::wire::{RenewRequest, RenewResponse, Role};
+use tonic::transport::Channel;
+
+use crate::enrollment::reenroll::RenewError;
+use crate::{Bundle, Certificate, Credentials, CredentialsError, Key};
+use bulkhead_platform::environment::{Entropy, random};
+
+/// A renewal for a new key, retried until it succeeds. All attempts use the same key, so if a response is
+/// lost and the node has not changed since, the retry returns the same certificate.
+#[derive(Debug)]
+pub struct Renewal {
+    key: Key,
+    pub(crate) request: RenewRequest,
+}
+
+impl Renewal {
+    /// Generates the new key.
+    ///
+    /// # Errors
+    /// [`RenewError::Key`], [`RenewError::Entropy`].
+    pub fn new(entropy: &dyn Entropy) -> Result<Self, RenewError> {
+        let key = Key::generate()?;
+        let request = RenewRequest {
+            csr: key.csr()?,
+            request_id: random::<16>(entropy)?.to_vec(),
+            ..Default::default()
+        };
+        Ok(Self { key, request })
+    }
+
+    /// Requests the certificate for another role.
+    #[must_use]
+    pub fn with_role(mut self, role: Role) -> Self {
+        self.request.set_role(role);
+        self
+    }
+
+    /// Requests the certificate, authenticated as the channel's identity. Stores nothing.
+    ///
+    /// # Errors
+    /// [`RenewError`].
+    pub async fn send(&self, channel: Channel) -> Result<Credentials, RenewError> {
+        Ok(self.send_with_response(channel).await?.0)
+    }
+
+    /// Like [`Renewal::send`], but also returns the response, which has more fields for a node that becomes a
+    /// manager.
+    ///
+    /// # Errors
+    /// [`RenewError`].
+    pub async fn send_with_response(
+        &self,
+        channel: Channel,
+    ) -> Result<(Credentials, RenewResponse), RenewError> {
+        let mut client = DispatcherClient::new(channel).max_decoding_message_size(limits::MAX_MESSAGE_BYTES);
+        let response = client.renew(self.request.clone()).await.map_err(Box::new)?;
+        let response = response.into_inner();
+        let credentials = self.accept(
+            &response.certificate,
+            response.chain.clone(),
+            response.roots.clone(),
+        )?;
+        Ok((credentials, response))
+    }
+
+    /// Builds the credentials from a response.
+    pub(crate) fn accept(
+        &self,
+        certificate: &[u8],
+        chain: Vec<Vec<u8>>,
+        roots: Vec<Vec<u8>>,
+    ) -> Result<Credentials, RenewError> {
+        let certificate = Certificate::from_der(certificate)?;
+        if certificate.key_id() != self.key.key_id() {
+            return Err(CredentialsError::Key.into());
+        }
+        Ok(Credentials {
+            key: self.key.clone(),
+            certificate,
+            chain,
+            bundle: Bundle::from_ders(roots)?,
+        })
+    }
+}
 
 /// Returns when to renew a certificate, in milliseconds since 1970: between 50% and 80% of its validity.
 ///

@@ -17,11 +17,11 @@ use tokio_rustls::client::TlsStream;
 use tonic::transport::{Channel, Endpoint};
 
 use super::server::as_tls;
-use super::{ALPN_ENROLL, ALPN_H2, ALPN_PINNED, finish_client, presented, verifying_servers};
-use crate::enrollment::join_token::JoinToken;
-use crate::peers::key_rollover::key_lineage;
+use super::{ALPN_ENROLL, ALPN_H2, ALPN_PINNED, finish_client, presented};
 use crate::x509::bundle::{MAX_ROOTS, VerifyError};
 use crate::x509::certificate::{MAX_CERTIFICATE_BYTES, manager_name};
+use crate::x509::key_rollover::key_lineage;
+use crate::x509::verifier::verifying_servers;
 use crate::{Bundle, Credentials, Identity, PinnedKeys};
 use bulkhead_platform::net::Stream;
 use bulkhead_platform::net::dial::{self, DialError};
@@ -148,11 +148,11 @@ pub(crate) async fn channel_over(address: &str, stream: TlsStream<Stream>) -> Re
 pub(crate) async fn fetch_roots(
     address: &str,
     stream: Stream,
-    join_token: &JoinToken,
+    matches_token: impl Fn(&[u8]) -> bool,
 ) -> Result<(Bundle, i64), DialError> {
     let response = get_root_unverified(address, stream).await?;
     let address = address.to_owned();
-    let is_named = |root: &&Vec<u8>| join_token.matches_root(root);
+    let is_named = |root: &&Vec<u8>| matches_token(root);
     match response.roots.iter().take(MAX_ROOTS).find(is_named) {
         // The token's creator chose this root, so if it is invalid, the token is at fault rather than the
         // response.

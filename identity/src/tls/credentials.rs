@@ -5,9 +5,9 @@ use std::sync::Arc;
 use rustls::{ClientConfig, ServerConfig};
 use tokio::sync::watch;
 
-use crate::peers::key_rollover::{MAX_ROLLOVER_NOTES, is_note, sign_note};
 use crate::x509::bundle::MAX_INTERMEDIATES;
 use crate::x509::certificate::MAX_CERTIFICATE_BYTES;
+use crate::x509::key_rollover::{MAX_ROLLOVER_NOTES, is_note, sign_note};
 use crate::{Bundle, Certificate, Key, KeyError, Subject, tls};
 
 /// Key, certificate and trust bundle: they change together.

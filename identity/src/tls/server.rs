@@ -16,11 +16,11 @@ use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
 
 use super::connection_limit::{ConnectionLimiter, ConnectionLimits, TrackedConnection};
-use super::verifier::Verifier;
 use super::{ALPN_ENROLL, ALPN_H2, ALPN_PINNED, finish_server, presented};
 use crate::peer::Connection;
-use crate::peers::key_rollover::key_lineage;
 use crate::x509::bundle::VerifyError;
+use crate::x509::key_rollover::key_lineage;
+use crate::x509::verifier::Verifier;
 use crate::{Certificate, ConnectInfo, Credentials, Identity, Peer};
 use bulkhead_platform::environment::Clock;
 use bulkhead_platform::hardening;

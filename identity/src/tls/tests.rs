@@ -316,7 +316,7 @@ async fn join_token_selects_trusted_root() {
         |root: &Authority| JoinToken::new(root.root_der(), JoinTokenSecret::new(Zeroizing::new([9; 16])));
     let fetch = async |join_token: JoinToken| {
         let stream = bulkhead_platform::net::dial::connect_tcp(&server.address).await?;
-        fetch_roots(&server.address, stream, &join_token).await
+        fetch_roots(&server.address, stream, |root| join_token.matches_root(root)).await
     };
     let (found, now) = fetch(join_token(&ours)).await.expect("the root");
     assert_eq!(

@@ -14,9 +14,9 @@ use x509_parser::certificate::X509Certificate;
 use x509_parser::extensions::ParsedExtension;
 use x509_parser::oid_registry::{OID_X509_COMMON_NAME, OID_X509_ORGANIZATION_NAME};
 
-use crate::peers::key_rollover::{MAX_ROLLOVER_NOTES, is_note};
-use crate::tls::provider;
 use crate::x509::certificate::{self, Certificate, ProfileError, manager_name};
+use crate::x509::key_rollover::{MAX_ROLLOVER_NOTES, is_note};
+use bulkhead_platform::tls::provider;
 
 /// Maximum number of roots in a bundle: the old one, the new one, and spares for an interrupted rotation.
 pub const MAX_ROOTS: usize = 4;

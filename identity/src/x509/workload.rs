@@ -21,9 +21,10 @@ use x509_parser::extensions::GeneralName;
 use x509_parser::prelude::{FromDer as _, X509Certificate};
 
 use crate::Key;
-use crate::tls::{finish_client, finish_server, provider, verifying_servers};
 use crate::x509::certificate::MAX_CERTIFICATE_BYTES;
+use crate::x509::verifier::verifying_servers;
 use bulkhead_platform::environment::{Clock as _, SystemClock};
+use bulkhead_platform::tls::{finish_client, finish_server, provider};
 
 /// The ALPN protocol (RFC 7301) of connections between tasks, which use HTTP/2.
 const ALPN: &[u8] = b"bulkhead-call";

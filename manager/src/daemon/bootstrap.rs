@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use bulkhead_identity::backup::BackupError;
-use bulkhead_identity::keys::key_file::{KeyFile, ManagerPart, StandbyRecord};
+use bulkhead_identity::key_file::{KeyFile, ManagerPart, StandbyRecord};
 use bulkhead_identity::keys::recovery_key::RecoveryKey;
 use bulkhead_identity::x509::csr::PublicKey;
 use bulkhead_identity::{Certificate, Credentials, Key};

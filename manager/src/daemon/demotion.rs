@@ -9,9 +9,9 @@ use std::time::Duration;
 
 use bulkhead_identity::Identity;
 use bulkhead_identity::enrollment::reenroll::RenewError;
-use bulkhead_identity::keys::key_file::{KeyFile, StoreError};
+use bulkhead_identity::enrollment::renewal::Renewal;
+use bulkhead_identity::key_file::{KeyFile, StoreError};
 use bulkhead_identity::peers::manager_directory::TrustedManagers;
-use bulkhead_identity::root_rotation::Renewal;
 use bulkhead_proto::wire::{Availability, Node, Role as WireRole, StandbyHeartbeatRequest};
 
 use super::client::{RENEWAL_TIMEOUT, channels, trusted_targets, try_each};

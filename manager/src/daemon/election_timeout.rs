@@ -7,7 +7,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bulkhead_identity::keys::key_file::replace;
+use bulkhead_identity::key_file::replace;
 use bulkhead_proto::timeouts::{self, ELECTION_TIMEOUTS, Timeouts};
 use bulkhead_raft::Timing;
 use tokio::time::sleep;

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::{fmt, io};
 
 use anyhow::{Context as _, anyhow};
-use bulkhead_identity::keys::key_file::{ManagerPart, StandbyRecord};
+use bulkhead_identity::key_file::{ManagerPart, StandbyRecord};
 use bulkhead_platform::environment::{Clock, Entropy, EntropyError, SystemClock, SystemEntropy, random};
 use bulkhead_platform::locked_memory::LockedMemory;
 use bulkhead_proto::wire::NodeDescription;

@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use bulkhead_identity::keys::key_file::StoreError;
+use bulkhead_identity::key_file::StoreError;
 use bulkhead_identity::{CredentialsError, KeyError};
 use bulkhead_platform::environment::EntropyError;
 use bulkhead_raft::log_store::OpenError;

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use bulkhead_identity::enrollment::join::{self, Enrolled, JoinOptions};
 use bulkhead_identity::enrollment::join_token::{JoinToken, TokenFile};
-use bulkhead_identity::keys::key_file::{KeyFile, StandbyRecord};
+use bulkhead_identity::key_file::{KeyFile, StandbyRecord};
 use bulkhead_proto::wire::{JoinProgress, JoinRequest, StepState};
 use bulkhead_proto::{Code, NodeId};
 use tokio::sync::mpsc;

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bulkhead_identity::enrollment::renewal;
-use bulkhead_identity::keys::key_file::KeyFile;
+use bulkhead_identity::key_file::KeyFile;
 use bulkhead_identity::{Bundle, Credentials, CredentialsError, Identity};
 use bulkhead_proto::wire::ManagerAddress;
 

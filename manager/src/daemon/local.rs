@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use bulkhead_identity::keys::key_file::{KeyFile, StandbyRecord, StoreError};
+use bulkhead_identity::key_file::{KeyFile, StandbyRecord, StoreError};
 use bulkhead_identity::keys::recovery_key::RecoveryKey;
 use bulkhead_identity::x509::csr;
 use bulkhead_identity::{ConnectInfo, Peer, UnlockKey};

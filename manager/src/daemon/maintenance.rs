@@ -9,8 +9,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bulkhead_identity::UnlockKey;
-use bulkhead_identity::keys::key_file::ManagerPart;
-use bulkhead_identity::root_rotation::{Renewal, RotationAction, next_action};
+use bulkhead_identity::enrollment::renewal::Renewal;
+use bulkhead_identity::key_file::ManagerPart;
+use bulkhead_identity::root_rotation::{RotationAction, next_action};
 use bulkhead_proto::wire::Cluster;
 use bulkhead_raft::state::Stored;
 use tokio::time::{Instant, timeout};

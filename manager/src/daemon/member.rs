@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use bulkhead_identity::LocalConnection;
-use bulkhead_identity::keys::key_file::{KeyFile, ManagerPart, StandbyRecord};
+use bulkhead_identity::key_file::{KeyFile, ManagerPart, StandbyRecord};
 use bulkhead_identity::tls::{self, ExpectedServer};
 use bulkhead_identity::{Certificate, PinnedKeys};
 use bulkhead_platform::grpc::SingleMessageLayer;

@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use bulkhead_identity::keys::key_file::{KeyFile, ManagerPart};
+use bulkhead_identity::key_file::{KeyFile, ManagerPart};
 use bulkhead_identity::peers::manager_discovery::{self, Quorum, select_trusted};
 use bulkhead_identity::{Identity, PinnedKeys, tls};
 use bulkhead_platform::environment::random;

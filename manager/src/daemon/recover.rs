@@ -8,7 +8,7 @@
 use std::time::Duration;
 
 use anyhow::Context as _;
-use bulkhead_identity::keys::key_file::KeyFile;
+use bulkhead_identity::key_file::KeyFile;
 use bulkhead_proto::Code;
 use bulkhead_proto::wire::RecoverySummary;
 use bulkhead_raft::log_store::OpenError;

@@ -4,7 +4,7 @@
 use std::mem::discriminant;
 use std::sync::{Arc, MutexGuard, PoisonError};
 
-use bulkhead_identity::keys::key_file::LockedKeyFile;
+use bulkhead_identity::key_file::LockedKeyFile;
 use bulkhead_proto::Code;
 use tonic::Status;
 

@@ -8,9 +8,10 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use bulkhead_identity::keys::key_file::{KeyFile, StandbyRecord};
+use bulkhead_identity::enrollment::renewal::Renewal;
+use bulkhead_identity::key_file::{KeyFile, StandbyRecord};
 use bulkhead_identity::peers::manager_directory::ManagerDirectory;
-use bulkhead_identity::root_rotation::{AnnouncedRoots, Renewal, RotationAction, next_action};
+use bulkhead_identity::root_rotation::{AnnouncedRoots, RotationAction, next_action};
 use bulkhead_identity::{Bundle, UnlockKey};
 use bulkhead_proto::wire::dispatcher_client::DispatcherClient;
 use bulkhead_proto::wire::{DeregisterRequest, Role, StandbyHeartbeatRequest, StandbyHeartbeatResponse};

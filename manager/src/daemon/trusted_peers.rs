@@ -10,7 +10,7 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
 use bulkhead_identity::peers::manager_discovery::{DiscoveryError, Quorum, query_managers, select_trusted};
-use bulkhead_identity::peers::pinned_keys::has_any_key;
+use bulkhead_identity::tls::pinned_keys::has_any_key;
 use bulkhead_identity::{ConnectInfo, Identity, Peer, PinnedKeys};
 use bulkhead_platform::environment::Clock;
 use bulkhead_proto::mutants::{Bug, is_injected};

@@ -5,7 +5,7 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::path::Path;
 
 use bulkhead_identity::backup::{Opener, Sealer, read_header};
-use bulkhead_identity::keys::key_file::KeyFile;
+use bulkhead_identity::key_file::KeyFile;
 use bulkhead_identity::keys::recovery_key::RecoveryKey;
 use bulkhead_identity::x509::csr as request_file;
 use bulkhead_identity::{Authority, Bundle, Certificate, Credentials, Key, Subject};

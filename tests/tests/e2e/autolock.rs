@@ -5,7 +5,7 @@ use std::thread;
 use std::time::Duration;
 
 use bulkhead_identity::UnlockKey;
-use bulkhead_identity::keys::key_file::{KeyFile, StoreError};
+use bulkhead_identity::key_file::{KeyFile, StoreError};
 use bulkhead_tests::{OutputFollower, TestCluster, eventually, may_run};
 
 /// A value that must not appear on any manager's disk.

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::Arc;
 
-use bulkhead_identity::keys::key_file::KeyFile;
+use bulkhead_identity::key_file::KeyFile;
 use bulkhead_identity::tls::{self, ExpectedServer};
 use bulkhead_identity::{Credentials, Identity};
 use bulkhead_proto::wire::GetRootRequest;

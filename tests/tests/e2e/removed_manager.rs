@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use bulkhead_identity::keys::key_file::KeyFile;
+use bulkhead_identity::key_file::KeyFile;
 use bulkhead_identity::tls::{self, ExpectedServer};
 use bulkhead_identity::{Identity, PinnedKeys};
 use bulkhead_proto::status_error::code;

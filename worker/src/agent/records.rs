@@ -7,7 +7,7 @@
 
 use crate::agent::ClusterPosition;
 use crate::agent::task_state::{Observed, State};
-use bulkhead_identity::keys::key_file::replace;
+use bulkhead_identity::key_file::replace;
 use bulkhead_proto::TaskId;
 use prost::Message as _;
 use std::collections::BTreeMap;

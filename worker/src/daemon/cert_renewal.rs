@@ -8,8 +8,9 @@ use crate::session::ManagerConnection;
 use bulkhead_identity::Identity;
 use bulkhead_identity::enrollment::reenroll::{RenewError, reenroll};
 use bulkhead_identity::enrollment::renewal;
+use bulkhead_identity::enrollment::renewal::Renewal;
 use bulkhead_identity::peers::manager_directory::{ManagerDirectory, TrustedManagers};
-use bulkhead_identity::root_rotation::{self, AnnouncedRoots, Renewal, RotationAction};
+use bulkhead_identity::root_rotation::{self, AnnouncedRoots, RotationAction};
 use bulkhead_platform::environment::random;
 use bulkhead_platform::error::error_chain;
 use bulkhead_proto::wire::Managers;
@@ -171,7 +172,7 @@ async fn reenroll_with_any_manager(member: &Member, directory: &ManagerDirectory
 
 #[cfg(test)]
 mod tests {
-    use bulkhead_identity::keys::key_file::KeyFile;
+    use bulkhead_identity::key_file::KeyFile;
     use bulkhead_identity::x509::csr;
     use bulkhead_identity::{Authority, Bundle, Certificate, Credentials, Key, Subject};
     use bulkhead_platform::environment::{Clock as _, SystemClock};

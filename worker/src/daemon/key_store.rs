@@ -4,7 +4,7 @@
 use crate::daemon::cert_renewal::next_rotation_step;
 use anyhow::{Context as _, anyhow, ensure};
 use bulkhead_identity::enrollment::join::Enrolled;
-use bulkhead_identity::keys::key_file::{KeyFile, StoreError};
+use bulkhead_identity::key_file::{KeyFile, StoreError};
 use bulkhead_identity::root_rotation::RotationAction;
 use bulkhead_identity::{Bundle, Credentials, CredentialsError, Identity};
 use bulkhead_platform::sync::lock;

@@ -5,7 +5,7 @@ use std::os::unix::fs::DirBuilderExt;
 use std::path::Path;
 use std::time::Duration;
 
-use bulkhead_identity::keys::key_file::replace;
+use bulkhead_identity::key_file::replace;
 use bulkhead_proto::limits;
 use bulkhead_proto::object::Stored as _;
 use bulkhead_proto::wire::{

@@ -5,7 +5,7 @@ use std::net::Ipv4Addr;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
-use bulkhead_identity::keys::key_file::ensure_private_dir;
+use bulkhead_identity::key_file::ensure_private_dir;
 use bulkhead_proto::limits;
 use nix::fcntl::OFlag;
 use serde::{Deserialize, Serialize};

@@ -12,7 +12,7 @@ use zeroize::{ZeroizeOnDrop, Zeroizing};
 
 use super::JoinOptions;
 use crate::Key;
-use crate::keys::key_file;
+use crate::key_file;
 use bulkhead_platform::environment::{SystemEntropy, random};
 
 /// The key and request id of the last join attempt, reused by the next attempt with the same parameters.

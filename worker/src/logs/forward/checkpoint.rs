@@ -1,6 +1,6 @@
 //! Checkpoints of how far each task's log has been forwarded, so that a restarted worker resumes there.
 
-use bulkhead_identity::keys::key_file::replace;
+use bulkhead_identity::key_file::replace;
 use bulkhead_proto::TaskId;
 use std::collections::BTreeMap;
 use std::path::PathBuf;

@@ -11,13 +11,13 @@ use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
 use rustls::{ClientConfig, ConfigBuilder, DigitallySignedStruct, DistinguishedName, Error, SignatureScheme};
 use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
 
-use super::{client_builder, provider};
+use bulkhead_platform::tls::{client_builder, provider};
 
 /// Verifies a leaf and its intermediates at a given time.
 type Check = dyn Fn(&CertificateDer<'_>, &[CertificateDer<'_>], UnixTime) -> Result<(), Error> + Send + Sync;
 
 /// A rustls verifier. As a client verifier, it also accepts clients without a certificate.
-pub(super) struct Verifier(pub(super) Box<Check>);
+pub(crate) struct Verifier(pub(crate) Box<Check>);
 
 /// Starts a client configuration that accepts the servers that `check` accepts.
 pub(crate) fn verifying_servers(check: Box<Check>) -> ConfigBuilder<ClientConfig, WantsClientCert> {
