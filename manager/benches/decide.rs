@@ -13,7 +13,8 @@
 use std::time::{Duration, Instant};
 
 use bulkhead_manager::controllers::leader::{WorkQueue, pack};
-use bulkhead_manager::controllers::orchestrator::{Plan, Step, revision};
+use bulkhead_manager::controllers::orchestrator::revision;
+use bulkhead_manager::plan::{Plan, Step};
 use bulkhead_proto::{ServiceId, wire};
 use bulkhead_raft::state::{FEATURE_VERSION, State};
 use prost::Message as _;

@@ -1,6 +1,5 @@
-//! The gRPC services for operators and other managers, with request validation and error statuses.
+//! The gRPC services for operators and other managers, with request validation.
 
 pub(crate) mod control;
 pub(crate) mod peer;
-pub mod status_error;
 pub mod validate;

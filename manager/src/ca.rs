@@ -33,9 +33,9 @@ use tonic::Status;
 
 use self::external_signer::{SignerClient, SignerError};
 use self::trust::SigningRoot;
-use crate::api::status_error::{error_status, format_error_chain, internal};
 use crate::keys::key_ring::{KeyRing, KeyRingError, cluster_object_key};
 use crate::queries;
+use crate::status_error::{error_status, format_error_chain, internal};
 
 pub(crate) use limiter::Limiter;
 pub(crate) use service::{EnrollmentService, enrollment_response, request_id};
@@ -316,9 +316,4 @@ fn current_keys(node: &Node) -> Vec<Vec<u8>> {
 /// Returns the key with this id, if the node's record lists it.
 pub(crate) fn listed_key(node: &Node, id: KeyId) -> Option<&NodeKey> {
     node.keys.iter().find(|key| key.key_id == id.as_bytes())
-}
-
-/// Returns the role in a listed key's certificate.
-pub(crate) fn role_of(key: &NodeKey) -> Option<Role> {
-    Some(Certificate::from_der(&key.certificate).ok()?.subject().role)
 }

@@ -8,15 +8,15 @@ use bulkhead_raft::Replica;
 use bulkhead_raft::state::State;
 use tonic::Status;
 
-use crate::api::status_error::contention_error;
 use crate::auth::audit::AuditBuffer;
 use crate::auth::authz::Principal;
 use crate::controllers::leader::WorkerHeartbeats;
-use crate::controllers::orchestrator::Step;
 use crate::dispatcher::{ReportSender, Sessions};
 use crate::keys::key_ring::KeyRing;
+use crate::plan::Step;
 use crate::replication::freshness::FreshnessMonitor;
 use crate::replication::proposer::Proposer;
+use crate::status_error::contention_error;
 
 /// Maximum number of attempts for a change that conflicts with concurrent changes.
 pub(crate) const MAX_CONFLICT_ATTEMPTS: usize = 8;

@@ -48,7 +48,7 @@ use self::member::Member;
 use self::stage::Stage;
 use self::standby::Standby;
 use self::task_group::TaskGroup;
-use crate::api::status_error::format_error_chain;
+use crate::status_error::format_error_chain;
 
 pub use self::environment::{ManagerEnvironment, ReplicaObserver};
 pub use self::error::DaemonError;

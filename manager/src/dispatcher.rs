@@ -40,8 +40,9 @@ use tonic::{Request, Response, Status, Streaming};
 use crate::auth::authz::Principal;
 use crate::ca::EnrollmentService;
 use crate::context::Context;
-use crate::controllers::orchestrator::{Step, removal};
+use crate::controllers::orchestrator::removal;
 use crate::images::{self, Registry};
+use crate::plan::Step;
 use crate::replication::peers::Peers;
 use crate::ticker::Ticker;
 

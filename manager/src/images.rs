@@ -29,7 +29,7 @@ pub use image::{ImageError, blobs, describe};
 pub use store::BlobError;
 use store::{BlobStore, disk_error};
 
-use crate::api::status_error::{error_status, internal};
+use crate::status_error::{error_status, internal};
 
 /// Timeout for transferring one blob between managers. One GiB at 20 MiB/s takes 51 s.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(300);
@@ -249,6 +249,12 @@ impl From<BlobError> for Status {
             BlobError::Disk { .. } => return internal("could not use its blob store", &error),
         };
         error_status(code, grpc, error.to_string(), hint)
+    }
+}
+
+impl Peers for crate::replication::peers::Peers {
+    fn others(&self) -> Vec<(MemberId, Channel)> {
+        self.other_members()
     }
 }
 

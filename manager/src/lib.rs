@@ -10,9 +10,11 @@ pub mod dispatcher;
 mod http_client;
 pub mod images;
 pub mod keys;
+pub mod plan;
 pub mod queries;
 mod recovery;
 pub mod replication;
+pub mod status_error;
 #[cfg(test)]
 mod testing;
 mod ticker;

@@ -5,8 +5,8 @@ use std::process::ExitCode;
 
 use anyhow::Context as _;
 use bulkhead_identity::key_file::ensure_private_dir;
-use bulkhead_manager::api::status_error::format_error_chain;
 use bulkhead_manager::daemon::{self, Config, UnattendedJoin};
+use bulkhead_manager::status_error::format_error_chain;
 use bulkhead_platform::hardening::{self, DaemonKind};
 use bulkhead_platform::logging;
 use bulkhead_proto::Role;

@@ -1,9 +1,12 @@
 //! Queries of the replicated state that several parts of the manager share.
 
-use bulkhead_proto::NodeId;
+use bulkhead_identity::Certificate;
 use bulkhead_proto::port::HostPort;
 use bulkhead_proto::timeouts::Timeouts;
-use bulkhead_proto::wire::{Kind, Node, PublishMode, PublishedPort, Service, ServiceSpec, Task, Volume};
+use bulkhead_proto::wire::{
+    Kind, Node, NodeKey, PublishMode, PublishedPort, Service, ServiceSpec, Task, Volume,
+};
+use bulkhead_proto::{NodeId, Role};
 use bulkhead_raft::state::{Key, State, current_spec};
 
 /// Returns the cluster's timeouts for failure detection.
@@ -52,4 +55,9 @@ pub fn spec_of<'a>(state: &'a State, task: &Task) -> Option<&'a ServiceSpec> {
 /// Returns the newest spec of a task's service, which determines the service's name and allowed clients.
 pub fn newest_spec_of<'a>(state: &'a State, task: &Task) -> Option<&'a ServiceSpec> {
     current_spec(state.by_id(&task.service_id)?)
+}
+
+/// Returns the role in a listed key's certificate.
+pub(crate) fn role_of(key: &NodeKey) -> Option<Role> {
+    Some(Certificate::from_der(&key.certificate).ok()?.subject().role)
 }

@@ -5,7 +5,7 @@ use std::pin::pin;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use bulkhead_manager::api::status_error::format_error_chain;
+use bulkhead_manager::status_error::format_error_chain;
 use bulkhead_proto::mutants::{Bug, is_injected};
 use bulkhead_proto::wire::RaftMessage;
 use bulkhead_proto::{ClusterId, Method, NodeId};

@@ -7,8 +7,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bulkhead_launcher_client::Launcher;
-use bulkhead_manager::api::status_error::format_error_chain;
 use bulkhead_manager::daemon::{self as manager, Config as ManagerConfig, ReplicaObserver, UnattendedJoin};
+use bulkhead_manager::status_error::format_error_chain;
 use bulkhead_proto::limits;
 use bulkhead_proto::wire::{JoinRequest, Role};
 use bulkhead_raft::Replica;

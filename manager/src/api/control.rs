@@ -59,7 +59,6 @@ use tonic::{Request, Response, Status, Streaming};
 use zeroize::Zeroizing;
 
 use self::change::{MAX_PLAN_ATTEMPTS, cluster, conflict_error, plan_if_retry, request_id};
-use crate::api::status_error::internal;
 use crate::auth::authz::Principal;
 use crate::ca::{self, Ca};
 use crate::context::Context;
@@ -68,6 +67,7 @@ use crate::images::Registry;
 use crate::keys::autolock::{self, AutolockError};
 use crate::keys::key_ring;
 use crate::replication::peers::Peers;
+use crate::status_error::internal;
 
 pub(crate) use health::health;
 

@@ -18,19 +18,18 @@ use prost::Message as _;
 use tonic::{Request, Response, Status, Streaming};
 
 use crate::api::control::exec;
-use crate::api::status_error::{
-    denied, error_status, failed_precondition, internal, invalid, no_quorum, propose_error_status,
-};
 use crate::auth::authz::{Principal, stale_replica_error};
 use crate::ca::request_id;
 use crate::context::Context;
-use crate::controllers::orchestrator::Step;
 use crate::dispatcher::execs::Outputs;
 use crate::images::Registry;
 use crate::keys::key_ring::KeyRing;
+use crate::plan::Step;
 use crate::queries;
 use crate::replication::freshness::is_skewed;
 use crate::replication::membership::{self, gate};
+use crate::replication::proposer::propose_error_status;
+use crate::status_error::{denied, error_status, failed_precondition, internal, invalid, no_quorum};
 
 /// Maximum length of a manager's address, including the port.
 const MAX_ADDRESS_LEN: usize = 255 + 6;

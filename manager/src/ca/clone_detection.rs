@@ -26,10 +26,11 @@ use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
-use super::role_of;
-use crate::api::status_error::denied;
 use crate::context::Context;
-use crate::controllers::orchestrator::{Step, removal};
+use crate::controllers::orchestrator::removal;
+use crate::plan::Step;
+use crate::queries::role_of;
+use crate::status_error::denied;
 
 /// Maximum number of queued clone reports. A dropped report is raised again on the clone's next request.
 const MAX_QUEUED_ALARMS: usize = 64;

@@ -24,7 +24,7 @@ use bulkhead_proto::{KeyId, limits};
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
-use crate::api::status_error::format_error_chain;
+use crate::status_error::format_error_chain;
 
 pub(crate) use watch::{external_signers, watch};
 

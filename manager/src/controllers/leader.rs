@@ -28,8 +28,9 @@ pub(crate) use maintenance::run_maintenance;
 pub use work_queue::WorkQueue;
 
 use crate::context::Context;
+use crate::controllers::orchestrator;
 use crate::controllers::orchestrator::liveness::{FailureDetector, LivenessVerdict};
-use crate::controllers::orchestrator::{self, Plan, Step};
+use crate::plan::{Plan, Step};
 use crate::queries;
 use crate::replication::proposer::ProposeError;
 

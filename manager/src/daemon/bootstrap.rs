@@ -25,13 +25,13 @@ use super::environment::describe_host;
 use super::member::Member;
 use super::stage::{Stage, StageGuard};
 use super::{ManagerDaemon, election_timeout, voting};
-use crate::api::status_error::{invalid, malformed};
 use crate::ca::bootstrap::{FirstOperator, InitOptions, InitialMembers};
 use crate::ca::{self, restore, trust};
 use crate::keys::autolock;
 use crate::queries;
 use crate::recovery::backup::{Backup, ReadError, Reader};
 use crate::recovery::new_epoch;
+use crate::status_error::{invalid, malformed};
 
 /// A single manager elects itself within one election timeout.
 const SELF_ELECTION_TIMEOUT: Duration = Duration::from_secs(20);

@@ -16,7 +16,7 @@ use tokio::time::{Instant, timeout};
 use tonic::transport::Channel;
 
 use super::key_store::KeyStore;
-use crate::api::status_error::format_error_chain;
+use crate::status_error::format_error_chain;
 
 /// Timeout for a certificate renewal at one manager.
 pub(super) const RENEWAL_TIMEOUT: Duration = Duration::from_secs(15);

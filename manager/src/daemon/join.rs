@@ -18,7 +18,7 @@ use super::error::DaemonError;
 use super::local::parse_addresses;
 use super::stage::{Stage, StageGuard};
 use super::{ManagerDaemon, election_timeout, voting};
-use crate::api::status_error::{format_error_chain, malformed};
+use crate::status_error::{format_error_chain, malformed};
 
 /// Options for an unattended join.
 #[derive(Debug, Clone)]

@@ -22,10 +22,10 @@ use super::join::{self, PROGRESS_CAPACITY};
 use super::key_store::KeyStore;
 use super::stage::Stage;
 use super::{ManagerDaemon, StopReason, recover, voting};
-use crate::api::status_error::{
+use crate::ca::bootstrap::{FirstOperator, InitOptions};
+use crate::status_error::{
     denied, error_status, failed_precondition, format_error_chain, internal, invalid, malformed,
 };
-use crate::ca::bootstrap::{FirstOperator, InitOptions};
 
 /// The local service. The kernel admits only root and the daemon's own user to the socket.
 pub(super) struct LocalService(Arc<ManagerDaemon>);

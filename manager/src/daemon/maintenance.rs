@@ -19,9 +19,9 @@ use tokio::time::{Instant, timeout};
 use super::client::{self, ISOLATION_TIMEOUT, RENEWAL_TIMEOUT, try_each};
 use super::error::DaemonError;
 use super::member::Member;
-use crate::api::status_error::format_error_chain;
 use crate::ca::{self, trust};
 use crate::keys::autolock;
+use crate::status_error::format_error_chain;
 use crate::ticker::Ticker;
 
 /// Interval for checking certificate expiry and retrying a failed renewal. Polled because the clock may jump.

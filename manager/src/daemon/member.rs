@@ -36,11 +36,11 @@ use super::task_group::TaskGroup;
 use super::trusted_peers::TrustedPeers;
 use super::wiring::ManagerComponents;
 use super::{BACKLOG, ManagerDaemon, StopReason, election_timeout, local};
-use crate::api::status_error::format_error_chain;
 use crate::auth::authz::{AuthzLayer, KeyState};
-use crate::controllers::orchestrator::Step;
 use crate::images::Registry;
+use crate::plan::Step;
 use crate::replication::peers::{Dialer, Peers};
+use crate::status_error::format_error_chain;
 
 /// Time to wait for the log lock. A stopping member holds it briefly, because the log's readers outlive
 /// consensus.

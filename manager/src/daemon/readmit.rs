@@ -18,8 +18,8 @@ use tonic::Status;
 use super::client::{self, ISOLATION_TIMEOUT, ManagerTarget};
 use super::environment::{ManagerEnvironment, disk_error};
 use super::error::DaemonError;
-use crate::api::status_error::{self, format_error_chain};
 use crate::replication::peers;
+use crate::status_error::{self, format_error_chain};
 
 /// Readmission fails after this long without responses from a majority, so that an operator is alerted.
 /// Responding managers extend the wait, because they may be electing a leader or still consider the old

@@ -19,9 +19,9 @@ use tonic::Status;
 
 use super::environment::ManagerEnvironment;
 use super::member::{LOG_LOCK_RETRY_INTERVAL, LOG_LOCK_TIMEOUT, Member};
-use crate::api::status_error::failed_precondition;
 use crate::keys::key_ring::KeyRing;
 use crate::recovery::new_epoch::{self, ForgetNodeError};
+use crate::status_error::failed_precondition;
 
 /// Minimum time without a quorum before recovery is allowed. A live quorum is reached within two seconds,
 /// including elections.

@@ -11,7 +11,7 @@ use tonic::Status;
 use super::ManagerDaemon;
 use super::member::Member;
 use super::standby::Standby;
-use crate::api::status_error::failed_precondition;
+use crate::status_error::failed_precondition;
 
 /// The daemon's lifecycle stage. The strings are status details.
 #[derive(Clone)]

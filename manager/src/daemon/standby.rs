@@ -25,7 +25,7 @@ use super::client::{self, ISOLATION_TIMEOUT, ManagerTarget, RENEWAL_TIMEOUT, try
 use super::environment::{ManagerEnvironment, disk_error};
 use super::error::DaemonError;
 use super::key_store::KeyStore;
-use crate::api::status_error::format_error_chain;
+use crate::status_error::format_error_chain;
 
 /// Timeout for one RPC, after which the next manager is tried.
 const RPC_TIMEOUT: Duration = Duration::from_secs(3);

@@ -14,9 +14,9 @@ use tonic::Status;
 
 use super::client::{channels, try_each};
 use super::member::Member;
-use crate::api::status_error::{error_status, no_quorum};
 use crate::replication::membership::gate;
 use crate::replication::peers;
+use crate::status_error::{error_status, no_quorum};
 
 /// Interval between checks of a new manager's progress.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);

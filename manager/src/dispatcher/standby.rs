@@ -9,7 +9,7 @@ use super::worker::with_trust;
 use crate::auth::authz::{Principal, stale_replica_error};
 use crate::ca::{manager_addresses, trust};
 use crate::context::Context;
-use crate::controllers::orchestrator::Step;
+use crate::plan::Step;
 
 /// Responds to a standby heartbeat, and records which roots the standby trusts.
 pub(super) fn handle_heartbeat(

@@ -16,7 +16,7 @@ use crate::auth::authz::Principal;
 use crate::ca::admission::sanitize_description;
 use crate::ca::{clone_detection, trust};
 use crate::context::Context;
-use crate::controllers::orchestrator::Step;
+use crate::plan::Step;
 
 /// Delay between attempts to commit a worker's update.
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);

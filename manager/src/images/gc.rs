@@ -11,8 +11,8 @@ use bulkhead_raft::state::State;
 use tokio_util::sync::CancellationToken;
 
 use super::{Registry, blobs, blocking};
-use crate::api::status_error::format_error_chain;
 use crate::context::Context;
+use crate::status_error::format_error_chain;
 use crate::ticker::Ticker;
 
 /// Interval between collections. Short relative to the grace period, and long enough not to keep an idle

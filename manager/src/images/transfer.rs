@@ -13,7 +13,7 @@ use tonic::Status;
 use tonic::transport::Channel;
 
 use super::{BlobError, BlobStore, Registry, parse_digest};
-use crate::api::status_error::error_status;
+use crate::status_error::error_status;
 
 /// Idle timeout for a sender, which holds one of the few receive slots.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);

@@ -12,8 +12,8 @@ use bulkhead_platform::environment::Entropy;
 use bulkhead_proto::wire::{Autolock, Cluster, SealedUnlockKey};
 use bulkhead_raft::state::State;
 
-use crate::controllers::orchestrator::Step;
 use crate::keys::key_ring::{KeyRing, KeyRingError, cluster_object_key};
+use crate::plan::Step;
 use crate::queries;
 
 /// Maximum number of unlock keys that are kept. At the limit, a manager that still uses the oldest key must

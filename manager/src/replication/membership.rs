@@ -16,10 +16,10 @@ use bulkhead_raft::Members;
 use bulkhead_raft::state::State;
 use tonic::Status;
 
-use crate::api::status_error::failed_precondition;
-use crate::ca::role_of;
-use crate::controllers::orchestrator::Step;
+use crate::plan::Step;
 use crate::queries;
+use crate::queries::role_of;
+use crate::status_error::failed_precondition;
 
 /// The leader's next membership action.
 #[derive(Debug, PartialEq)]
@@ -243,7 +243,7 @@ mod tests {
     use prost::Message as _;
 
     use super::*;
-    use crate::api::status_error::code;
+    use crate::status_error::code;
 
     fn manager(member: u64, opened: u32) -> wire::Change {
         let node = Node {

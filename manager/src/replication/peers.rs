@@ -11,8 +11,6 @@ use bulkhead_raft::transport::{Dial, DialError};
 use bulkhead_raft::{Member, Replica};
 use tonic::transport::Channel;
 
-use crate::images;
-
 /// Connection cache by member id. A connection is replaced when the member's address or this node's
 /// credentials change. The node id is verified on connect, so another machine that takes over an address is
 /// rejected.
@@ -74,10 +72,9 @@ impl Peers {
         let channel = self.dialer.channel(member, members.nodes.get(&member)?).ok()?;
         Some(client(channel))
     }
-}
 
-impl images::Peers for Peers {
-    fn others(&self) -> Vec<(MemberId, Channel)> {
+    /// Returns a channel to each of the other members.
+    pub(crate) fn other_members(&self) -> Vec<(MemberId, Channel)> {
         let own = self.replica.member();
         let members = self.replica.members();
         let others = members.nodes.iter().filter(|(id, _)| **id != own);

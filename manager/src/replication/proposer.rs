@@ -16,9 +16,9 @@ use prost::Message as _;
 use tokio::time::{Instant, sleep, timeout};
 use tonic::Status;
 
-use crate::api::status_error::{self, failed_precondition, propose_error_status};
-use crate::controllers::orchestrator::Step;
+use crate::plan::Step;
 use crate::replication::peers::Peers;
+use crate::status_error::{self, failed_precondition};
 
 /// Time that a client's transaction waits for a leader. An election takes about a third of a second; after
 /// this long, an error is more useful to the caller.
@@ -250,6 +250,27 @@ fn final_error(status: &Status) -> Option<ProposeError> {
         _ if causes.any(|error| error.is::<tonic::ConnectError>()) => None,
         _ => Some(ProposeError::Unknown),
     }
+}
+
+/// Converts a [`ProposeError`] to a status.
+pub fn propose_error_status(error: &ProposeError) -> Status {
+    let (code, hint) = match error {
+        ProposeError::NoLeader | ProposeError::TermOver => (
+            Code::NoQuorum,
+            "try again; `bulkhead cluster status` shows which managers are unreachable",
+        ),
+        ProposeError::Busy => (Code::Busy, "try again shortly"),
+        ProposeError::Full => (
+            Code::StorageFull,
+            "free some space in the leader's data directory",
+        ),
+        ProposeError::TooLarge { .. } => (Code::OverLimit, "reduce the size of the request"),
+        ProposeError::Unknown => (
+            Code::OutcomeUnknown,
+            "retry with the same request id, or check whether the change was applied",
+        ),
+    };
+    code.to_status(error.to_string(), hint)
 }
 
 #[cfg(test)]

@@ -8,9 +8,9 @@ use futures::stream::{self, BoxStream};
 use tonic::Status;
 
 use super::{check, cluster};
-use crate::api::status_error::{failed_precondition, internal};
 use crate::context::Context;
 use crate::recovery::backup::{CreateBackupError, create_backup};
+use crate::status_error::{failed_precondition, internal};
 
 /// Returns the cluster with the requested recovery key for future backups.
 pub(super) fn set_key(

@@ -8,7 +8,7 @@ use tonic::Status;
 
 use super::object::{Stored, id_text};
 use super::remove::{describe_object, in_use, users};
-use crate::api::status_error::error_status;
+use crate::status_error::error_status;
 
 /// Returns the cluster object of a state that the authorization layer found fresh.
 pub(super) fn cluster(state: &State) -> Result<&Cluster, Status> {

@@ -13,13 +13,13 @@ use tonic::Status;
 
 use super::change::{Plan, cluster};
 use super::check;
-use crate::api::status_error::{failed_precondition, format_error_chain, internal};
 use crate::ca::CaError;
 use crate::ca::import::{self, ImportRootError};
 use crate::ca::rotation::{self, CancelRotationError, NextRoot, RotationOptions};
 use crate::ca::{external_signer, signing_error_status};
 use crate::keys::autolock::{self, AutolockError};
 use crate::keys::key_ring::{KeyRing, KeyRingError};
+use crate::status_error::{failed_precondition, format_error_chain, internal};
 
 /// Returns whether this request was recently applied to the cluster object, whatever has changed it since.
 pub(super) fn is_retry(cluster: &Cluster, request: &[u8]) -> bool {

@@ -13,8 +13,9 @@ use tonic::{Request, Response, Status};
 use super::change::{MAX_PLAN_ATTEMPTS, Plan, conflict_error, meta, plan_if_retry, rejected, request_id};
 use super::object::id_text;
 use super::{Control, ControlResult, cluster, split};
-use crate::api::status_error::{internal, propose_error_status};
-use crate::controllers::orchestrator::Step;
+use crate::plan::Step;
+use crate::replication::proposer::propose_error_status;
+use crate::status_error::internal;
 
 /// A request that changes the state.
 pub(super) trait WriteRequest {

@@ -10,8 +10,8 @@ use tonic::Status;
 use super::change::{Plan, conflict_error, new_id};
 use super::object::{Stored, untagged};
 use super::{Control, check};
-use crate::api::status_error::error_status;
 use crate::images::{self, ImageError};
+use crate::status_error::error_status;
 
 /// Returns an empty plan if the requested image already exists under this id or name, or `None` if the name
 /// is free.

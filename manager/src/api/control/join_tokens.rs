@@ -14,8 +14,8 @@ use zeroize::Zeroizing;
 use super::change::{MAX_PLAN_ATTEMPTS, Plan, conflict_error, new_id, request_id};
 use super::object::{Stored, find_if_named};
 use super::{Control, check, cluster};
-use crate::api::status_error::internal;
 use crate::ca;
+use crate::status_error::internal;
 
 /// Plans the creation of a join token with the given secret.
 ///

@@ -12,10 +12,10 @@ use tonic::Status;
 use super::change::Plan;
 use super::object::{Stored, companion, find, label};
 use super::{check, pending_joins};
-use crate::api::status_error::failed_precondition;
 use crate::ca::Ca;
 use crate::controllers::orchestrator::removal;
 use crate::replication::membership;
+use crate::status_error::failed_precondition;
 
 /// Returns the worker's record of a machine, or its only record.
 fn worker_record<'a>(state: &'a State, node: &'a Node) -> &'a Node {
@@ -327,7 +327,7 @@ fn check_not_needed_for_quorum(node: &Node, force: bool, raft: &Members) -> Resu
 
 fn id(node: &Node) -> Result<NodeId, Status> {
     NodeId::try_from(node.id())
-        .map_err(|error| crate::api::status_error::internal("holds a malformed node", &error))
+        .map_err(|error| crate::status_error::internal("holds a malformed node", &error))
 }
 
 /// Returns whether the other voters have a quorum without this member. Only the leader knows which members

@@ -12,8 +12,8 @@ use tonic::Status;
 
 use super::change::{Plan, cluster};
 use super::object::{ambiguous, labelled, machines};
-use crate::api::status_error::{failed_precondition, internal};
 use crate::ca::{Ca, Validity, admission, signing_error_status};
+use crate::status_error::{failed_precondition, internal};
 
 /// Approves a pending join: issues a certificate and plans the creation of the node.
 pub(super) async fn approve(

@@ -11,9 +11,9 @@ use zeroize::Zeroizing;
 use super::change::{Plan, new_id};
 use super::object::Stored;
 use super::{check, secrets};
-use crate::api::status_error::{error_status, internal};
 use crate::images::registry_client::{Login, RemoteError, RemoteRegistry};
 use crate::keys::key_ring::KeyRing;
+use crate::status_error::{error_status, internal};
 
 /// Validates a registry's settings, and returns a client that uses them.
 pub(super) fn remote_from_request(

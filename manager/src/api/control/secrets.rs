@@ -9,8 +9,8 @@ use tonic::Status;
 use super::change::{Plan, cluster, new_id};
 use super::object::{Stored, id_text};
 use super::{check, values};
-use crate::api::status_error::internal;
 use crate::keys::key_ring::KeyRing;
+use crate::status_error::internal;
 
 /// Encrypts `value`, and plans a new secret or a new value for an existing one. The value has been taken out
 /// of `request`.

@@ -14,10 +14,10 @@ use tonic::Status;
 use super::change::{Plan, conflict_error, new_id};
 use super::object::{Stored, current_spec, find, label};
 use super::{check, grants, networks};
-use crate::api::status_error::failed_precondition;
 use crate::controllers::orchestrator::cron;
 use crate::controllers::orchestrator::revision::{self, ReviseError};
 use crate::queries::find_port_conflict;
+use crate::status_error::failed_precondition;
 
 /// Plans a new service.
 pub(super) fn create(state: &State, request: &CreateServiceRequest, now_ms: i64) -> Result<Plan, Status> {

@@ -13,9 +13,9 @@ use super::change::{Plan, conflict_error};
 use super::check;
 use super::object::{Stored, current_spec};
 use super::services::{self, ResolveContext, check_port_conflicts, in_use, revised};
-use crate::api::status_error::failed_precondition;
 use crate::controllers::orchestrator::revision;
 use crate::controllers::scheduler::{SchedulerCache, explain};
+use crate::status_error::failed_precondition;
 
 /// Maximum number of services in a stack. All of them must fit in one transaction.
 const MAX_STACK_SERVICES: usize = 256;

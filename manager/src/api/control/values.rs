@@ -10,7 +10,7 @@ use tonic::Status;
 
 use super::change::Plan;
 use super::object::Stored;
-use crate::api::status_error::failed_precondition;
+use crate::status_error::failed_precondition;
 
 /// Plans storing `new`, replacing `old` if given. `successor` selects the field of `old` that points to its
 /// replacement.

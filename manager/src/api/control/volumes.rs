@@ -11,9 +11,9 @@ use super::change::Plan;
 use super::object::{current_spec, find_if_named, label};
 use super::remove::in_use;
 use super::{check, secrets};
-use crate::api::status_error::{failed_precondition, internal};
 use crate::controllers::scheduler::may_use;
 use crate::keys::key_ring::KeyRing;
+use crate::status_error::{failed_precondition, internal};
 
 /// Encryption key for a fixed-size volume, and the id of the secret that stores it.
 pub(super) struct NewVolumeKey {

@@ -14,7 +14,7 @@ use prost::Message as _;
 use tonic::Status;
 
 use super::check;
-use crate::api::status_error::error_status;
+use crate::status_error::error_status;
 
 /// Maximum total size of the events in one message.
 const MAX_BATCH_BYTES: usize = limits::MAX_MESSAGE_BYTES / 4;

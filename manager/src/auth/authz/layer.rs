@@ -20,11 +20,11 @@ use super::{
     Decision, KeyRegistry, KeyState, Principal, ReplicaAge, decide, denied, root_rotated_error,
     stale_replica_error, unlisted_key_error,
 };
-use crate::api::status_error::error_status;
 use crate::auth::audit::AuditBuffer;
 use crate::ca::clone_detection::{self, CloneReport};
 use crate::replication::freshness::FreshnessMonitor;
 use crate::replication::peers::Peers;
+use crate::status_error::error_status;
 
 /// Path prefix of the health service. It only reports whether this manager is serving, so any authenticated
 /// client may call it.

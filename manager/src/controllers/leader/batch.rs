@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use bulkhead_proto::limits;
 use prost::Message as _;
 
-use crate::controllers::orchestrator::Step;
+use crate::plan::Step;
 
 /// Maximum number of changes per transaction. Applying one blocks consensus. This many take about 20 ms, and
 /// the heartbeat interval is 50 ms.

@@ -6,11 +6,11 @@ use std::time::Duration;
 
 use tokio_util::sync::CancellationToken;
 
-use crate::api::status_error::format_error_chain;
 use crate::ca::Ca;
 use crate::ca::rotation::{self, SignerReadiness};
 use crate::context::Context;
 use crate::keys::{autolock, key_ring};
+use crate::status_error::format_error_chain;
 use crate::ticker::Ticker;
 
 /// Poll interval while idle. Steps that are due run back to back.

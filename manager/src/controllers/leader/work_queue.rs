@@ -12,8 +12,9 @@ use bulkhead_proto::wire::{Cluster, Grant, Kind, Node, Service, Task, Volume};
 use bulkhead_raft::state::{Difference, Key, State, Stored as _, current_spec};
 
 use crate::controllers::orchestrator::update::{is_in_progress, policy};
-use crate::controllers::orchestrator::{self, DirtySlots, Plan};
+use crate::controllers::orchestrator::{self, DirtySlots};
 use crate::controllers::scheduler::{self, SchedulerCache, is_equivalent_for_scheduling, needs_node};
+use crate::plan::Plan;
 
 /// A pass starts no further service once its plan has this many steps. Bounds the memory of a plan and the
 /// time for which it blocks the loop.

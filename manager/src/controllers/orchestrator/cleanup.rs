@@ -5,7 +5,7 @@ use bulkhead_proto::limits;
 use bulkhead_proto::wire::{Grant, Network, Service};
 use bulkhead_raft::state::State;
 
-use super::plan::{Plan, Step};
+use crate::plan::{Plan, Step};
 
 /// Deletes expired grants, which revokes their permissions, and join tokens whose retention period has
 /// passed. Nodes that a token admitted no longer need it. Wakes when the next grant expires.

@@ -14,7 +14,7 @@ use bulkhead_proto::limits;
 use bulkhead_proto::wire::{self, NodeStatus};
 use bulkhead_raft::state::State;
 
-use super::plan::{Plan, Step};
+use crate::plan::{Plan, Step};
 
 /// Workers whose deadlines fall within this window count as failing together. Half of the default node
 /// timeout: every deadline lies within the full timeout, so a longer window would also count healthy workers.

@@ -12,10 +12,10 @@ use super::DirtySlots;
 use super::cron::DueRuns;
 use super::desired_slots::{DesiredSlots, next_dependency_check};
 use super::enforcer::{Eviction, PlacementRules};
-use super::plan::{Plan, Step};
 use super::restart::{self, RestartDecision};
 use super::{revision, task, update};
 use crate::controllers::scheduler::SchedulerCache;
+use crate::plan::{Plan, Step};
 use crate::queries::find_port_conflict;
 
 /// The tasks of a service by slot, oldest attempt first.

@@ -7,8 +7,8 @@ use bulkhead_proto::object::{current_spec, rollback_target};
 use bulkhead_proto::wire::{Config, Kind, Secret, Service, ServiceSpec, Task};
 use bulkhead_raft::state::{Key, State};
 
-use super::plan::{Plan, Step};
 use super::{revision, update};
+use crate::plan::{Plan, Step};
 
 /// A replaced secret or config, and the id of its successor.
 #[derive(Debug, Clone, Copy)]

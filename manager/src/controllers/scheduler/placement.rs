@@ -15,7 +15,8 @@ use super::preemption::{self, Candidate, Preemptor};
 use super::ranking::NodeRanking;
 use super::reservations::{NodeIndex, Reservations};
 use super::volumes::{VolumeConstraint, VolumePlacements, has_volumes};
-use crate::controllers::orchestrator::{Plan, Step, can_overlap_when_moved};
+use crate::controllers::orchestrator::can_overlap_when_moved;
+use crate::plan::{Plan, Step};
 use crate::queries::spec_of;
 
 /// Maximum number of tasks that one pass changes, in several transactions. The next pass handles the rest

@@ -13,7 +13,8 @@ use super::cache::{SchedulerCache, id};
 use super::filter::{PlacementRequest, dynamic_reasons, filter_reasons};
 use super::node_info::{Adjustment, Id, NodeInfo};
 use super::reservations::{NodeIndex, Reservations};
-use crate::controllers::orchestrator::{Step, task};
+use crate::controllers::orchestrator::task;
+use crate::plan::Step;
 use crate::queries::spec_of;
 
 /// Maximum number of tasks that preempt others in one pass. The next pass continues and sees the results.

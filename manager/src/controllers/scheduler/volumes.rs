@@ -7,7 +7,7 @@ use bulkhead_proto::wire;
 use bulkhead_raft::state::State;
 use sha2::{Digest as _, Sha256};
 
-use crate::controllers::orchestrator::Step;
+use crate::plan::Step;
 
 /// The placeholder for the slot number in a volume name, as in Docker.
 pub(crate) const SLOT_PLACEHOLDER: &str = "{{.Task.Slot}}";

@@ -14,7 +14,7 @@ use prost::Message as _;
 
 use super::{KeyRing, KeyRingError, cluster_object_key};
 use crate::ca::{CaError, rotation};
-use crate::controllers::orchestrator::Step;
+use crate::plan::Step;
 use crate::queries;
 
 /// Bytes of values to re-encrypt per transaction. Leaves space for one more value of the maximum size.

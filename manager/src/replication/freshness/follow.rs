@@ -14,8 +14,8 @@ use tokio_util::sync::CancellationToken;
 
 use super::clocks::is_skewed;
 use super::{ClockMonitor, Freshness};
-use crate::api::status_error;
 use crate::replication::peers::Peers;
+use crate::status_error;
 
 /// The requests also carry clock readings, which expire after two seconds.
 const MAX_REQUEST_INTERVAL: Duration = Duration::from_secs(1);

@@ -11,7 +11,7 @@ use bulkhead_raft::state::{Key, State};
 use tokio_util::sync::CancellationToken;
 
 use crate::context::Context;
-use crate::controllers::orchestrator::Step;
+use crate::plan::Step;
 use crate::ticker::Ticker;
 
 /// Interval between checks of the readings. Each check that finds a change costs a log entry.

@@ -11,8 +11,9 @@ use tonic::Status;
 
 use super::watched::ManagerMonitor;
 use super::{LeaveError, MembershipAction, plan};
-use crate::api::status_error::{contention_error, failed_precondition, no_quorum, propose_error_status};
 use crate::context::Context;
+use crate::replication::proposer::propose_error_status;
+use crate::status_error::{contention_error, failed_precondition, no_quorum};
 use crate::ticker::Ticker;
 
 /// Interval for detecting changes that have no log entry, such as a member becoming reachable again.

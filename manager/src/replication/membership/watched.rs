@@ -8,7 +8,7 @@ use bulkhead_raft::Members;
 use bulkhead_raft::state::State;
 
 use super::{is_leaving, leave, managers};
-use crate::controllers::orchestrator::Step;
+use crate::plan::Step;
 
 /// Consecutive checks that a manager must miss to be marked as down. A new leader initially has no heartbeats
 /// from any manager.

@@ -5,7 +5,7 @@ use bulkhead_proto::{NodeId, limits, wire};
 
 use super::super::{removal, revision};
 use super::world::{SERVICE, World, update_state};
-use crate::controllers::orchestrator::Step;
+use crate::plan::Step;
 
 /// Returns a world with a service whose replicas are all running.
 pub(super) fn running(nodes: u8, replicas: u32) -> World {

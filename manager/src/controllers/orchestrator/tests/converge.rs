@@ -8,8 +8,8 @@ use proptest::prelude::*;
 
 use super::world::World;
 use crate::controllers::leader::{WorkQueue, pack};
-use crate::controllers::orchestrator::Step;
 use crate::controllers::scheduler::{self, SchedulerCache};
+use crate::plan::Step;
 
 #[derive(Debug, Clone)]
 enum Event {

@@ -9,8 +9,9 @@ use prost::Message as _;
 
 use super::super::{plan, revision, task};
 use crate::controllers::leader::{WorkQueue, pack};
-use crate::controllers::orchestrator::{DirtySlots, Step};
+use crate::controllers::orchestrator::DirtySlots;
 use crate::controllers::scheduler::SchedulerCache;
+use crate::plan::Step;
 use crate::queries::spec_of;
 
 pub(super) const SERVICE: [u8; 16] = [9; 16];

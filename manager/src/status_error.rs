@@ -4,8 +4,6 @@ use bulkhead_proto::Code;
 pub use bulkhead_proto::status_error::{code, error_status};
 use tonic::Status;
 
-use crate::replication::proposer::ProposeError;
-
 /// Formats an error with its chain of causes for the local log. Responses contain less detail.
 pub fn format_error_chain(error: &dyn std::error::Error) -> String {
     let causes = std::iter::successors(error.source(), |cause| cause.source());
@@ -35,27 +33,6 @@ pub(crate) fn invalid(message: impl AsRef<str>, hint: impl AsRef<str>) -> Status
 /// Returns an `Unavailable` status because there is no leader with a quorum. The caller may retry.
 pub(crate) fn no_quorum(message: impl AsRef<str>, hint: impl AsRef<str>) -> Status {
     error_status(Code::NoQuorum, tonic::Code::Unavailable, message, hint)
-}
-
-/// Converts a [`ProposeError`] to a status.
-pub fn propose_error_status(error: &ProposeError) -> Status {
-    let (code, hint) = match error {
-        ProposeError::NoLeader | ProposeError::TermOver => (
-            Code::NoQuorum,
-            "try again; `bulkhead cluster status` shows which managers are unreachable",
-        ),
-        ProposeError::Busy => (Code::Busy, "try again shortly"),
-        ProposeError::Full => (
-            Code::StorageFull,
-            "free some space in the leader's data directory",
-        ),
-        ProposeError::TooLarge { .. } => (Code::OverLimit, "reduce the size of the request"),
-        ProposeError::Unknown => (
-            Code::OutcomeUnknown,
-            "retry with the same request id, or check whether the change was applied",
-        ),
-    };
-    code.to_status(error.to_string(), hint)
 }
 
 /// Returns the status for a change that conflicted with concurrent changes on every attempt.
