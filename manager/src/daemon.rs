@@ -108,13 +108,11 @@ pub async fn run_on(
     config: Config,
     stop: CancellationToken,
 ) -> Result<(), DaemonError> {
-    let incoming = listen_local(&config.socket, hardening::DaemonKind::Manager).map_err(|error| {
-        let what = format!("cannot listen on the local socket {}", config.socket.display());
-        match error.kind() {
+    let incoming =
+        listen_local(&config.socket, hardening::DaemonKind::Manager).map_err(|error| match error.kind() {
             io::ErrorKind::AddrInUse => DaemonError::InUse(config.data.clone()),
-            _ => DaemonError::Configuration(anyhow::Error::new(error).context(what)),
-        }
-    })?;
+            _ => DaemonError::LocalSocket(config.socket.clone(), error),
+        })?;
     let (failed, mut failures) = mpsc::channel(4);
     let attempts = JoinAttempts::persistent(&machine.pending_join_path(), config.role);
     let daemon = Arc::new(ManagerDaemon {
@@ -343,7 +341,7 @@ impl ManagerDaemon {
             StopReason::Recover(order) => {
                 if let Err(error) = recover::rebuild(machine, &order, keys()?).await {
                     tracing::error!(
-                        error = format_error_chain(&*error),
+                        error = format_error_chain(&error),
                         "the recovery failed; this manager keeps its state"
                     );
                 }

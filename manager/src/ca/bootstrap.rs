@@ -1,8 +1,8 @@
 //! Bootstraps a cluster: creates the cluster object and the records of the first manager and operator.
 
-use bulkhead_identity::x509::authority::Authority;
+use bulkhead_identity::x509::authority::{Authority, IssueError};
 use bulkhead_identity::x509::csr::PublicKey;
-use bulkhead_platform::environment::{Entropy, millis, random};
+use bulkhead_platform::environment::{Entropy, EntropyError, millis, random};
 use bulkhead_proto::timeouts::Timeouts;
 use bulkhead_proto::wire::{
     Availability, Change, Cluster, ClusterSettings, Node, NodeDescription, NodeKey, NodeStatus,
@@ -10,9 +10,9 @@ use bulkhead_proto::wire::{
 use bulkhead_proto::{ClusterId, NodeId, Role, limits};
 use bulkhead_raft::state::{FEATURE_VERSION, State, create};
 
-use super::{Validity, issue_locally, names, node_template};
-use crate::keys::autolock;
-use crate::keys::key_ring::KeyRing;
+use super::{CaError, Validity, issue_locally, names, node_template};
+use crate::keys::autolock::{self, AutolockError};
+use crate::keys::key_ring::{KeyRing, KeyRingError};
 
 /// The first manager and operator of a new or restored cluster.
 #[derive(Debug)]
@@ -53,6 +53,21 @@ pub(crate) struct InitOptions {
     pub(crate) timeouts: Option<Timeouts>,
 }
 
+/// An error from creating the root, the key ring or the first records of a cluster.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum BootstrapError {
+    #[error(transparent)]
+    Entropy(#[from] EntropyError),
+    #[error(transparent)]
+    Root(#[from] IssueError),
+    #[error(transparent)]
+    KeyRing(#[from] KeyRingError),
+    #[error(transparent)]
+    Autolock(#[from] AutolockError),
+    #[error(transparent)]
+    Certificate(#[from] CaError),
+}
+
 impl InitialMembers {
     /// Returns the changes of a new cluster's first transaction. They hold the only copy of the root key,
     /// encrypted.
@@ -61,7 +76,7 @@ impl InitialMembers {
         options: InitOptions,
         now_ms: i64,
         entropy: &dyn Entropy,
-    ) -> anyhow::Result<Vec<Change>> {
+    ) -> Result<Vec<Change>, BootstrapError> {
         let ring = &self.ring;
         let id = ClusterId::from_bytes(random(entropy)?);
         let root = Authority::generate(id, now_ms)?;
@@ -95,11 +110,16 @@ impl InitialMembers {
 
     /// Returns the initial members' records, with certificates from this cluster's root and names that are
     /// free in `state`.
-    pub(crate) fn records(&self, state: &State, cluster: &Cluster, now_ms: i64) -> anyhow::Result<Vec<Node>> {
+    pub(crate) fn records(
+        &self,
+        state: &State,
+        cluster: &Cluster,
+        now_ms: i64,
+    ) -> Result<Vec<Node>, BootstrapError> {
         let admit = |node, role, name, key| {
             let order = node_template(cluster, node, role, key, Validity::of_role(role, cluster, now_ms))?;
             let signed = issue_locally(&self.ring, cluster, &order)?;
-            anyhow::Ok(record(node, role, name, signed, now_ms))
+            Ok::<_, CaError>(record(node, role, name, signed, now_ms))
         };
         let name = names::name_for_machine(state, &self.name, &self.description, Role::Manager);
         let mut nodes = vec![Node {

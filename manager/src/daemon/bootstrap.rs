@@ -7,7 +7,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::Context as _;
 use bulkhead_identity::backup::BackupError;
 use bulkhead_identity::key_file::{KeyFile, ManagerPart, StandbyRecord};
 use bulkhead_identity::keys::recovery_key::RecoveryKey;
@@ -22,6 +21,7 @@ use tokio::time::timeout;
 use tonic::{Status, Streaming};
 
 use super::environment::describe_host;
+use super::error::StartClusterError;
 use super::member::Member;
 use super::stage::{Stage, StageGuard};
 use super::{ManagerDaemon, election_timeout, voting};
@@ -52,7 +52,7 @@ impl Bootstrap {
         name: String,
         addresses: StandbyRecord,
         operator: Option<FirstOperator>,
-    ) -> anyhow::Result<Self> {
+    ) -> Result<Self, StartClusterError> {
         let machine = &program.machine;
         let key = Key::generate()?;
         let part = machine.new_part(MemberId(0), 0, addresses)?;
@@ -78,7 +78,7 @@ impl Bootstrap {
         entering: StageGuard,
         options: InitOptions,
         actor: &str,
-    ) -> anyhow::Result<InitResponse> {
+    ) -> Result<InitResponse, StartClusterError> {
         let (entropy, now) = (
             &*self.program.machine.entropy,
             self.program.machine.clock.now_ms(),
@@ -109,12 +109,12 @@ impl Bootstrap {
         backup: Backup,
         forget: &[String],
         actor: &str,
-    ) -> anyhow::Result<RestoreResponse> {
+    ) -> Result<RestoreResponse, StartClusterError> {
         self.initial_members.ring = self.initial_members.ring.with_keys(backup.keys);
         let ring = &self.initial_members.ring;
         let now_ms = self.program.machine.clock.now_ms();
         let before = backup.state.cluster();
-        let before = before.context("the backup contains no cluster")?;
+        let before = before.ok_or(StartClusterError::EmptyBackup)?;
         let mut cluster = restore::with_local_root(before, ring, now_ms)?;
         cluster.key_ring = ring.with_envelopes_for(before, ring.node(), &ring.public())?;
         let options = new_epoch::NewEpochOptions {
@@ -151,7 +151,7 @@ impl Bootstrap {
         mut self,
         entering: StageGuard,
         state: State,
-    ) -> anyhow::Result<(Arc<Member>, Option<EnrollResponse>)> {
+    ) -> Result<(Arc<Member>, Option<EnrollResponse>), StartClusterError> {
         let machine = &self.program.machine;
         let ring = &self.initial_members.ring;
         let operator = self.initial_members.operator.as_ref();
@@ -159,7 +159,7 @@ impl Bootstrap {
             .map(|first| ca::enrollment_response(&state, first.node, &first.key))
             .transpose()?;
         let own = ca::enrollment_response(&state, ring.node(), &self.initial_members.key)?;
-        let cluster = state.cluster().context("the initial state contains no cluster")?;
+        let cluster = state.cluster().ok_or(StartClusterError::EmptyInitialState)?;
         let mut keys = KeyFile {
             credentials: Arc::new(Credentials {
                 key: self.key,
@@ -186,10 +186,13 @@ impl Bootstrap {
                 SELF_ELECTION_TIMEOUT,
                 leadership.wait_for(|now| now.leading.is_some()),
             );
-            elected.await.context("the manager did not elect itself")??;
+            elected
+                .await
+                .map_err(StartClusterError::NotElected)?
+                .map_err(|_| StartClusterError::ReplicaStopped)?;
             voting::become_voter(&member).await;
             member.wait_until_fresh().await;
-            anyhow::Ok(member)
+            Ok::<_, StartClusterError>(member)
         };
         let member = started.await.inspect_err(|_| {
             // No credentials were handed out yet, so nothing is lost. If a removal fails, the next attempt

@@ -15,6 +15,7 @@ use bulkhead_raft::Members;
 use tokio::time::{Instant, timeout};
 use tonic::transport::Channel;
 
+use super::error::MaintenanceError;
 use super::key_store::KeyStore;
 use crate::status_error::format_error_chain;
 
@@ -72,12 +73,12 @@ pub(super) fn channels(identity: &Identity, managers: Vec<ManagerTarget>) -> Vec
 }
 
 /// Tries each manager in turn. Returns the first successful response, or the last error.
-pub(super) async fn try_each<T, E: Into<anyhow::Error>, F: Future<Output = Result<T, E>>>(
+pub(super) async fn try_each<T, E: Into<MaintenanceError>, F: Future<Output = Result<T, E>>>(
     managers: Vec<Channel>,
     attempt_timeout: Duration,
     call: impl Fn(Channel) -> F,
-) -> anyhow::Result<T> {
-    let mut last = anyhow::anyhow!("no manager responded");
+) -> Result<T, MaintenanceError> {
+    let mut last = MaintenanceError::NoResponse;
     for manager in managers {
         match timeout(attempt_timeout, call(manager)).await {
             Ok(Ok(response)) => return Ok(response),

@@ -15,9 +15,11 @@ use bulkhead_identity::peers::manager_directory::TrustedManagers;
 use bulkhead_proto::wire::{Availability, Node, Role as WireRole, StandbyHeartbeatRequest};
 
 use super::client::{RENEWAL_TIMEOUT, channels, trusted_targets, try_each};
+use super::error::MaintenanceError;
 use super::member::Member;
 use super::{StopReason, standby, voting};
 use crate::ca;
+use crate::status_error::format_error_chain;
 use crate::ticker::Ticker;
 
 /// Interval between checks for a pending demotion.
@@ -35,15 +37,17 @@ pub(super) async fn follow(member: Arc<Member>) {
             DemotionStep::Nothing => Ok(()),
             DemotionStep::Prepare => prepare(&member, &mut pending).await,
             // The leader accepts the request or returns the reason why not.
-            DemotionStep::Leave => voting::request_leave(&member).await.map_err(anyhow::Error::from),
+            DemotionStep::Leave => voting::request_leave(&member)
+                .await
+                .map_err(MaintenanceError::from),
             DemotionStep::PollRole => poll_role(&member).await,
             DemotionStep::Cancel => {
-                std::fs::remove_file(member.machine.standby_key_file_path()).map_err(anyhow::Error::from)
+                std::fs::remove_file(member.machine.standby_key_file_path()).map_err(MaintenanceError::from)
             }
         };
         if let Err(error) = done {
             tracing::warn!(
-                error = format!("{error:#}"),
+                error = format_error_chain(&error),
                 "this manager is being demoted to a standby, but cannot complete that yet"
             );
         }
@@ -80,7 +84,7 @@ fn decide(record: Option<&Node>, prepared: bool) -> DemotionStep {
 
 /// Obtains a standby certificate. Reuses the same request until the response is on disk, so that lost
 /// responses do not add keys to this node's record.
-async fn prepare(member: &Member, pending: &mut Option<Renewal>) -> anyhow::Result<()> {
+async fn prepare(member: &Member, pending: &mut Option<Renewal>) -> Result<(), MaintenanceError> {
     let renewal = match pending {
         Some(renewal) => renewal,
         None => pending.insert(Renewal::new(&*member.entropy)?.with_role(WireRole::Standby)),
@@ -88,7 +92,7 @@ async fn prepare(member: &Member, pending: &mut Option<Renewal>) -> anyhow::Resu
     let credentials = try_each(member.signers(), RENEWAL_TIMEOUT, |manager| renewal.send(manager)).await;
     let credentials = credentials.inspect_err(|error| {
         // The key may be the cause, so use a new one for the next request.
-        if let Some(RenewError::Rpc(status)) = error.downcast_ref()
+        if let MaintenanceError::Renew(RenewError::Rpc(status)) = error
             && status.code() == tonic::Code::PermissionDenied
         {
             *pending = None;
@@ -112,7 +116,7 @@ async fn prepare(member: &Member, pending: &mut Option<Renewal>) -> anyhow::Resu
 
 /// Polls this node's role with its standby credentials. Gets no response if it restarts while the other
 /// managers are down.
-async fn poll_role(member: &Member) -> anyhow::Result<()> {
+async fn poll_role(member: &Member) -> Result<(), MaintenanceError> {
     let keys = KeyFile::load(&member.machine.standby_key_file_path());
     if let Err(StoreError::Corrupt { .. }) = keys {
         // The certificate is requested again if the demotion is still pending.

@@ -6,7 +6,6 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::{fmt, io};
 
-use anyhow::{Context as _, anyhow};
 use bulkhead_identity::key_file::{ManagerPart, StandbyRecord};
 use bulkhead_platform::environment::{Clock, Entropy, EntropyError, SystemClock, SystemEntropy, random};
 use bulkhead_platform::locked_memory::LockedMemory;
@@ -19,7 +18,7 @@ use bulkhead_raft::state::{FEATURE_VERSION, State};
 use bulkhead_raft::store::Store;
 use bulkhead_raft::{Member, Replica, Timing, log_store};
 
-use super::error::DaemonError;
+use super::error::{DaemonError, StartClusterError};
 use crate::keys::key_ring::KeyRing;
 
 /// Callback that is invoked with each replica that starts.
@@ -105,16 +104,16 @@ impl ManagerEnvironment {
         part: &mut ManagerPart,
         node: NodeId,
         state: State,
-    ) -> anyhow::Result<()> {
-        let record = state.node(node).context("the state does not list this manager")?;
+    ) -> Result<(), StartClusterError> {
+        let record = state.node(node).ok_or(StartClusterError::NotListed)?;
         part.member = MemberId(record.member_id);
-        part.epoch = state.cluster().context("the state has no cluster")?.epoch;
+        part.epoch = state.cluster().ok_or(StartClusterError::NoCluster)?.epoch;
         part.store_created = true;
         self.remove_store(part.epoch)?;
         let store = self.store(part);
         let address = part.advertise.clone();
-        let plant = move || Ok(store.create_from_state(&state, Member { node, address }));
-        Ok(self.blocking.run(plant).await??)
+        let create = move || Ok(store.create_from_state(&state, Member { node, address }));
+        Ok(self.blocking.run(create).await??)
     }
 
     /// Removes the store of an epoch, if there is one.
@@ -215,10 +214,7 @@ impl ManagerEnvironment {
 
     /// Returns the error for a key file that belongs to a worker or an operator.
     pub(super) fn not_a_manager(&self) -> DaemonError {
-        let data = self.data.display();
-        DaemonError::Configuration(anyhow!(
-            "the key file in {data} is not a manager's; use another --data"
-        ))
+        DaemonError::WrongRole(self.data.clone())
     }
 }
 
@@ -231,11 +227,7 @@ pub(super) fn addresses_of(part: &ManagerPart) -> StandbyRecord {
 
 /// Returns the error for an I/O failure on the data directory or a path in it.
 pub(super) fn disk_error(path: &Path, error: io::Error) -> DaemonError {
-    let path = path.display();
-    let error = anyhow!(error);
-    DaemonError::Disk(error.context(format!(
-        "cannot use the data directory {path}; check that it exists and is owned by the daemon's user"
-    )))
+    DaemonError::DataDirectory(path.to_owned(), error)
 }
 
 /// Describes this host for `node inspect`. The description is not used for authorization.

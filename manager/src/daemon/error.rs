@@ -1,22 +1,44 @@
-//! The errors with which a manager exits, and their exit codes.
+//! The errors of the manager daemon, and the exit codes of the fatal ones.
 
+use std::io;
 use std::path::PathBuf;
 
+use bulkhead_identity::enrollment::reenroll::RenewError;
 use bulkhead_identity::key_file::StoreError;
-use bulkhead_identity::{CredentialsError, KeyError};
+use bulkhead_identity::x509::bundle::RootError;
+use bulkhead_identity::x509::csr::CsrError;
+use bulkhead_identity::{BundleError, CredentialsError, KeyError, ProfileError};
 use bulkhead_platform::environment::EntropyError;
 use bulkhead_raft::log_store::OpenError;
+use bulkhead_raft::store::OfflineError;
 use bulkhead_raft::{FatalError, StartError};
+use tokio::time::error::Elapsed;
+use tonic::Status;
+
+use crate::ca::CaError;
+use crate::ca::bootstrap::BootstrapError;
+use crate::images::BlobError;
+use crate::keys::key_ring::KeyRingError;
+use crate::recovery::new_epoch::NewEpochError;
 
 /// A fatal error of the manager daemon. Each maps to an exit code from sysexits(3).
 #[derive(Debug, thiserror::Error)]
 pub enum DaemonError {
     /// The data directory, or a file in it, cannot be used.
-    #[error(transparent)]
-    Disk(anyhow::Error),
-    /// The configuration is unusable: a socket, an address, or a data directory of another role.
-    #[error(transparent)]
-    Configuration(anyhow::Error),
+    #[error("cannot use the data directory {0}; check that it exists and is owned by the daemon's user")]
+    DataDirectory(PathBuf, #[source] io::Error),
+    /// The image store cannot be opened.
+    #[error("cannot use the image store {0}")]
+    ImageStore(PathBuf, #[source] BlobError),
+    /// The local socket cannot be bound.
+    #[error("cannot listen on the local socket {0}")]
+    LocalSocket(PathBuf, #[source] io::Error),
+    /// The listen address cannot be bound.
+    #[error("cannot listen on {0}; check that it is a local address and not in use")]
+    Listen(String, #[source] io::Error),
+    /// The data directory belongs to a node with another role.
+    #[error("the key file in {0} is not a manager's; use another --data")]
+    WrongRole(PathBuf),
     /// Another process holds the data directory.
     #[error("the data directory {0} is in use by another process; stop it, or use another --data")]
     InUse(PathBuf),
@@ -67,14 +89,102 @@ impl DaemonError {
         match self {
             Self::InUse(_) | Self::Replica(StartError::Log(OpenError::Locked { .. })) => BUSY,
             Self::Replica(StartError::Log(OpenError::Io { .. }) | StartError::Snapshot(_)) => IO,
-            Self::Disk(_) | Self::Stopped(FatalError::Store(_)) => IO,
+            Self::DataDirectory(..) | Self::ImageStore(..) | Self::Stopped(FatalError::Store(_)) => IO,
             Self::Replica(StartError::Log(_))
             | Self::Lost { .. }
             | Self::Keys(StoreError::Corrupt { .. }) => DATA,
             Self::Replica(_) | Self::Stopped(_) | Self::TaskExited(_) | Self::Key(_) | Self::Entropy(_) => {
                 SOFTWARE
             }
-            Self::Configuration(_) | Self::Keys(_) | Self::Credentials(_) => CONFIGURATION,
+            Self::LocalSocket(..)
+            | Self::Listen(..)
+            | Self::WrongRole(_)
+            | Self::Keys(_)
+            | Self::Credentials(_) => CONFIGURATION,
         }
     }
+}
+
+/// An error from creating, restoring or recovering a cluster with this manager as its only voter.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum StartClusterError {
+    #[error("the backup contains no cluster")]
+    EmptyBackup,
+    #[error("the initial state contains no cluster")]
+    EmptyInitialState,
+    #[error("the state has no cluster")]
+    NoCluster,
+    #[error("the state does not list this manager")]
+    NotListed,
+    #[error("this manager has no cluster state yet")]
+    NotReplicated,
+    #[error("the cluster no longer lists this manager")]
+    Removed,
+    #[error("this manager is in quarantine")]
+    Quarantined,
+    #[error("the key file is not a manager's")]
+    WrongRole,
+    #[error("this manager cannot decrypt the key ring: secrets and the root's key would be lost")]
+    CannotDecrypt(#[source] KeyRingError),
+    #[error("the manager did not elect itself")]
+    NotElected(#[source] Elapsed),
+    #[error("the replica stopped")]
+    ReplicaStopped,
+    #[error(transparent)]
+    Enrollment(#[from] Status),
+    #[error(transparent)]
+    Bootstrap(#[from] BootstrapError),
+    #[error(transparent)]
+    NewEpoch(#[from] NewEpochError),
+    #[error(transparent)]
+    Ca(#[from] CaError),
+    #[error(transparent)]
+    KeyRing(#[from] KeyRingError),
+    #[error(transparent)]
+    Key(#[from] KeyError),
+    #[error(transparent)]
+    PublicKey(#[from] CsrError),
+    #[error(transparent)]
+    Certificate(#[from] ProfileError),
+    #[error(transparent)]
+    Bundle(#[from] BundleError),
+    #[error(transparent)]
+    Entropy(#[from] EntropyError),
+    #[error(transparent)]
+    KeyFile(#[from] StoreError),
+    #[error(transparent)]
+    Store(#[from] OfflineError),
+    #[error(transparent)]
+    Io(#[from] io::Error),
+    #[error(transparent)]
+    Daemon(#[from] DaemonError),
+}
+
+/// An error from a background task that maintains this node's keys, role or membership. The task retries.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum MaintenanceError {
+    #[error("no manager responded")]
+    NoResponse,
+    #[error(transparent)]
+    Rpc(#[from] Status),
+    #[error(transparent)]
+    Renew(#[from] RenewError),
+    #[error(transparent)]
+    KeyRing(#[from] KeyRingError),
+    #[error(transparent)]
+    Key(#[from] KeyError),
+    #[error(transparent)]
+    Credentials(#[from] CredentialsError),
+    #[error(transparent)]
+    Root(#[from] RootError),
+    #[error(transparent)]
+    Bundle(#[from] BundleError),
+    #[error(transparent)]
+    Entropy(#[from] EntropyError),
+    #[error(transparent)]
+    KeyFile(#[from] StoreError),
+    #[error(transparent)]
+    Io(#[from] io::Error),
+    #[error(transparent)]
+    Daemon(#[from] DaemonError),
 }

@@ -18,6 +18,7 @@ use tonic::{Request, Response, Status, Streaming, async_trait};
 use zeroize::Zeroizing;
 
 use super::bootstrap::{self, Bootstrap};
+use super::error::StartClusterError;
 use super::join::{self, PROGRESS_CAPACITY};
 use super::key_store::KeyStore;
 use super::stage::Stage;
@@ -104,11 +105,11 @@ impl local_server::Local for LocalService {
             autolock: request.autolock,
             timeouts: Some(timeouts),
         };
-        let failed = |error: anyhow::Error| {
-            tracing::error!(error = format!("{error:#}"), "failed to create the cluster");
+        let failed = |error: StartClusterError| {
+            tracing::error!(error = format_error_chain(&error), "failed to create the cluster");
             failed_precondition(
                 Code::CannotListen,
-                format!("failed to create the cluster: {error:#}"),
+                format!("failed to create the cluster: {}", format_error_chain(&error)),
                 "fix the error and try again; the failed attempt was cleaned up",
             )
         };

@@ -17,7 +17,7 @@ use bulkhead_raft::state::Stored;
 use tokio::time::{Instant, timeout};
 
 use super::client::{self, ISOLATION_TIMEOUT, RENEWAL_TIMEOUT, try_each};
-use super::error::DaemonError;
+use super::error::{DaemonError, MaintenanceError};
 use super::member::Member;
 use crate::ca::{self, trust};
 use crate::keys::autolock;
@@ -72,13 +72,13 @@ async fn renew(member: &Member) -> bool {
             .bundle
             .clone()
             .with_previous_root(current.bundle.previous_root())?;
-        anyhow::Ok(key_store.renew(new.with_bundle(bundle).with_rollover_from(&current)?)?)
+        Ok::<_, MaintenanceError>(key_store.renew(new.with_bundle(bundle).with_rollover_from(&current)?)?)
     };
     let renewed = renewed.await;
     match &renewed {
         Ok(()) => tracing::info!(target: "audit", node = %member.node, "certificate renewed"),
         Err(error) => tracing::warn!(
-            error = format_error_chain(&**error),
+            error = format_error_chain(error),
             "failed to renew the certificate"
         ),
     }
@@ -116,7 +116,7 @@ pub(super) async fn follow_trust(member: Arc<Member>) {
                 match sync_trust(&member, cluster).await {
                     Ok(left) => behind = left,
                     Err(error) => tracing::warn!(
-                        error = format_error_chain(&*error),
+                        error = format_error_chain(&error),
                         "failed to update the roots, certificate or unlock key"
                     ),
                 }
@@ -137,7 +137,7 @@ pub(super) async fn follow_trust(member: Arc<Member>) {
 
 /// Applies the cluster's trust and autolock settings once. Returns whether this manager is behind: it needs a
 /// certificate from the signing root, and no manager accepts its current one.
-async fn sync_trust(member: &Member, cluster: &Cluster) -> anyhow::Result<bool> {
+async fn sync_trust(member: &Member, cluster: &Cluster) -> Result<bool, MaintenanceError> {
     let due = || {
         trust::with_trust_config(cluster, |roots| {
             next_action(&member.key_store.identity.current(), roots)
@@ -213,7 +213,7 @@ pub(super) async fn reseal_on_request(member: Arc<Member>) {
                 member.update_own_record(|node| node.resealed = requested).await;
             }
             Some(Ok(Err(error))) => tracing::warn!(
-                error = format_error_chain(&*error),
+                error = format_error_chain(&error),
                 "failed to re-encrypt the store"
             ),
             Some(Err(_)) => tracing::info!("the store is not re-encrypted yet"),
@@ -235,7 +235,7 @@ fn pending_reseal(member: &Member) -> Option<u32> {
 
 /// Rotates the data key: saves a new key next to the previous one, then re-encrypts the store. Resumes an
 /// unfinished rotation with its key. Discards the previous key once nothing on disk needs it.
-async fn reseal(member: &Member) -> anyhow::Result<()> {
+async fn reseal(member: &Member) -> Result<(), MaintenanceError> {
     if !has_previous_data_key(member) {
         let key = member.machine.new_key()?;
         update_part(member, |part| {

@@ -5,7 +5,6 @@ use std::ops::Deref;
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::Context as _;
 use bulkhead_identity::LocalConnection;
 use bulkhead_identity::key_file::{KeyFile, ManagerPart, StandbyRecord};
 use bulkhead_identity::tls::{self, ExpectedServer};
@@ -167,13 +166,11 @@ impl Member {
             observe(replica.clone());
         }
         let address = &part.listen;
-        let busy = || format!("cannot listen on {address}; check that it is a local address and not in use");
-        let listener = Listener::bind(address).await.with_context(busy);
-        let listener = listener.map_err(DaemonError::Configuration)?;
+        let listener = Listener::bind(address).await;
+        let listener = listener.map_err(|error| DaemonError::Listen(address.clone(), error))?;
         let peers = Peers::new(replica.clone(), dialer);
-        let broken = || format!("cannot use the image store {}", machine.images_path().display());
-        let registry = Registry::open(&machine.images_path(), Arc::new(peers.clone())).with_context(broken);
-        let registry = registry.map_err(DaemonError::Disk)?;
+        let registry = Registry::open(&machine.images_path(), Arc::new(peers.clone()));
+        let registry = registry.map_err(|error| DaemonError::ImageStore(machine.images_path(), error))?;
 
         let key_ring = machine.key_ring(identity.subject().node, &part);
         let stop = CancellationToken::new();

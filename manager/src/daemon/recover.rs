@@ -7,7 +7,6 @@
 
 use std::time::Duration;
 
-use anyhow::Context as _;
 use bulkhead_identity::key_file::KeyFile;
 use bulkhead_proto::Code;
 use bulkhead_proto::wire::RecoverySummary;
@@ -18,10 +17,11 @@ use tokio::time::{Instant, sleep};
 use tonic::Status;
 
 use super::environment::ManagerEnvironment;
+use super::error::StartClusterError;
 use super::member::{LOG_LOCK_RETRY_INTERVAL, LOG_LOCK_TIMEOUT, Member};
 use crate::keys::key_ring::KeyRing;
-use crate::recovery::new_epoch::{self, ForgetNodeError};
-use crate::status_error::failed_precondition;
+use crate::recovery::new_epoch::{self, ForgetNodeError, NewEpochError};
+use crate::status_error::{failed_precondition, format_error_chain};
 
 /// Minimum time without a quorum before recovery is allowed. A live quorum is reached within two seconds,
 /// including elections.
@@ -54,17 +54,21 @@ pub(super) fn preview(member: &Member, options: &RecoveryOptions) -> Result<Reco
 }
 
 /// Converts a recovery or restore failure to a status for the client.
-pub(super) fn recovery_error(error: anyhow::Error) -> Status {
-    let (code, hint) = match error.downcast_ref::<ForgetNodeError>() {
-        Some(ForgetNodeError::Unknown(_) | ForgetNodeError::Kept(_)) => (
+pub(super) fn recovery_error(error: StartClusterError) -> Status {
+    let (code, hint) = match &error {
+        StartClusterError::NewEpoch(NewEpochError::Forget(
+            ForgetNodeError::Unknown(_) | ForgetNodeError::Kept(_),
+        )) => (
             Code::UnknownReference,
             "specify nodes and operators by their listed names or full ids",
         ),
-        Some(ForgetNodeError::Ambiguous(..)) => (Code::Ambiguous, "specify the full id"),
+        StartClusterError::NewEpoch(NewEpochError::Forget(ForgetNodeError::Ambiguous(..))) => {
+            (Code::Ambiguous, "specify the full id")
+        }
         _ => (Code::Internal, "see this manager's log"),
     };
-    tracing::error!(error = format!("{error:#}"), "failed to start a new epoch");
-    failed_precondition(code, format!("{error:#}"), hint)
+    tracing::error!(error = format_error_chain(&error), "failed to start a new epoch");
+    failed_precondition(code, format_error_chain(&error), hint)
 }
 
 fn plan_recovery(
@@ -72,14 +76,15 @@ fn plan_recovery(
     ring: &KeyRing,
     state: &State,
     options: &RecoveryOptions,
-) -> anyhow::Result<new_epoch::NewEpoch> {
+) -> Result<new_epoch::NewEpoch, StartClusterError> {
     let cluster = state.cluster();
     let own = state.node(ring.node()).cloned();
-    let cluster = cluster.context("this manager has no cluster state yet")?;
-    let mut own = own.context("the cluster no longer lists this manager")?;
-    anyhow::ensure!(own.quarantined_at == 0, "this manager is in quarantine");
-    let closed = "this manager cannot decrypt the key ring: secrets and the root's key would be lost";
-    own.decrypted_epoch = ring.newest(cluster).context(closed)?;
+    let cluster = cluster.ok_or(StartClusterError::NotReplicated)?;
+    let mut own = own.ok_or(StartClusterError::Removed)?;
+    if own.quarantined_at != 0 {
+        return Err(StartClusterError::Quarantined);
+    }
+    own.decrypted_epoch = ring.newest(cluster).map_err(StartClusterError::CannotDecrypt)?;
     own.envelope_key = ring.public().to_vec();
     let options = new_epoch::NewEpochOptions {
         keep: Some(ring.node()),
@@ -88,7 +93,7 @@ fn plan_recovery(
         now_ms,
         actor: &options.actor,
     };
-    new_epoch::start_new_epoch(state, options, |_| Ok(vec![own]))
+    Ok(new_epoch::start_new_epoch(state, options, |_| Ok(vec![own]))?)
 }
 
 /// Replaces the stopped member's store with one of the next epoch. Changes nothing on failure.
@@ -96,9 +101,9 @@ pub(super) async fn rebuild(
     machine: &ManagerEnvironment,
     options: &RecoveryOptions,
     mut keys: KeyFile,
-) -> anyhow::Result<()> {
+) -> Result<(), StartClusterError> {
     let node = keys.subject().node;
-    let before = keys.manager.take().context("the key file is not a manager's")?;
+    let before = keys.manager.take().ok_or(StartClusterError::WrongRole)?;
     // Log readers of the member that just stopped may hold the lock briefly.
     let until = Instant::now() + LOG_LOCK_TIMEOUT;
     let contents = loop {

@@ -23,7 +23,7 @@ use tonic::transport::Channel;
 
 use super::client::{self, ISOLATION_TIMEOUT, ManagerTarget, RENEWAL_TIMEOUT, try_each};
 use super::environment::{ManagerEnvironment, disk_error};
-use super::error::DaemonError;
+use super::error::{DaemonError, MaintenanceError};
 use super::key_store::KeyStore;
 use crate::status_error::format_error_chain;
 
@@ -86,7 +86,7 @@ impl Standby {
                         Err(error) => {
                             tries_from = now + RETRY_DELAY;
                             tracing::warn!(
-                                error = format_error_chain(&*error),
+                                error = format_error_chain(&error),
                                 "this standby failed to update its roots, renew its certificate, or complete its promotion"
                             );
                         }
@@ -158,7 +158,7 @@ impl Standby {
         &self,
         response: &StandbyHeartbeatResponse,
         may_request: bool,
-    ) -> anyhow::Result<Option<KeyFile>> {
+    ) -> Result<Option<KeyFile>, MaintenanceError> {
         let key_store = &self.key_store;
         let node = self.key_store.identity.subject().node;
         let managers = &response.managers;

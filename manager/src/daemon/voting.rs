@@ -13,6 +13,7 @@ use tokio::time::{Instant, sleep, timeout};
 use tonic::Status;
 
 use super::client::{channels, try_each};
+use super::error::MaintenanceError;
 use super::member::Member;
 use crate::replication::membership::gate;
 use crate::replication::peers;
@@ -72,7 +73,7 @@ async fn advance(member: &Member) -> bool {
 }
 
 /// Asks each other manager in turn for key ring envelopes and for Raft membership.
-async fn request_join(member: &Member) -> anyhow::Result<()> {
+async fn request_join(member: &Member) -> Result<(), MaintenanceError> {
     let register = &wire::RegisterEnvelopeKeyRequest {
         public_key: member.key_ring.public().to_vec(),
         request_id: random::<16>(&*member.entropy)?.to_vec(),

@@ -11,9 +11,10 @@ use bulkhead_platform::environment::millis;
 use bulkhead_proto::selector::Selector;
 use bulkhead_proto::wire::{self, Change, Cluster, Node, Transaction};
 use bulkhead_proto::{NodeId, limits};
-use bulkhead_raft::state::{State, create, delete, replace};
+use bulkhead_raft::state::{FatalApplyError, State, create, delete, replace};
 use prost::Message as _;
 
+use crate::ca::bootstrap::BootstrapError;
 use crate::controllers::orchestrator::removal;
 use crate::queries;
 
@@ -62,6 +63,19 @@ pub(crate) enum ForgetNodeError {
     Kept(String),
 }
 
+/// An error from computing the first state of an epoch.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum NewEpochError {
+    #[error(transparent)]
+    Forget(#[from] ForgetNodeError),
+    #[error(transparent)]
+    InitialMembers(#[from] BootstrapError),
+    #[error(transparent)]
+    Apply(#[from] FatalApplyError),
+    #[error("the cluster state rejects the change: {0}")]
+    Rejected(String),
+}
+
 /// Starts a new epoch. `initial_members` receives the state after the removals, and returns the records of
 /// the manager and of any other nodes to create.
 ///
@@ -71,15 +85,17 @@ pub(crate) enum ForgetNodeError {
 pub(crate) fn start_new_epoch(
     from: &State,
     options: NewEpochOptions<'_>,
-    initial_members: impl FnOnce(&State) -> anyhow::Result<Vec<Node>>,
-) -> anyhow::Result<NewEpoch> {
+    initial_members: impl FnOnce(&State) -> Result<Vec<Node>, BootstrapError>,
+) -> Result<NewEpoch, NewEpochError> {
     let is_kept = |node: &Node| options.keep.is_some_and(|keep| node.id == keep.as_bytes());
     let mut forgotten = Vec::new();
     let mut changes = Vec::new();
     for selector in options.forget {
         let named = find(from, selector)?;
         for node in [named].into_iter().chain(from.by_id(&named.companion_id)) {
-            anyhow::ensure!(!is_kept(node), ForgetNodeError::Kept(selector.clone()));
+            if is_kept(node) {
+                return Err(ForgetNodeError::Kept(selector.clone()).into());
+            }
             if !node.role().is_raft_member() {
                 changes.extend(removal::remove_node(from, id(node), options.now_ms));
             }
@@ -135,11 +151,11 @@ pub(crate) fn start_new_epoch(
 }
 
 /// Applies a transaction to a state that no replica holds yet. A rejection is an error.
-pub(crate) fn apply(state: &mut State, index: u64, transaction: &Transaction) -> anyhow::Result<()> {
+pub(crate) fn apply(state: &mut State, index: u64, transaction: &Transaction) -> Result<(), NewEpochError> {
     let applied = state.apply(index, 0, &transaction.encode_to_vec())?;
     match applied.outcome.rejection {
         None => Ok(()),
-        Some(rejection) => anyhow::bail!("the cluster state rejects the change: {}", rejection.detail),
+        Some(rejection) => Err(NewEpochError::Rejected(rejection.detail)),
     }
 }
 
@@ -251,7 +267,7 @@ mod tests {
         founded.state.node(founded.node).expect("listed").clone()
     }
 
-    fn recovered(founded: &InitialCluster, forget: &[&str]) -> anyhow::Result<NewEpoch> {
+    fn recovered(founded: &InitialCluster, forget: &[&str]) -> Result<NewEpoch, NewEpochError> {
         let forget: Vec<String> = forget.iter().map(|name| (*name).to_owned()).collect();
         start_new_epoch(&founded.state, epoch_options(founded, &forget), |_| {
             Ok(vec![own(founded)])
@@ -322,9 +338,13 @@ mod tests {
     #[test]
     fn forgetting_unknown_or_recovering_node_fails() {
         let founded = fixture();
-        let refused = |name| recovered(&founded, &[name]).expect_err("refused").downcast();
-        assert!(matches!(refused("worker-9"), Ok(ForgetNodeError::Unknown(name)) if name == "worker-9"));
-        assert!(matches!(refused("manager-1"), Ok(ForgetNodeError::Kept(name)) if name == "manager-1"));
+        let refused = |name| recovered(&founded, &[name]).expect_err("refused");
+        assert!(
+            matches!(refused("worker-9"), NewEpochError::Forget(ForgetNodeError::Unknown(name)) if name == "worker-9")
+        );
+        assert!(
+            matches!(refused("manager-1"), NewEpochError::Forget(ForgetNodeError::Kept(name)) if name == "manager-1")
+        );
     }
 
     #[test]
