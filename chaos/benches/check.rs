@@ -15,16 +15,15 @@ const CLIENTS: u64 = 8;
 fn history() -> Vec<Operation> {
     let (mut value, mut index) = (None, 0);
     let operation = |number: u64| {
-        let action = match number.is_multiple_of(3) {
-            true => {
-                let action = Action::Swap {
-                    from: value,
-                    to: number,
-                };
-                (value, index) = (Some(number), number);
-                action
-            }
-            false => Action::Read { value },
+        let action = if number.is_multiple_of(3) {
+            let action = Action::Swap {
+                from: value,
+                to: number,
+            };
+            (value, index) = (Some(number), number);
+            action
+        } else {
+            Action::Read { value }
         };
         Operation {
             called: 10 * number,

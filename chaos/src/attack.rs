@@ -37,8 +37,8 @@ pub(crate) enum Outcome {
 
 impl From<Option<Rejection>> for Outcome {
     /// Treats an attack that got no error as ignored. The caller checks for its effect.
-    fn from(refused: Option<Rejection>) -> Self {
-        Self::Blocked(refused.unwrap_or(Rejection::Ignored))
+    fn from(rejection: Option<Rejection>) -> Self {
+        Self::Blocked(rejection.unwrap_or(Rejection::Ignored))
     }
 }
 
@@ -46,8 +46,8 @@ impl Outcome {
     /// Combines the responses of all managers. The attack counts as rejected only if all rejected it, and as
     /// ignored otherwise.
     fn from_responses(responses: Vec<Result<(), Rejection>>) -> Self {
-        let refused: Option<Vec<Rejection>> = responses.into_iter().map(Result::err).collect();
-        refused.and_then(|all| all.first().copied()).into()
+        let rejections: Option<Vec<Rejection>> = responses.into_iter().map(Result::err).collect();
+        rejections.and_then(|all| all.first().copied()).into()
     }
 }
 
@@ -57,7 +57,7 @@ type AttackResult = anyhow::Result<Outcome>;
 /// An attack and its outcome.
 #[derive(Debug)]
 pub(crate) struct AttackReport {
-    pub(crate) row: &'static AttackCase,
+    pub(crate) case: &'static AttackCase,
     /// An error means that the attack could not be run.
     pub(crate) outcome: anyhow::Result<Outcome>,
 }
@@ -65,7 +65,7 @@ pub(crate) struct AttackReport {
 impl AttackReport {
     /// Returns whether the attack was blocked by the expected check.
     pub(crate) fn blocked_as_expected(&self) -> bool {
-        matches!(&self.outcome, Ok(Outcome::Blocked(refusal)) if *refusal == self.row.expected)
+        matches!(&self.outcome, Ok(Outcome::Blocked(rejection)) if *rejection == self.case.expected)
     }
 }
 
@@ -74,36 +74,36 @@ impl AttackReport {
 /// # Errors
 /// Fails if the target cluster cannot be started.
 pub(crate) async fn run(
-    place: &TestClusterConfig,
-    rows: impl IntoIterator<Item = &'static AttackCase>,
+    config: &TestClusterConfig,
+    cases: impl IntoIterator<Item = &'static AttackCase>,
     mut on_result: impl FnMut(&AttackReport),
 ) -> anyhow::Result<Vec<AttackReport>> {
-    let mut ground = None;
+    let mut fixture = None;
     let mut all = Vec::new();
-    for row in rows {
-        let mut current = match ground.take() {
+    for case in cases {
+        let mut current = match fixture.take() {
             Some(current) => current,
-            None => AttackFixture::up(place).await?,
+            None => AttackFixture::up(config).await?,
         };
-        let attacked = AttackReport {
-            row,
-            outcome: run_attack(row, &mut current).await,
+        let report = AttackReport {
+            case,
+            outcome: run_attack(case, &mut current).await,
         };
-        on_result(&attacked);
+        on_result(&report);
         // A successful attack may have corrupted the cluster, so the next attack gets a new one.
-        if let Ok(Outcome::Blocked(_)) = attacked.outcome {
-            ground = Some(current);
+        if let Ok(Outcome::Blocked(_)) = report.outcome {
+            fixture = Some(current);
         }
-        all.push(attacked);
+        all.push(report);
     }
     Ok(all)
 }
 
-async fn run_attack(row: &AttackCase, ground: &mut AttackFixture) -> AttackResult {
-    let outcome = (row.run)(ground).await?;
+async fn run_attack(case: &AttackCase, fixture: &mut AttackFixture) -> AttackResult {
+    let outcome = (case.run)(fixture).await?;
     match outcome {
         // Even a rejected attack may have had an effect, so check the cluster's state.
-        Outcome::Blocked(_) => Ok(ground.check_damage().await?.map_or(outcome, Outcome::Succeeded)),
+        Outcome::Blocked(_) => Ok(fixture.check_damage().await?.map_or(outcome, Outcome::Succeeded)),
         Outcome::Succeeded(_) => Ok(outcome),
     }
 }

@@ -132,7 +132,7 @@ impl Histories {
         let mut summary = CheckSummary::default();
         for (object, history) in &self.0 {
             let operations: Vec<Operation> = history.iter().copied().flatten().collect();
-            let mut broke = |rule, at: usize, why: &str| {
+            let mut record_violation = |rule, at: usize, why: &str| {
                 summary.violations.push(Violation {
                     rule,
                     at_us: operations[at].returned,
@@ -142,21 +142,21 @@ impl Histories {
             match linearize::check(&operations, BUDGET + BUDGET_PER_OPERATION * operations.len()) {
                 linearize::Verdict::Linearizable => summary.checked += operations.len() as u64,
                 linearize::Verdict::NotLinearizable(at) => {
-                    broke(Rule::Linearizable, at, "cannot be linearized")
+                    record_violation(Rule::Linearizable, at, "cannot be linearized")
                 }
                 linearize::Verdict::Unknown => summary.inconclusive += 1,
             }
             match order::check(&operations) {
                 Ok(()) => {}
                 Err(order::OrderError::WrongResponse(at)) => {
-                    broke(Rule::Linearizable, at, "contradicts its log index")
+                    record_violation(Rule::Linearizable, at, "contradicts its log index")
                 }
                 Err(order::OrderError::RealTimeOrder(later, at)) => {
                     let why = format!(
                         "began after {:?} returned, but has an earlier log index",
                         operations[later]
                     );
-                    broke(Rule::FreshReads, at, &why);
+                    record_violation(Rule::FreshReads, at, &why);
                 }
             }
         }

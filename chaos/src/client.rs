@@ -24,7 +24,7 @@ pub(crate) const IMAGE: &str = "bulkhead-chaos:probe";
 /// The number of contended registers. A register is a service without replicas whose label holds the value.
 pub(crate) const REGISTERS: usize = 4;
 const LABEL: &str = "value";
-/// Much longer than a manager takes to respond, even when there is no leader.
+/// Timeout for one RPC; much longer than a manager takes to respond, even when there is no leader.
 pub(crate) const RPC_TIMEOUT: Duration = Duration::from_secs(2);
 /// A writer tries the next manager after this time, so that it measures the cluster and not one stalled
 /// manager.
@@ -33,7 +33,7 @@ const FAILOVER_TIMEOUT: Duration = Duration::from_millis(400);
 const RETRY_TIMEOUT: Duration = Duration::from_secs(10);
 /// The delay between attempts, for managers that fail immediately.
 const RETRY_DELAY: Duration = Duration::from_millis(5);
-/// Older secrets are removed, so that a long run does not fill the store.
+/// Maximum number of secrets per client. Older ones are removed, so that a long run does not fill the store.
 const MAX_SECRETS: usize = 200;
 
 /// The outcome of a write request.
@@ -59,7 +59,7 @@ pub(crate) struct Client {
     pub(crate) rng: SimRng,
     number: u64,
     serial: u64,
-    kept: VecDeque<String>,
+    created_secrets: VecDeque<String>,
 }
 
 impl Client {
@@ -71,7 +71,7 @@ impl Client {
             rng: SimRng::new(seed, 100 + number),
             number,
             serial: 0,
-            kept: VecDeque::new(),
+            created_secrets: VecDeque::new(),
         }
     }
 
@@ -80,10 +80,10 @@ impl Client {
         self.rng.below(self.managers.count())
     }
 
-    /// Sends a write to each manager in turn until one responds. `each` is the timeout of one attempt.
+    /// Sends a write to each manager in turn until one responds. `attempt_timeout` is the timeout of one attempt.
     pub(crate) async fn send_with_retry<R: Clone, T, F>(
         &mut self,
-        each: Duration,
+        attempt_timeout: Duration,
         request: R,
         send: impl Fn(Control, R) -> F,
     ) -> Outcome<T>
@@ -99,7 +99,7 @@ impl Client {
             if sent {
                 self.history.count(Counter::Repeats);
             }
-            match timeout(each, send(control, request.clone())).await {
+            match timeout(attempt_timeout, send(control, request.clone())).await {
                 Ok(Ok(done)) => return Outcome::Done(done.into_inner(), !sent),
                 // An earlier attempt may have been applied, and other clients may have changed the object
                 // since.
@@ -129,7 +129,7 @@ impl Client {
             Outcome::Done(change, _) => {
                 self.history
                     .record_ack(&name, WriteOutcome::Created, sent_us, change.index);
-                self.kept.push_back(name);
+                self.created_secrets.push_back(name);
             }
             Outcome::Rejected => {
                 self.history.record_rejection(&name);
@@ -140,8 +140,8 @@ impl Client {
                 return false;
             }
         }
-        if self.kept.len() > MAX_SECRETS
-            && let Some(oldest) = self.kept.pop_front()
+        if self.created_secrets.len() > MAX_SECRETS
+            && let Some(oldest) = self.created_secrets.pop_front()
         {
             self.remove(&oldest).await;
         }
@@ -233,11 +233,11 @@ impl Client {
         let (called, action) = (history.now_us(), Action::Swap { from: Some(from), to });
         let number = history.lock().contended.record_call(register, called, action);
         let response = match self.update(spec, version).await {
-            Outcome::Done(change, only) => {
+            Outcome::Done(change, first_attempt) => {
                 history.count(Counter::Accepted);
                 history.count(Counter::Swaps);
                 // After a retry, the index in the response may be later than that of the write.
-                Some((OperationOutcome::Done, only.then_some(change.index)))
+                Some((OperationOutcome::Done, first_attempt.then_some(change.index)))
             }
             // A stale version does not imply a different value, so the rejection proves nothing about the
             // value.
@@ -358,6 +358,6 @@ fn is_definite_failure(status: &Status) -> bool {
         .metadata()
         .get(CODE_KEY)
         .and_then(|value| value.to_str().ok());
-    let refusals = [Code::Conflict, Code::NotFound, Code::NameTaken];
-    code.is_some_and(|code| refusals.iter().any(|known| known.as_str() == code))
+    let definite_codes = [Code::Conflict, Code::NotFound, Code::NameTaken];
+    code.is_some_and(|code| definite_codes.iter().any(|known| known.as_str() == code))
 }

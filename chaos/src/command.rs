@@ -115,8 +115,8 @@ impl Directories {
         if let Some(directory) = &self.bin {
             return Ok(directory.clone());
         }
-        let own = std::env::current_exe().context("could not find the path of this executable")?;
-        Ok(own.parent().map(PathBuf::from).unwrap_or_default())
+        let executable = std::env::current_exe().context("could not find the path of this executable")?;
+        Ok(executable.parent().map(PathBuf::from).unwrap_or_default())
     }
 
     fn parent_dir(&self) -> PathBuf {
@@ -124,7 +124,7 @@ impl Directories {
     }
 
     /// Returns the configuration of a new cluster whose directory name starts with `prefix`.
-    fn place(&self, prefix: &'static str, network: Network) -> anyhow::Result<TestClusterConfig> {
+    fn cluster_config(&self, prefix: &'static str, network: Network) -> anyhow::Result<TestClusterConfig> {
         Ok(TestClusterConfig {
             bin_dir: self.bin_dir()?,
             parent_dir: self.parent_dir(),
@@ -156,13 +156,13 @@ fn minutes(text: &str) -> Result<f64, String> {
 
 /// Parses `M+W`: 1 to 9 managers and at most 32 workers.
 fn nodes(text: &str) -> Result<(u8, u8), String> {
-    const MOST: u8 = 32;
+    const MAX_WORKERS: u8 = 32;
     let parsed = text.split_once('+').and_then(|(managers, workers)| {
         let (managers, workers) = (managers.parse().ok()?, workers.parse().ok()?);
-        ((1..=9).contains(&managers) && workers <= MOST).then_some((managers, workers))
+        ((1..=9).contains(&managers) && workers <= MAX_WORKERS).then_some((managers, workers))
     });
     parsed.ok_or_else(|| {
-        format!("expected MANAGERS+WORKERS, e.g. 3+3, with 1 to 9 managers and at most {MOST} workers")
+        format!("expected MANAGERS+WORKERS, e.g. 3+3, with 1 to 9 managers and at most {MAX_WORKERS} workers")
     })
 }
 

@@ -58,7 +58,7 @@ pub(crate) enum Counter {
     HandOvers,
     /// Messages from hostile members.
     Lies,
-    /// Terms that had a leader.
+    /// Raft terms that had a leader.
     Terms,
     /// Started root rotations.
     Rotations,
@@ -126,43 +126,43 @@ pub(crate) struct Counts(BTreeMap<Counter, u64>);
 impl Default for Counts {
     /// Starts every counter at zero, so that a report also lists events that never occurred.
     fn default() -> Self {
-        Self(SIMULATED.iter().map(|(tried, ..)| (*tried, 0)).collect())
+        Self(SIMULATED.iter().map(|(counter, ..)| (*counter, 0)).collect())
     }
 }
 
 impl Index<Counter> for Counts {
     type Output = u64;
 
-    fn index(&self, tried: Counter) -> &u64 {
-        self.0.get(&tried).unwrap_or(&0)
+    fn index(&self, counter: Counter) -> &u64 {
+        self.0.get(&counter).unwrap_or(&0)
     }
 }
 
 impl Counts {
-    pub(crate) fn count(&mut self, tried: Counter, amount: u64) {
-        *self.0.entry(tried).or_default() += amount;
+    pub(crate) fn count(&mut self, counter: Counter, amount: u64) {
+        *self.0.entry(counter).or_default() += amount;
     }
 
     /// Adds the counts of another run.
     pub(crate) fn add(&mut self, other: &Counts) {
-        for (tried, amount) in &other.0 {
-            self.count(*tried, *amount);
+        for (counter, amount) in &other.0 {
+            self.count(*counter, *amount);
         }
     }
 
     /// Returns only the given counters.
     pub(crate) fn only(&self, these: &[Counter]) -> Self {
-        Self(these.iter().map(|tried| (*tried, self[*tried])).collect())
+        Self(these.iter().map(|counter| (*counter, self[*counter])).collect())
     }
 
     /// Returns the coverage requirements for `runs` runs at `level`, with the actual counts.
     pub(crate) fn coverage(&self, level: Level, runs: u64) -> Vec<CoverageItem> {
-        let rows = SIMULATED.iter().map(|(tried, what, core, wire)| {
+        let rows = SIMULATED.iter().map(|(counter, what, core, wire)| {
             let (share, of) = match level {
                 Level::Core => core,
                 Level::Wire => wire,
             };
-            (share * runs / of, *share, what, self[*tried])
+            (share * runs / of, *share, what, self[*counter])
         });
         rows.filter(|(_, share, ..)| *share > 0)
             .map(|(least, _, what, count)| CoverageItem { what, count, least })

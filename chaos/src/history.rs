@@ -52,11 +52,11 @@ impl HistoryData {
     /// Compares the recorded outcomes with the names of the objects that exist at the end, and returns the
     /// violations.
     pub(crate) fn check_final_state(&self, existing: &BTreeSet<String>) -> Vec<(Rule, String)> {
-        let mut wrong = Vec::new();
-        for (name, fate) in &self.objects {
+        let mut violations = Vec::new();
+        for (name, outcome) in &self.objects {
             let kept = Rule::AcknowledgedIsKept;
             let absent = Rule::RefusedNeverAppears;
-            wrong.push(match (fate, existing.contains(name)) {
+            violations.push(match (outcome, existing.contains(name)) {
                 (WriteOutcome::Created, false) => (kept, format!("{name} was acknowledged but is missing")),
                 (WriteOutcome::Removed, true) => (
                     kept,
@@ -71,9 +71,9 @@ impl HistoryData {
         let ours = existing.iter().filter(|name| name.starts_with(PREFIX));
         for name in ours.filter(|name| !self.objects.contains_key(*name) && name.matches('-').count() == 2) {
             let evidence = format!("{name} exists, but no client created it");
-            wrong.push((Rule::AcknowledgedIsKept, evidence));
+            violations.push((Rule::AcknowledgedIsKept, evidence));
         }
-        wrong
+        violations
     }
 }
 
@@ -101,14 +101,14 @@ impl History {
         u64::try_from(self.clock.monotonic().as_micros()).unwrap_or(u64::MAX)
     }
 
-    pub(crate) fn count(&self, tried: Counter) {
-        self.lock().counts.count(tried, 1);
+    pub(crate) fn count(&self, counter: Counter) {
+        self.lock().counts.count(counter, 1);
     }
 
     /// Records an invariant violation.
     pub(crate) fn record_violation(&self, rule: Rule, evidence: String) {
-        let broken = Violation::new(rule, self.now_us(), evidence);
-        self.lock().violations.push(broken);
+        let violation = Violation::new(rule, self.now_us(), evidence);
+        self.lock().violations.push(violation);
     }
 
     /// Records that a creation or removal is about to be sent. Returns the current time.
@@ -118,11 +118,11 @@ impl History {
     }
 
     /// Records that the write sent at `sent_us` was acknowledged at log index `index`.
-    pub(crate) fn record_ack(&self, name: &str, fate: WriteOutcome, sent_us: u64, index: u64) {
+    pub(crate) fn record_ack(&self, name: &str, outcome: WriteOutcome, sent_us: u64, index: u64) {
         let done_us = self.now_us();
         let mut data = self.lock();
         data.counts.count(Counter::Accepted, 1);
-        data.objects.insert(name.to_owned(), fate);
+        data.objects.insert(name.to_owned(), outcome);
         data.acks.push(Ack { sent_us, done_us });
         data.last_acked_index = data.last_acked_index.max(index);
     }
@@ -143,13 +143,13 @@ mod tests {
     #[test]
     fn final_state_must_match_recorded_outcomes() {
         let mut data = HistoryData::default();
-        for (name, fate) in [
+        for (name, outcome) in [
             ("chaos-1-1", WriteOutcome::Created),
             ("chaos-1-2", WriteOutcome::Unknown),
             ("chaos-1-3", WriteOutcome::Removed),
             ("chaos-1-4", WriteOutcome::Rejected),
         ] {
-            data.objects.insert(name.into(), fate);
+            data.objects.insert(name.into(), outcome);
         }
         let against = |names: &[&str]| {
             let found = data.check_final_state(&names.iter().map(|name| (*name).to_owned()).collect());

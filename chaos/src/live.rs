@@ -2,7 +2,7 @@
 //! context.
 //!
 //! All three share the same faults, clients, invariants and report. Faults are generated from a seed
-//! ([`Plan`]) or listed in a [`Scenario`]; their exact timing depends on the machine. Start reading at
+//! (`Plan`) or listed in a [`Scenario`]; their exact timing depends on the machine. Start reading at
 //! `campaign`.
 
 mod campaign;

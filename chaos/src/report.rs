@@ -77,12 +77,12 @@ pub(crate) struct RuleResult {
 }
 
 impl RuleResult {
-    /// Derives the status from the evidence. `tried` matters only if there is no evidence of a violation.
-    pub(crate) fn new(rule: Rule, tried: bool, evidence: Vec<String>) -> Self {
+    /// Derives the status from the evidence. `exercised` matters only if there is no evidence of a violation.
+    pub(crate) fn new(rule: Rule, exercised: bool, evidence: Vec<String>) -> Self {
         Self {
             rule,
             says: rule.description(),
-            held: match (evidence.is_empty(), tried) {
+            held: match (evidence.is_empty(), exercised) {
                 (false, _) => RuleStatus::Fail,
                 (true, true) => RuleStatus::Pass,
                 (true, false) => RuleStatus::Unknown,
@@ -152,7 +152,7 @@ pub(crate) struct CoverageItem {
     pub(crate) least: u64,
 }
 
-/// Identifies the binary that produced a report.
+/// The version, commit and hash of the binary that produced a report.
 #[derive(Clone, Debug, Serialize)]
 pub(crate) struct BuildInfo {
     version: &'static str,
@@ -294,7 +294,7 @@ impl Document {
 /// Evaluates an invariant. It counts as not exercised if nothing in the runs could have violated it.
 fn evaluate_rule(rule: Rule, counts: &Counts, broken: &[(u64, Violation)]) -> RuleResult {
     let ended = counts[Counter::Kills] + counts[Counter::PowerLosses] > 0;
-    let tried = match rule {
+    let exercised = match rule {
         Rule::AcknowledgedIsKept => counts[Counter::Accepted] > 0 && ended,
         Rule::RefusedNeverAppears => counts[Counter::Refused] > 0,
         Rule::OneSuccessor => counts[Counter::Swaps] > 0,
@@ -312,7 +312,7 @@ fn evaluate_rule(rule: Rule, counts: &Counts, broken: &[(u64, Violation)]) -> Ru
     let violations = broken.iter().filter(|(_, violation)| violation.rule == rule);
     let evidence = violations
         .map(|(seed, violation)| format!("seed {seed}, {} us: {}", violation.at_us, violation.evidence));
-    RuleResult::new(rule, tried, evidence.collect())
+    RuleResult::new(rule, exercised, evidence.collect())
 }
 
 /// Returns the index of the nearest-rank percentile in a sorted list of `count` values.
@@ -344,7 +344,7 @@ mod tests {
         let document = document(Vec::new(), &[(3, broken)]);
         assert_eq!(document.verdict(), Verdict::Violation);
         document.write(directory.path()).expect("written");
-        let text = fs::read_to_string(directory.path().join("report.json")).expect("there");
+        let text = fs::read_to_string(directory.path().join("report.json")).expect("the file exists");
         let json: serde_json::Value = serde_json::from_str(&text).expect("JSON");
         assert_eq!(json["schema"], SCHEMA);
         assert_eq!(json["program"]["sha256"].as_str().expect("text").len(), 64);
@@ -359,7 +359,7 @@ mod tests {
         };
         assert_eq!(held("fresh-reads"), "fail");
         assert_eq!(held("one-leader-per-term"), "pass");
-        let page = fs::read_to_string(directory.path().join("report.md")).expect("there");
+        let page = fs::read_to_string(directory.path().join("report.md")).expect("the file exists");
         for part in [
             "violation",
             "missed the write at 3",
@@ -368,11 +368,11 @@ mod tests {
         ] {
             assert!(page.contains(part), "{part} is not in {page}");
         }
-        let svg = fs::read_to_string(directory.path().join("timeline.svg")).expect("there");
+        let svg = fs::read_to_string(directory.path().join("timeline.svg")).expect("the file exists");
         assert!(svg.contains(">m3</text>"), "a lane for each member");
         assert!(
             fs::read(directory.path().join("timeline.png"))
-                .expect("there")
+                .expect("the file exists")
                 .starts_with(b"\x89PNG")
         );
     }

@@ -13,42 +13,51 @@ use serde::Serialize;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, ValueEnum)]
 #[serde(rename_all = "kebab-case")]
 pub(crate) enum Rule {
-    /// Holds across power loss of any machines.
+    /// An acknowledged write is never lost, even if any machines lose power.
     AcknowledgedIsKept,
+    /// A rejected write never takes effect.
     RefusedNeverAppears,
     OneStatePerIndex,
     OneLeaderPerTerm,
-    /// Also, a write to an uncontended object is never rejected as stale.
+    /// Each object version has at most one successor, and an uncontended write is never rejected as stale.
     OneSuccessor,
     FreshReads,
     Linearizable,
-    /// Applies to the leader of the latest term.
+    /// The leader of the latest term has applied all previously acknowledged writes.
     LeadersAreComplete,
+    /// Replacing a member never leaves too few voters.
     VotersStay,
-    /// Events arrive in order.
+    /// A watch receives every change once and in order, or is told to list again.
     WatchesTellAll,
     /// An honest member's message is never rejected as invalid.
     HonestAreHeard,
     NoPanic,
-    /// Holds after any crash.
+    /// A daemon can restart from the state on its disk after any crash.
     StartsAgain,
+    /// After all faults are reverted, a write succeeds within 10 s.
     ServesAgain,
     Converges,
+    /// Every manager can decrypt the issuing root's key.
     RootKeyOpens,
     /// No certificate from a retired root is committed.
     NothingOfADroppedRoot,
+    /// A root rotation completes by its deadline and leaves only the new root.
     RotationEnds,
+    /// Every disconnected node rejoins automatically.
     EveryoneComesBack,
+    /// A task keeps running unless a fault affects its node.
     TasksRunOn,
-    /// The value is in no file, log or packet, and in no process that does not need it.
+    /// A secret's value is in no file, log or packet, and in no process that does not need it.
     SecretsStaySecret,
+    /// Removing the cluster leaks no resources.
     NothingIsLeft,
+    /// The scenario's expectations are met.
     Expected,
-    /// Each task must also have its secrets.
+    /// After all faults are reverted, the desired tasks are running and have their secrets.
     WhatIsAskedForRuns,
-    /// The node must be active, meet the constraints and have enough capacity.
+    /// A task is assigned only to a node that is active, meets the constraints and has enough capacity.
     PlacedWhereItMay,
-    /// Also holds for a partitioned manager.
+    /// No manager, even a partitioned one, serves a client whose key was revoked.
     NobodyRevokedIsServed,
 }
 
@@ -56,8 +65,8 @@ pub(crate) enum Rule {
 pub(crate) const CORE: u8 = 1;
 pub(crate) const WIRE: u8 = 2;
 pub(crate) const LIVE: u8 = 4;
-const PROGRAMS: u8 = WIRE | LIVE;
-const ALL: u8 = CORE | PROGRAMS;
+const DAEMON_LEVELS: u8 = WIRE | LIVE;
+const ALL: u8 = CORE | DAEMON_LEVELS;
 
 impl Rule {
     /// Returns the invariants that the given levels check.
@@ -95,16 +104,16 @@ impl Rule {
             Self::RootKeyOpens => (WIRE, "every manager can decrypt the issuing root's key"),
             Self::NothingOfADroppedRoot => (WIRE, "no certificate from a retired root is committed"),
             Self::RotationEnds => (
-                PROGRAMS,
+                DAEMON_LEVELS,
                 "a rotation completes by its deadline and leaves only the new root",
             ),
-            Self::EveryoneComesBack => (PROGRAMS, "every disconnected node rejoins automatically"),
+            Self::EveryoneComesBack => (DAEMON_LEVELS, "every disconnected node rejoins automatically"),
             Self::TasksRunOn => (LIVE, "a task keeps running unless a fault affects its node"),
             Self::SecretsStaySecret => (LIVE, "a secret's value is exposed only to its tasks"),
             Self::NothingIsLeft => (LIVE, "removing the cluster leaks no resources"),
             Self::Expected => (LIVE, "the scenario's expectations are met"),
             Self::WhatIsAskedForRuns => (
-                PROGRAMS,
+                DAEMON_LEVELS,
                 "after all faults are reverted, the desired tasks are running",
             ),
             Self::PlacedWhereItMay => (WIRE, "a task is assigned only to an eligible node"),

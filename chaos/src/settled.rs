@@ -27,19 +27,24 @@ pub(crate) async fn check_converged(
     services: &[String],
     replicas: usize,
 ) -> Result<Vec<ListItem>, (Rule, String)> {
-    let silent = |why: String| (Rule::Converges, why);
+    let not_converged = |why: String| (Rule::Converges, why);
     let mut issuers = BTreeSet::new();
     for at in 0..managers.count() {
         let control = managers.control(at);
-        let mut control = control.map_err(|error| silent(format!("{error:#}")))?;
+        let mut control = control.map_err(|error| not_converged(format!("{error:#}")))?;
         let name = managers.endpoint(at);
         let status = match timeout(RPC_TIMEOUT, status(&mut control)).await {
             Ok(Ok(status)) => status,
-            Ok(Err(error)) => return Err(silent(format!("{name} does not respond: {}", error.message()))),
-            Err(_) => return Err(silent(format!("{name} does not respond"))),
+            Ok(Err(error)) => {
+                return Err(not_converged(format!(
+                    "{name} does not respond: {}",
+                    error.message()
+                )));
+            }
+            Err(_) => return Err(not_converged(format!("{name} does not respond"))),
         };
         if status.stale {
-            return Err(silent(format!("{name} is not current")));
+            return Err(not_converged(format!("{name} is not current")));
         }
         if status.roots.len() != 1 {
             let roots = status.roots.len();
@@ -52,9 +57,9 @@ pub(crate) async fn check_converged(
         return Err((Rule::RotationEnds, evidence));
     }
     let control = managers.control(0);
-    let mut control = control.map_err(|error| silent(format!("{error:#}")))?;
+    let mut control = control.map_err(|error| not_converged(format!("{error:#}")))?;
     let Ok(Ok(listed)) = timeout(RPC_TIMEOUT, nodes(&mut control)).await else {
-        return Err(silent("could not list the nodes".into()));
+        return Err(not_converged("could not list the nodes".into()));
     };
     for node in listed.iter().filter(|node| is_machine(node)) {
         let name = &node.name;

@@ -65,7 +65,7 @@ pub(crate) enum Level {
 #[derive(Clone, Debug, Serialize)]
 pub(crate) struct Plan {
     pub(crate) level: Level,
-    /// Determines everything except the keys.
+    /// The seed, which determines everything in the run except the keys.
     pub(crate) seed: u64,
     /// The number of managers.
     pub(crate) members: u64,
@@ -162,8 +162,8 @@ impl Plan {
     }
 
     /// Returns the seed for one incarnation of a machine's process, so that each has its own RNG.
-    pub(crate) fn incarnation_seed(&self, machine: u64, life: u64) -> u64 {
-        self.seed ^ (machine << 32) ^ (life << 48)
+    pub(crate) fn incarnation_seed(&self, machine: u64, incarnation: u64) -> u64 {
+        self.seed ^ (machine << 32) ^ (incarnation << 48)
     }
 
     /// Returns the log store options for a process. A flush takes between 50 µs and `flush_micros`, and
@@ -210,7 +210,7 @@ fn run_single_threaded<T>(plan: Plan, simulation: impl AsyncFnOnce(Arc<Cluster>)
     let runtime = runtime.expect("a single-threaded runtime needs no system resources");
     runtime.block_on(seeded(plan.seed, async {
         // The transport reads the wall clock to bound the plausible terms.
-        let _up = world::install(plan.seed, SimClock::Tokio(Instant::now()));
+        let _world = world::install(plan.seed, SimClock::Tokio(Instant::now()));
         simulation(Cluster::bootstrap(plan).await).await
     }))
 }
@@ -231,7 +231,7 @@ async fn simulate(cluster: Arc<Cluster>) -> Report {
             SimRng::new(plan.seed, 200 + number),
         ));
     }
-    let keeper = tokio::spawn(cluster.clone().reconcile_members());
+    let reconciler = tokio::spawn(cluster.clone().reconcile_members());
     let mut nemesis = Nemesis::new(cluster.clone());
     let pauses = SimRng::new(plan.seed, 5);
     let fault_phase_end = Instant::now() + plan.trouble;
@@ -252,7 +252,7 @@ async fn simulate(cluster: Arc<Cluster>) -> Report {
         }
     }
     cluster.wait_for_convergence().await;
-    keeper.abort();
+    reconciler.abort();
     record.check_contended();
     cluster.finish().await
 }
@@ -271,9 +271,9 @@ async fn check_write_recovery(cluster: &Arc<Cluster>) {
         }
     });
     if served.await.is_err() {
-        let programs = cluster.processes();
+        let processes = cluster.processes();
         let members = Vec::from_iter(
-            programs
+            processes
                 .iter()
                 .map(|process| (process.incarnation.member, process.replica.members())),
         );

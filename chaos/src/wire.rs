@@ -57,12 +57,12 @@ pub(crate) fn run(plan: Plan) -> Report {
     let directory = tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir());
     let directory = directory.expect("a temporary directory can be created");
     STEPPED.set(Duration::ZERO);
-    let _up = world::install(plan.seed, SimClock::Turmoil);
+    let _world = world::install(plan.seed, SimClock::Turmoil);
     let record = Record::new(plan, SimClock::Turmoil);
-    let (sim, course) = set_up(&record, directory.path());
+    let (sim, context) = set_up(&record, directory.path());
     let mut run = Run {
         sim,
-        context: &course,
+        context: &context,
         crashes: SimRng::new(record.plan.seed, 3),
         newest: State::default(),
     };
@@ -115,10 +115,10 @@ fn set_up(record: &Record, directory: &Path) -> (turmoil::Sim<'static>, Rc<RunCo
         let host = machine.clone();
         let record = record.clone();
         let addresses = addresses.clone();
-        let program = move || host.clone().run(record.clone(), addresses.clone());
-        sim.host(machine.name.as_str(), program);
+        let process = move || host.clone().run(record.clone(), addresses.clone());
+        sim.host(machine.name.as_str(), process);
     }
-    let course = Rc::new(RunContext {
+    let context = Rc::new(RunContext {
         record: record.clone(),
         addresses,
         machines,
@@ -126,8 +126,8 @@ fn set_up(record: &Record, directory: &Path) -> (turmoil::Sim<'static>, Rc<RunCo
         first_root: RefCell::default(),
         revoked: Cell::default(),
     });
-    sim.client("operator", Box::pin(operator::run(course.clone())));
-    (sim, course)
+    sim.client("operator", Box::pin(operator::run(context.clone())));
+    (sim, context)
 }
 
 /// A run in progress. Its faults are in [`nemesis`].
@@ -232,21 +232,21 @@ impl Run<'_> {
 
     /// Runs until all replicas converge, and checks their state against the history.
     fn wait_for_convergence(&mut self) {
-        let course = self.context;
+        let context = self.context;
         let deadline = self.sim.elapsed() + REPLICA_CONVERGENCE_TIMEOUT;
-        while !course.record.violated() {
+        while !context.record.violated() {
             // Collect the replicas in each iteration: a manager whose disk failed earlier may only now exit
             // and restart.
-            let replicas = course
+            let replicas = context
                 .machines
                 .iter()
                 .filter_map(|machine| Some((machine.id, machine.replica()?)));
-            let agreed = course
+            let agreed = context
                 .record
-                .check_converged(&Vec::from_iter(replicas), course.addresses.len());
+                .check_converged(&Vec::from_iter(replicas), context.addresses.len());
             match agreed {
                 Ok(()) => return,
-                Err(why) if self.sim.elapsed() > deadline => course.record.violation(Rule::Converges, why),
+                Err(why) if self.sim.elapsed() > deadline => context.record.violation(Rule::Converges, why),
                 Err(_) => self.step(),
             }
         }

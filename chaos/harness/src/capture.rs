@@ -33,7 +33,7 @@ const RECEIVE_TIMEOUT_MS: i64 = 100;
 pub struct CaptureSummary {
     /// Number of frames inspected. A frame that crosses a bridge is counted at both ends.
     pub frames: u64,
-    /// Total size of those frames.
+    /// Total size of the inspected frames.
     pub bytes: u64,
     /// Number of frames dropped because the buffer was full.
     pub missed: u64,
@@ -46,7 +46,7 @@ pub struct CaptureSummary {
 /// spans two frames is not detected.
 #[derive(Debug)]
 pub struct Capture {
-    /// Dropping this stops the thread.
+    /// Dropping this receiver stops the capture thread.
     stop_guard: oneshot::Receiver<()>,
     thread: JoinHandle<io::Result<CaptureSummary>>,
 }
@@ -70,13 +70,10 @@ impl Capture {
             &TimeVal::milliseconds(RECEIVE_TIMEOUT_MS),
         )?;
         setsockopt(&frames, sockopt::RxqOvfl, &1)?;
-        let (owner, wanted) = oneshot::channel();
+        let (stop_signal, stop_guard) = oneshot::channel();
         let thread = std::thread::Builder::new().name("capture".to_owned());
-        let thread = thread.spawn(move || capture_loop(&frames, &needles, &owner))?;
-        Ok(Self {
-            stop_guard: wanted,
-            thread,
-        })
+        let thread = thread.spawn(move || capture_loop(&frames, &needles, &stop_signal))?;
+        Ok(Self { stop_guard, thread })
     }
 
     /// Stops capturing and returns the result.
@@ -91,22 +88,23 @@ impl Capture {
     }
 }
 
-/// Inspects frames until it is told to stop, then drains those that are already queued.
+/// Inspects frames until a stop is requested, then drains the frames that are already queued.
 fn capture_loop(
     frames: &OwnedFd,
     needles: &[Needles],
-    owner: &oneshot::Sender<()>,
+    stop_signal: &oneshot::Sender<()>,
 ) -> io::Result<CaptureSummary> {
     let mut captured = CaptureSummary::default();
     let mut buffer = vec![0; MAX_FRAME_BYTES];
     // Drain at most one buffer after the stop, because frames may arrive faster than they are inspected.
-    let mut waiting = QUEUE_BYTES;
-    while waiting > 0 {
+    let mut drain_budget = QUEUE_BYTES;
+    while drain_budget > 0 {
         // After the stop, read without blocking: managers are never idle for long.
-        let stopping = owner.is_closed();
-        let flags = match stopping {
-            true => MsgFlags::MSG_DONTWAIT,
-            false => MsgFlags::empty(),
+        let stopping = stop_signal.is_closed();
+        let flags = if stopping {
+            MsgFlags::MSG_DONTWAIT
+        } else {
+            MsgFlags::empty()
         };
         let mut space = cmsg_space!(u32);
         let mut parts = [IoSliceMut::new(&mut buffer)];
@@ -126,7 +124,7 @@ fn capture_loop(
         captured.frames += 1;
         captured.bytes += length as u64;
         if stopping {
-            waiting = waiting.saturating_sub(length.max(MIN_QUEUED_BYTES));
+            drain_budget = drain_budget.saturating_sub(length.max(MIN_QUEUED_BYTES));
         }
         if captured.findings.len() < MAX_FINDINGS {
             let found = needles.iter().flat_map(|needle| needle.find_in(frame, ""));
@@ -178,20 +176,20 @@ mod tests {
         namespace.tool("ip link set lo up", "").expect("ip");
         let captured = namespace.run(|| {
             let (socket, ends) = (UdpSocket::bind("127.0.0.1:0")?, AtomicBool::new(false));
-            let (own, begun) = (socket.local_addr()?, Barrier::new(2));
+            let (address, started) = (socket.local_addr()?, Barrier::new(2));
             std::thread::scope(|scope| {
                 let capture = Capture::start(vec![Needles::of(VALUE)])?;
                 scope.spawn(|| {
                     let exchange = || {
                         socket
-                            .send_to(b"again", own)
+                            .send_to(b"again", address)
                             .and_then(|_| socket.recv(&mut [0; 10]))
                     };
                     let first = exchange();
-                    begun.wait();
+                    started.wait();
                     while first.is_ok() && !ends.load(Ordering::Relaxed) && exchange().is_ok() {}
                 });
-                begun.wait();
+                started.wait();
                 let captured = capture.finish();
                 ends.store(true, Ordering::Relaxed);
                 captured
@@ -211,14 +209,14 @@ mod tests {
             let capture = Capture::start(vec![Needles::of(VALUE)])?;
             let to = UdpSocket::bind("127.0.0.1:0")?;
             let from = UdpSocket::bind("127.0.0.1:0")?;
-            let places = format!("from {} to {}", from.local_addr()?, to.local_addr()?);
+            let endpoints = format!("from {} to {}", from.local_addr()?, to.local_addr()?);
             for bytes in [&VALUE[1..], &[b"..", VALUE, b".."].concat()] {
                 from.send_to(bytes, to.local_addr()?)?;
                 to.recv(&mut [0; 100])?;
             }
-            Ok((capture.finish()?, places))
+            Ok((capture.finish()?, endpoints))
         });
-        let (captured, places) = captured.expect("capture succeeds");
+        let (captured, endpoints) = captured.expect("capture succeeds");
         assert_eq!(
             (captured.frames, captured.missed),
             (4, 0),
@@ -227,7 +225,7 @@ mod tests {
         assert_eq!(captured.findings.len(), 2, "{captured:?}");
         for finding in captured.findings {
             assert_eq!((finding.form.as_str(), finding.at), ("raw", 14 + 20 + 8 + 2));
-            assert_eq!(finding.place, format!("a frame {places}"));
+            assert_eq!(finding.place, format!("a frame {endpoints}"));
         }
     }
 

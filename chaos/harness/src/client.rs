@@ -63,12 +63,12 @@ impl Operator {
     }
 
     /// Loads another user's key file, which only that user's processes may load. It is copied into the
-    /// directory `own`, and changes are written back.
+    /// directory `copy_dir`, and changes are written back.
     ///
     /// # Errors
     /// Fails if the file cannot be read or copied.
-    pub fn load_copy(key: &Path, own: &Path) -> anyhow::Result<Self> {
-        let copy = own.join("operator.key");
+    pub fn load_copy(key: &Path, copy_dir: &Path) -> anyhow::Result<Self> {
+        let copy = copy_dir.join("operator.key");
         let content = Zeroizing::new(std::fs::read(key)?);
         write_private(&copy, &content)?;
         Ok(Self {
@@ -97,7 +97,7 @@ impl Operator {
     }
 
     /// Adopts the cluster's trust bundle and renews the certificate under the signing root, as the CLI does
-    /// with each command. This changes something once after a rotation. New connections use the new
+    /// with each command. The credentials change only once per root rotation. New connections use the new
     /// credentials.
     ///
     /// # Errors
@@ -108,7 +108,7 @@ impl Operator {
             former: None,
             issuer: &status.issuer,
         };
-        let _alone = self.refresh_lock.lock().await;
+        let _guard = self.refresh_lock.lock().await;
         let mut current = self.identity.current();
         if next_action(&current, &trust) == Some(RotationAction::Trust) {
             self.store_credentials(current.with_bundle(Bundle::from_ders(status.roots.clone())?))?;
@@ -125,7 +125,7 @@ impl Operator {
     /// # Errors
     /// Fails if the manager denies the re-enrollment.
     pub async fn reenroll(&self, address: &str) -> anyhow::Result<()> {
-        let _alone = self.refresh_lock.lock().await;
+        let _guard = self.refresh_lock.lock().await;
         let current = self.identity.current();
         self.store_credentials(reenroll(&current, address, ExpectedServer::AnyManager, &SystemEntropy).await?)
     }
@@ -250,7 +250,7 @@ pub async fn retry_unavailable<T>(
     limit: Duration,
     mut send: impl AsyncFnMut() -> Result<T, Status>,
 ) -> Result<T, Status> {
-    /// Long compared to a response, short compared to an election.
+    /// Delay between attempts: longer than a response takes, but shorter than an election.
     const RETRY_DELAY: Duration = Duration::from_millis(50);
     let end = Instant::now() + limit;
     loop {
@@ -271,7 +271,7 @@ pub async fn poll_until(
     limit: Duration,
     mut holds: impl AsyncFnMut() -> bool,
 ) -> anyhow::Result<()> {
-    /// Short compared to any wait, long compared to the cost of a poll.
+    /// Delay between polls: much shorter than any timeout, but much longer than one poll takes.
     const POLL_INTERVAL: Duration = Duration::from_millis(5);
     let end = Instant::now() + limit;
     while !holds().await {

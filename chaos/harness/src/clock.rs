@@ -35,20 +35,20 @@ pub fn set(pid: u32, offset: i32) -> anyhow::Result<bool> {
     let memory = File::options().read(true).write(true).open(&path);
     let memory = memory.with_context(|| format!("could not open {path}"))?;
     let mut differing = Vec::new();
-    for piece in wanted {
-        let mut present = vec![0; piece.code.len()];
-        memory.read_exact_at(&mut present, start + piece.at)?;
-        if present != piece.code {
-            differing.push(piece);
+    for patch in wanted {
+        let mut present = vec![0; patch.code.len()];
+        memory.read_exact_at(&mut present, start + patch.at)?;
+        if present != patch.code {
+            differing.push(patch);
         }
     }
     if differing.is_empty() {
         return Ok(false);
     }
-    let _still = StoppedProcess::hold(pid, start, &differing)?;
-    for piece in differing {
+    let _stopped = StoppedProcess::hold(pid, start, &differing)?;
+    for patch in differing {
         memory
-            .write_all_at(&piece.code, start + piece.at)
+            .write_all_at(&patch.code, start + patch.at)
             .with_context(|| format!("could not write to {path}"))?;
     }
     Ok(true)
@@ -58,13 +58,13 @@ pub fn set(pid: u32, offset: i32) -> anyhow::Result<bool> {
 struct StoppedProcess(u32);
 
 impl StoppedProcess {
-    fn hold(pid: u32, start: u64, pieces: &[VdsoPatch]) -> anyhow::Result<Self> {
-        let still = Self(pid);
+    fn hold(pid: u32, start: u64, patches: &[VdsoPatch]) -> anyhow::Result<Self> {
+        let stopped = Self(pid);
         for _ in 0..MAX_ATTEMPTS {
             send_signal(pid, Signal::SIGSTOP);
             for _ in 0..MAX_ATTEMPTS {
-                match any_thread_inside(pid, start, pieces)? {
-                    Some(false) => return Ok(still),
+                match any_thread_inside(pid, start, patches)? {
+                    Some(false) => return Ok(stopped),
                     Some(true) => break,
                     None => yield_now(),
                 }
@@ -84,7 +84,7 @@ impl Drop for StoppedProcess {
 
 /// Returns whether a thread of the process is inside one of these functions, or `None` while a thread is
 /// still running. The last field of `proc_pid_syscall(5)` is the program counter.
-fn any_thread_inside(pid: u32, start: u64, pieces: &[VdsoPatch]) -> anyhow::Result<Option<bool>> {
+fn any_thread_inside(pid: u32, start: u64, patches: &[VdsoPatch]) -> anyhow::Result<Option<bool>> {
     let mut any = false;
     for thread in fs::read_dir(format!("/proc/{pid}/task"))?.flatten() {
         let Ok(line) = fs::read_to_string(thread.path().join("syscall")) else {
@@ -94,7 +94,7 @@ fn any_thread_inside(pid: u32, start: u64, pieces: &[VdsoPatch]) -> anyhow::Resu
             return Ok(None);
         };
         let at = u64::from_str_radix(at, 16).context("unknown format of /proc/PID/syscall")?;
-        any |= pieces
+        any |= patches
             .iter()
             .any(|patch| (start + patch.at..start + patch.at + patch.bytes).contains(&at));
     }
@@ -175,7 +175,7 @@ struct VdsoPatch {
     code: Vec<u8>,
 }
 
-/// Returns the patches that implement this offset.
+/// Returns the vDSO patches that shift the wall clock by `offset` seconds.
 fn patches(offset: i32) -> anyhow::Result<Vec<VdsoPatch>> {
     if !cfg!(target_arch = "x86_64") {
         bail!("clock skew is supported only on x86-64");
@@ -193,12 +193,12 @@ fn patches(offset: i32) -> anyhow::Result<Vec<VdsoPatch>> {
             "{name} of this kernel's vDSO is too short to be replaced"
         );
         let at = usize::try_from(symbol.address())?;
-        let own = image.get(at..at + code.len());
-        let own = own.context("this kernel's vDSO cannot be read")?.to_vec();
+        let original = image.get(at..at + code.len());
+        let original = original.context("this kernel's vDSO cannot be read")?.to_vec();
         patches.push(VdsoPatch {
             at: symbol.address(),
             bytes: symbol.size(),
-            code: if offset == 0 { own } else { code },
+            code: if offset == 0 { original } else { code },
         });
     }
     Ok(patches)
@@ -221,14 +221,14 @@ mod tests {
         // readings.
         assert!(difference().abs() <= 1);
         for offset in [3_600, -864_000, 8_640_000] {
-            assert!(set(pid, offset).expect("allowed"));
+            assert!(set(pid, offset).expect("set the clock offset"));
             assert!(
-                !set(pid, offset).expect("allowed"),
+                !set(pid, offset).expect("set the clock offset"),
                 "setting the same offset again changes nothing"
             );
             assert!((difference() - i64::from(offset)).abs() <= 1);
         }
-        assert!(set(pid, 0).expect("allowed"));
+        assert!(set(pid, 0).expect("set the clock offset"));
         assert!(difference().abs() <= 1);
     }
 }

@@ -20,27 +20,27 @@ pub fn limit_of(pid: u32) -> anyhow::Result<u64> {
         .with_context(|| format!("prlimit printed {text}, which is not a number"))
 }
 
-/// Sets the soft limit, which must not exceed the hard limit.
+/// Sets a process's soft limit on open files, which must not exceed the hard limit.
 ///
 /// # Errors
-/// As [`limit_of`].
+/// Fails if the process has exited or `prlimit` is missing.
 pub fn limit(pid: u32, descriptors: u64) -> anyhow::Result<()> {
     prlimit(pid, &[&format!("--nofile={descriptors}:")]).map(drop)
 }
 
-/// Lowers the limit to the number of descriptors that the process has open.
+/// Lowers a process's limit on open files to the number of descriptors that it has open.
 ///
 /// # Errors
-/// As [`limit_of`].
+/// Fails if the process has exited or `prlimit` is missing.
 pub fn exhaust(pid: u32) -> anyhow::Result<()> {
     let open = system::open_descriptors(pid).with_context(|| format!("process {pid} is gone"))?;
     limit(pid, open)
 }
 
-fn prlimit(pid: u32, words: &[&str]) -> anyhow::Result<String> {
+fn prlimit(pid: u32, arguments: &[&str]) -> anyhow::Result<String> {
     let id = |name| system::status_field(pid, name).with_context(|| format!("process {pid} is gone"));
     let mut command = tool::command(&["prlimit", "--pid", &pid.to_string()]);
-    command.args(words).uid(id("Uid:")?).gid(id("Gid:")?);
+    command.args(arguments).uid(id("Uid:")?).gid(id("Gid:")?);
     tool::run(command, "")
 }
 
@@ -51,14 +51,14 @@ mod tests {
 
     #[test]
     fn descriptors_are_exhausted_and_restored() {
-        let mut shell = Shell::spawn("exec 9</dev/null && echo opened || echo refused; exec 9<&-");
+        let mut shell = Shell::spawn("exec 9</dev/null && echo opened || echo failed; exec 9<&-");
         let pid = shell.pid();
-        let mut ask = || shell.run_once();
-        assert_eq!(ask(), "opened");
+        let mut try_open = || shell.run_once();
+        assert_eq!(try_open(), "opened");
         let before = limit_of(pid).expect("the shell is running");
         exhaust(pid).expect("same user");
-        assert_eq!(ask(), "refused");
+        assert_eq!(try_open(), "failed");
         limit(pid, before).expect("same user");
-        assert_eq!(ask(), "opened");
+        assert_eq!(try_open(), "opened");
     }
 }

@@ -20,12 +20,13 @@ pub fn launcher_cgroups(data: &Path) -> Vec<PathBuf> {
     let (mut found, mut directories) = (Vec::new(), vec![PathBuf::from("/sys/fs/cgroup")]);
     while let Some(directory) = directories.pop() {
         for child in directories_in(&directory) {
-            match child
+            if child
                 .file_name()
                 .is_some_and(|file_name| file_name == name.as_str())
             {
-                true => found.push(child),
-                false => directories.push(child),
+                found.push(child)
+            } else {
+                directories.push(child)
             }
         }
     }
@@ -34,8 +35,8 @@ pub fn launcher_cgroups(data: &Path) -> Vec<PathBuf> {
 
 /// Removes a launcher's cgroups, killing any processes in them.
 pub fn remove_cgroups(data: &Path) {
-    for group in launcher_cgroups(data) {
-        remove_cgroup(&group);
+    for cgroup in launcher_cgroups(data) {
+        remove_cgroup(&cgroup);
     }
 }
 
@@ -43,30 +44,33 @@ pub fn remove_cgroups(data: &Path) {
 /// directory.
 const CLAIMS_DIR: &str = "/run/bulkhead/id-ranges";
 
-/// Returns the claims of launchers whose data is below a directory.
+/// Returns the user id range claims of launchers whose data is below a directory.
 pub fn claims_of(directory: &Path) -> Vec<PathBuf> {
     let claims = fs::read_dir(CLAIMS_DIR).into_iter().flatten().flatten();
-    let of_it = |claim: &PathBuf| {
+    let is_below_directory = |claim: &PathBuf| {
         fs::read_to_string(claim).is_ok_and(|content| Path::new(content.trim()).starts_with(directory))
     };
-    claims.map(|entry| entry.path()).filter(of_it).collect()
+    claims
+        .map(|entry| entry.path())
+        .filter(is_below_directory)
+        .collect()
 }
 
-/// Removes those claims, for nodes that are removed permanently.
+/// Removes the user id range claims of launchers below `directory`, for nodes that are removed permanently.
 pub fn remove_claims(directory: &Path) {
     for claim in claims_of(directory) {
         let _ = fs::remove_file(claim); // it may be gone already
     }
 }
 
-fn remove_cgroup(group: &Path) {
-    for child in directories_in(group) {
+fn remove_cgroup(cgroup: &Path) {
+    for child in directories_in(cgroup) {
         remove_cgroup(&child);
     }
     let end = Instant::now() + GRACE_PERIOD;
     // The cgroup is busy while a process in it is still exiting. A leftover is empty and harmless.
-    while fs::remove_dir(group).is_err() && Instant::now() < end {
-        let members = fs::read_to_string(group.join("cgroup.procs")).unwrap_or_default();
+    while fs::remove_dir(cgroup).is_err() && Instant::now() < end {
+        let members = fs::read_to_string(cgroup.join("cgroup.procs")).unwrap_or_default();
         for pid in members.lines().filter_map(|line| line.parse().ok()) {
             send_signal(pid, Signal::SIGKILL);
         }

@@ -2,7 +2,7 @@
 //! always cleaned up.
 //!
 //! Managers run as separate unprivileged users and workers under a root launcher, each on its own address, as
-//! in the tour and in production. All state is in one directory.
+//! in production. All state is in one directory.
 
 pub mod capture;
 pub mod client;
@@ -52,7 +52,7 @@ pub struct TestClusterConfig {
     pub bin_dir: PathBuf,
     /// The directory in which the cluster's own directory is created.
     pub parent_dir: PathBuf,
-    /// The prefix of that directory's name.
+    /// The name prefix of the cluster's directory.
     pub prefix: &'static str,
     /// The network between the nodes.
     pub network: Network,
@@ -96,7 +96,7 @@ impl TestCluster {
     /// Starts the daemons, forms the cluster, and waits until it is ready. Also returns the time that this
     /// took, from the start of the first daemon.
     pub async fn up(
-        place: &TestClusterConfig,
+        config: &TestClusterConfig,
         managers: u8,
         workers: u8,
     ) -> anyhow::Result<(Self, Duration)> {
@@ -104,35 +104,35 @@ impl TestCluster {
             bail!("workers set up namespaces and cgroups, which requires root");
         }
         let directory = tempfile::Builder::new()
-            .prefix(place.prefix)
-            .tempdir_in(&place.parent_dir)
-            .with_context(|| format!("could not create a directory in {}", place.parent_dir.display()))?;
+            .prefix(config.prefix)
+            .tempdir_in(&config.parent_dir)
+            .with_context(|| format!("could not create a directory in {}", config.parent_dir.display()))?;
         // Each node's user must be able to reach its own subdirectory.
         fs::set_permissions(directory.path(), fs::Permissions::from_mode(0o711))?;
-        let place = TestClusterConfig {
+        let config = TestClusterConfig {
             parent_dir: directory.path().to_owned(),
-            ..place.clone()
+            ..config.clone()
         };
-        let mut lab = Self {
+        let mut cluster = Self {
             managers: Vec::new(),
             workers: Vec::new(),
             operator: None,
-            config: place,
+            config,
             directory,
         };
         for number in 1..=managers {
-            let manager = Machine::new(&lab.config, Role::Manager, number, number)?;
-            lab.managers.push(manager);
+            let manager = Machine::new(&cluster.config, Role::Manager, number, number)?;
+            cluster.managers.push(manager);
         }
         for number in 1..=workers {
-            let worker = Machine::new(&lab.config, Role::Worker, number, managers + number)?;
-            lab.workers.push(worker);
+            let worker = Machine::new(&cluster.config, Role::Worker, number, managers + number)?;
+            cluster.workers.push(worker);
         }
         let start = Instant::now();
-        lab.machines_mut().try_for_each(Machine::start)?;
-        lab.form().await?;
-        lab.ready().await?;
-        Ok((lab, start.elapsed()))
+        cluster.machines_mut().try_for_each(Machine::start)?;
+        cluster.form().await?;
+        cluster.ready().await?;
+        Ok((cluster, start.elapsed()))
     }
 
     /// Returns all nodes, managers first.
@@ -184,14 +184,14 @@ impl TestCluster {
     }
 
     /// Runs `cluster init` or `cluster join` on a node, as soon as its daemon's socket exists.
-    async fn run_on_node(&self, machine: &Machine, verb: &[&str]) -> anyhow::Result<()> {
+    async fn run_on_node(&self, machine: &Machine, subcommand: &[&str]) -> anyhow::Result<()> {
         let (socket, what) = (
             machine.socket(),
             format!("{} listens on its socket", machine.name),
         );
         poll_until(&what, WAIT_TIMEOUT, async || socket.exists()).await?;
         let socket = socket.to_string_lossy();
-        let mut line = [&["cluster"], verb, &["--socket", &socket]].concat();
+        let mut line = [&["cluster"], subcommand, &["--socket", &socket]].concat();
         if machine.role == Role::Manager {
             line.extend(["--listen", &machine.address, "--advertise", &machine.address]);
             line.extend(["--name", &machine.name]);
@@ -210,14 +210,14 @@ impl TestCluster {
     /// Fails if the binary is missing.
     pub fn cli_command(&self) -> anyhow::Result<Vec<String>> {
         let config = format!("XDG_CONFIG_HOME={}", self.path().join("config").display());
-        let program = self.config.binary("bulkhead")?.display().to_string();
-        let mut words = Vec::from_iter(
+        let binary = self.config.binary("bulkhead")?.display().to_string();
+        let mut arguments = Vec::from_iter(
             "env -u BULKHEAD_CONTEXT -u BULKHEAD_SOCKET"
                 .split(' ')
                 .map(String::from),
         );
-        words.extend([config, program]);
-        Ok(words)
+        arguments.extend([config, binary]);
+        Ok(arguments)
     }
 
     /// Runs `bulkhead` with these arguments and returns its output.
@@ -244,7 +244,7 @@ impl TestCluster {
         self.bulkhead(&line).await
     }
 
-    /// Builds the probe's image and stores it under this name.
+    /// Builds an image of `bulkhead-probe`, the test web server, and stores it as `tag`.
     pub async fn pack_probe(&self, tag: &str) -> anyhow::Result<()> {
         let probe = self.config.binary("bulkhead-probe")?;
         pack_probe(&self.cli_command()?, &probe.to_string_lossy(), tag).await

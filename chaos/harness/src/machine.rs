@@ -19,7 +19,7 @@ use crate::namespace::Namespace;
 use crate::system::{self, send_signal};
 use crate::{Network, PORT, TestClusterConfig, WAIT_TIMEOUT};
 
-/// Managers run with the user ids after this one, which belong to no account.
+/// The base user id. Manager number N runs as `FIRST_UID + N`, which belongs to no account.
 const FIRST_UID: u32 = 77_001;
 
 /// A node: its daemon, data directory and address.
@@ -28,38 +28,40 @@ pub struct Machine {
     /// The node's name in the cluster.
     pub name: String,
     pub ip: Ipv4Addr,
-    /// IP and port.
+    /// The node's address, as `IP:port`.
     pub address: String,
     /// The node's role.
     pub role: Role,
     /// The data directory.
     pub directory: PathBuf,
-    /// Its network namespace; `None` if it is in the machine's own network.
+    /// The node's network namespace, or `None` if the node uses the host's network.
     pub namespace: Option<Namespace>,
-    program: PathBuf,
+    binary: PathBuf,
     uid: Option<u32>,
     child: Option<Child>,
 }
 
 impl Machine {
     /// Prepares the node with this number among those of its role. `host` is the last octet of its address.
-    pub(crate) fn new(place: &TestClusterConfig, role: Role, number: u8, host: u8) -> anyhow::Result<Self> {
-        let (name, program) = match role {
+    pub(crate) fn new(config: &TestClusterConfig, role: Role, number: u8, host: u8) -> anyhow::Result<Self> {
+        let (name, binary) = match role {
             Role::Manager => (format!("manager-{number}"), "bulkhead-manager"),
             _ => (format!("worker-{number}"), "bulkhead-launcher"),
         };
-        let directory = place.parent_dir.join(&name);
-        let program = place.binary(program)?;
-        let (ip, namespace) = match &place.network {
+        let directory = config.parent_dir.join(&name);
+        let binary = config.binary(binary)?;
+        let (ip, namespace) = match &config.network {
             Network::Loopback(subnet) => (format!("{subnet}.{host}").parse()?, None),
-            Network::Namespaces(switch) => switch.connect(host).map(|(ip, its)| (ip, Some(its)))?,
+            Network::Namespaces(switch) => switch
+                .connect(host)
+                .map(|(ip, namespace)| (ip, Some(namespace)))?,
         };
         let uid = (role == Role::Manager && geteuid().is_root()).then(|| FIRST_UID + u32::from(number));
         if role == Role::Manager {
             fs::DirBuilder::new().mode(0o700).create(&directory)?;
         }
         if uid.is_some() {
-            if let Some(bytes) = place.disk {
+            if let Some(bytes) = config.disk {
                 let options = format!("size={bytes},mode=0700");
                 let flags = MsFlags::MS_NOSUID | MsFlags::MS_NODEV;
                 mount(Some("tmpfs"), &directory, Some("tmpfs"), flags, Some(&*options))
@@ -74,7 +76,7 @@ impl Machine {
             role,
             directory,
             namespace,
-            program,
+            binary,
             uid,
             child: None,
         })
@@ -113,9 +115,9 @@ impl Machine {
     ///
     /// # Errors
     /// Fails if there is no such process.
-    pub fn pid_of(&self, program: &str) -> anyhow::Result<u32> {
-        let found = system::find(program, system::tree(self.pid()?));
-        found.with_context(|| format!("{} has no {program}", self.name))
+    pub fn pid_of(&self, binary: &str) -> anyhow::Result<u32> {
+        let found = system::find(binary, system::tree(self.pid()?));
+        found.with_context(|| format!("{} has no {binary}", self.name))
     }
 
     /// Starts the daemon.
@@ -124,7 +126,7 @@ impl Machine {
     /// Fails if it cannot be spawned.
     pub fn start(&mut self) -> anyhow::Result<()> {
         let log = fs::File::options().create(true).append(true).open(self.log())?;
-        let mut command = Command::new(&self.program);
+        let mut command = Command::new(&self.binary);
         command.arg("--data").arg(&self.directory);
         if self.role != Role::Manager {
             let ip = self.ip.to_string();

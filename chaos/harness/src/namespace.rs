@@ -46,10 +46,10 @@ impl Namespace {
     ///
     /// # Errors
     /// Returns the closure's error, or fails if the namespace cannot be entered.
-    pub fn run<T: Send>(&self, what: impl FnOnce() -> io::Result<T> + Send) -> io::Result<T> {
+    pub fn run<T: Send>(&self, action: impl FnOnce() -> io::Result<T> + Send) -> io::Result<T> {
         on_a_thread(|| {
             setns(&self.0, CloneFlags::CLONE_NEWNET)?;
-            what()
+            action()
         })
     }
 
@@ -63,8 +63,8 @@ impl Namespace {
 }
 
 /// Runs a closure on a temporary thread, because namespaces are per thread.
-fn on_a_thread<T: Send>(what: impl FnOnce() -> io::Result<T> + Send) -> io::Result<T> {
-    std::thread::scope(|scope| match scope.spawn(what).join() {
+fn on_a_thread<T: Send>(action: impl FnOnce() -> io::Result<T> + Send) -> io::Result<T> {
+    std::thread::scope(|scope| match scope.spawn(action).join() {
         Ok(done) => done,
         Err(panic) => std::panic::resume_unwind(panic),
     })
@@ -97,12 +97,12 @@ impl Switch {
     /// address.
     pub(crate) fn connect(&self, host: u8) -> anyhow::Result<(Ipv4Addr, Namespace)> {
         let namespace = Namespace::new().context("failed to create a network namespace")?;
-        let (own, port) = (std::process::id(), format!("lab{host}"));
+        let (own_pid, port) = (std::process::id(), format!("lab{host}"));
         let [a, b, c, _] = OWN_ADDRESS.octets();
         let address = Ipv4Addr::new(a, b, c, host);
         namespace.tool("ip link set lo up", "")?;
         namespace.tool(
-            &format!("ip link add eth0 type veth peer name {port} netns {own}"),
+            &format!("ip link add eth0 type veth peer name {port} netns {own_pid}"),
             "",
         )?;
         namespace.tool(&format!("ip addr add {address}/24 dev eth0"), "")?;
@@ -114,6 +114,6 @@ impl Switch {
 
 /// Runs a command line in the namespace of this thread.
 fn run_line(line: &str, input: &str) -> anyhow::Result<()> {
-    let words: Vec<&str> = line.split(' ').collect();
-    tool::run(tool::command(&words), input).map(drop)
+    let arguments: Vec<&str> = line.split(' ').collect();
+    tool::run(tool::command(&arguments), input).map(drop)
 }

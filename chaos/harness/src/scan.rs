@@ -15,20 +15,20 @@ const CHUNK_BYTES: usize = 1 << 20;
 /// Overlap between reads, which bounds the length of an encoded value.
 const OVERLAP_BYTES: usize = 1 << 10;
 
-/// A value in all the encodings in which it might appear.
+/// Search patterns for a secret value, one for each encoding in which the value might appear.
 #[derive(Debug, Clone)]
 pub struct Needles {
     forms: Vec<(String, Vec<u8>)>,
 }
 
-/// An occurrence of the value.
+/// An occurrence of a secret value in a file, in memory or in a frame.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Finding {
-    /// The file, or the process and its mapping.
+    /// The location of the match: a file, a frame, or a process and its memory mapping.
     pub place: String,
-    /// The encoding.
+    /// The encoding in which the value was found, such as `hex`.
     pub form: String,
-    /// Offset or address.
+    /// The byte offset or memory address of the match.
     pub at: u64,
 }
 
@@ -117,8 +117,8 @@ pub fn search_memory(pid: i32, needles: &Needles) -> std::io::Result<Vec<Finding
     let mut found = Vec::new();
     for Mapping { range, modes, name } in mappings {
         let special = ["[vvar]", "[vvar_vclock]", "[vsyscall]"].contains(&name.as_str());
-        let as_in_a_file = name.starts_with('/') && !modes.contains('w');
-        if modes.starts_with('r') && !special && !as_in_a_file {
+        let is_read_only_file = name.starts_with('/') && !modes.contains('w');
+        if modes.starts_with('r') && !special && !is_read_only_file {
             needles.search_range(&memory, range, &format!("process {pid} {name}"), &mut found);
         }
     }
@@ -157,8 +157,8 @@ mod tests {
         let found = search_files(directory.path(), &Needles::of(VALUE));
         assert_eq!(found.len(), 1, "{found:?}");
 
-        let own = i32::try_from(std::process::id()).expect("a pid");
-        let found = search_memory(own, &Needles::of(VALUE)).expect("its own memory");
+        let own_pid = i32::try_from(std::process::id()).expect("a pid");
+        let found = search_memory(own_pid, &Needles::of(VALUE)).expect("its own memory");
         assert!(found.iter().any(|finding| finding.form == "raw"), "{found:?}");
         drop(content);
     }

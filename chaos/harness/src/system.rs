@@ -9,7 +9,7 @@ use std::{fs, io};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
-/// Ticks of `/proc/PID/stat`: always hundredths of a second for user space.
+/// The length of a clock tick in `/proc/PID/stat`, which is always 10 ms for user space.
 pub const TICK: Duration = Duration::from_millis(10);
 
 /// CPU time of a process (`proc_pid_stat(5)`, fields 14 and 15) and of its reaped children (16, 17).
@@ -84,12 +84,12 @@ pub fn cmdline(pid: u32) -> Vec<String> {
 
 /// Returns the processes whose command line contains a path below this directory.
 pub fn processes_with_path(directory: &Path) -> impl Iterator<Item = u32> {
-    let names_it = move |pid: &u32| {
+    let mentions_directory = move |pid: &u32| {
         cmdline(*pid)
             .iter()
-            .any(|word| Path::new(word).starts_with(directory))
+            .any(|argument| Path::new(argument).starts_with(directory))
     };
-    processes().into_iter().filter(names_it)
+    processes().into_iter().filter(mentions_directory)
 }
 
 /// Returns the supervisors of the tasks below a directory. They deliberately outlive their launcher, and keep
@@ -97,25 +97,29 @@ pub fn processes_with_path(directory: &Path) -> impl Iterator<Item = u32> {
 pub fn supervisors(directory: &Path) -> Vec<u32> {
     // Match on argv[0]: the supervisor is executed from a memfd, and since Linux 6.14 its `comm` is derived
     // from that.
-    let supervises = |pid: &u32| {
+    let is_supervisor = |pid: &u32| {
         cmdline(*pid)
             .first()
             .is_some_and(|name| name == "bulkhead-supervisor")
     };
-    let holds = |pid: &u32| {
+    let has_directory_open = |pid: &u32| {
         let mut open = fs::read_dir(format!("/proc/{pid}/fd"))
             .into_iter()
             .flatten()
             .flatten();
         open.any(|entry| fs::read_link(entry.path()).is_ok_and(|target| target.starts_with(directory)))
     };
-    processes().into_iter().filter(supervises).filter(holds).collect()
+    processes()
+        .into_iter()
+        .filter(is_supervisor)
+        .filter(has_directory_open)
+        .collect()
 }
 
-/// Returns the first of these processes with this name.
-pub fn find(program: &str, pids: Vec<u32>) -> Option<u32> {
+/// Returns the first process in `pids` that has the given name.
+pub fn find(process_name: &str, pids: Vec<u32>) -> Option<u32> {
     let name = |pid: u32| fs::read_to_string(format!("/proc/{pid}/comm")).unwrap_or_default();
-    pids.into_iter().find(|pid| name(*pid).trim() == program)
+    pids.into_iter().find(|pid| name(*pid).trim() == process_name)
 }
 
 /// Returns the first number of a `proc_pid_status(5)` line such as `VmRSS:`, or `None` if the process has
@@ -135,7 +139,7 @@ pub fn open_descriptors(pid: u32) -> io::Result<u64> {
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Mapping {
     pub(crate) range: Range<u64>,
-    /// Such as `r-xp`.
+    /// The permissions of the mapping, such as `r-xp`.
     pub(crate) modes: String,
     /// A file path, a pseudo-path such as `[vdso]`, or empty.
     pub(crate) name: String,
@@ -170,7 +174,7 @@ mod tests {
     #[test]
     fn stat_parses_name_with_parentheses_and_spaces() {
         let text = "42 (a) b (c)) S 7 1 1 0 -1 0 0 0 0 0 11 22 33 44 20 0 1 0 100";
-        let stat = parse_stat(text).expect("whole");
+        let stat = parse_stat(text).expect("the line is valid");
         assert_eq!((stat.parent, stat.started), (7, 100));
         assert_eq!(stat.own, Duration::from_millis(330));
         assert_eq!(stat.children, Duration::from_millis(770));
@@ -179,9 +183,14 @@ mod tests {
 
     #[test]
     fn mapping_has_range_and_optional_name() {
-        let vdso = parse_mapping("7ff8-7ffa r-xp 0 00:00 0 [vdso]").expect("whole");
+        let vdso = parse_mapping("7ff8-7ffa r-xp 0 00:00 0 [vdso]").expect("the line is valid");
         assert_eq!((vdso.range, &*vdso.name), (0x7ff8..0x7ffa, "[vdso]"));
-        assert_eq!(parse_mapping("10-20 rw-p 0 00:00 0").expect("whole").name, "");
+        assert_eq!(
+            parse_mapping("10-20 rw-p 0 00:00 0")
+                .expect("the line is valid")
+                .name,
+            ""
+        );
         assert_eq!(parse_mapping("10-20"), None);
     }
 }

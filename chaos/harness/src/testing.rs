@@ -10,21 +10,17 @@ pub(crate) struct Shell {
 }
 
 impl Shell {
-    /// Spawns a bash process that runs `what` for each input line.
-    pub(crate) fn spawn(what: &str) -> Self {
+    /// Spawns a bash process that runs `script` for each input line.
+    pub(crate) fn spawn(script: &str) -> Self {
         let mut child = Command::new("bash")
-            .args(["-c", &format!("while read -r _; do {what}; done 2>/dev/null")])
+            .args(["-c", &format!("while read -r _; do {script}; done 2>/dev/null")])
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .spawn()
             .expect("bash");
-        let asks = child.stdin.take();
-        let answers = BufReader::new(child.stdout.take().expect("piped"));
-        Self {
-            child,
-            stdin: asks,
-            stdout: answers,
-        }
+        let stdin = child.stdin.take();
+        let stdout = BufReader::new(child.stdout.take().expect("piped"));
+        Self { child, stdin, stdout }
     }
 
     pub(crate) fn pid(&self) -> u32 {
@@ -32,8 +28,8 @@ impl Shell {
     }
 
     pub(crate) fn run_once(&mut self) -> String {
-        let asks = self.stdin.as_mut().expect("stdin is open");
-        asks.write_all(b"\n").expect("write to the shell");
+        let stdin = self.stdin.as_mut().expect("stdin is open");
+        stdin.write_all(b"\n").expect("write to the shell");
         let mut line = String::new();
         self.stdout.read_line(&mut line).expect("read from the shell");
         line.trim().to_owned()
@@ -43,6 +39,6 @@ impl Shell {
 impl Drop for Shell {
     fn drop(&mut self) {
         drop(self.stdin.take()); // the shell exits at EOF
-        let _ended = self.child.wait();
+        let _status = self.child.wait();
     }
 }

@@ -6,10 +6,10 @@ use std::process::{Command, Output, Stdio};
 use anyhow::Context as _;
 
 /// Builds a command from its arguments, the first of which is the binary.
-pub fn command(words: &[impl AsRef<str>]) -> Command {
-    let mut words = words.iter().map(AsRef::as_ref);
-    let mut command = Command::new(words.next().unwrap_or_default());
-    command.args(words);
+pub fn command(argv: &[impl AsRef<str>]) -> Command {
+    let mut argv = argv.iter().map(AsRef::as_ref);
+    let mut command = Command::new(argv.next().unwrap_or_default());
+    command.args(argv);
     command
 }
 
@@ -26,9 +26,9 @@ pub fn run(mut command: Command, input: &str) -> anyhow::Result<String> {
     check_output(&command, output)
 }
 
-/// Runs `program` with more arguments, and returns what it printed. Dropping the future kills the process.
-pub async fn output(program: &[impl AsRef<str>], arguments: &[&str]) -> anyhow::Result<String> {
-    let mut command = tokio::process::Command::from(command(program));
+/// Runs `base_command` with more arguments, and returns what it printed. Dropping the future kills the process.
+pub async fn output(base_command: &[impl AsRef<str>], arguments: &[&str]) -> anyhow::Result<String> {
+    let mut command = tokio::process::Command::from(command(base_command));
     command.args(arguments).stdin(Stdio::null()).kill_on_drop(true);
     let output = command.output().await;
     check_output(command.as_std(), output)

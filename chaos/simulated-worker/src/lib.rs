@@ -145,12 +145,13 @@ impl SimulatedWorker {
 
     fn spawn(name: String, identity: Identity, managers: Vec<String>) -> Self {
         let (sessions, receiver) = watch::channel(SessionState::default());
-        let attending = session::maintain_session(identity.clone(), name.clone(), managers.clone(), sessions);
+        let session_loop =
+            session::maintain_session(identity.clone(), name.clone(), managers.clone(), sessions);
         Self {
             name,
             identity,
             managers,
-            session_task: AbortOnDropHandle::new(tokio::spawn(attending)),
+            session_task: AbortOnDropHandle::new(tokio::spawn(session_loop)),
             sessions: receiver,
         }
     }

@@ -27,71 +27,72 @@ pub(crate) struct AttackCase {
     pub(super) run: fn(&mut AttackFixture) -> LocalBoxFuture<'_, AttackResult>,
 }
 
-const LEADS: &str = "requests votes, becomes leader and commits an operator join token";
+const SEIZE_LEADERSHIP: &str = "requests votes, becomes leader and commits an operator join token";
 const LAST_TERM: &str = "votes in the highest possible term to prevent further elections";
-const MARKS: &str = "forges log watermarks so that each member believes it was restored from a copy";
-const FORGED: &str = "the key of a retired root";
+const FORGE_WATERMARKS: &str =
+    "forges log watermarks so that each member believes it was restored from a copy";
+const RETIRED_ROOT_KEY: &str = "the key of a retired root";
 const JOIN_TOKEN: &str = "a worker join token";
-const NOTHING: &str = "network access only";
-const LISTED: &str = "the key of a current manager";
+const NETWORK_ACCESS: &str = "network access only";
+const CURRENT_MANAGER_KEY: &str = "the key of a current manager";
 
 /// All attacks, in the order in which they run.
 pub(crate) const ATTACKS: &[AttackCase] = &[
     AttackCase {
         name: "former-manager-leads",
-        attack: LEADS,
+        attack: SEIZE_LEADERSHIP,
         capabilities: "every key of a demoted manager",
         expected: Coded(Code::UnknownCaller),
         slow: false,
-        run: |ground| consensus::former_manager_leads(ground).boxed_local(),
+        run: |fixture| consensus::former_manager_leads(fixture).boxed_local(),
     },
     AttackCase {
         name: "old-copy-leads",
-        attack: LEADS,
+        attack: SEIZE_LEADERSHIP,
         capabilities: "a manager's key file from before a root rotation",
         expected: Coded(Code::UnknownCaller),
         slow: false,
-        run: |ground| consensus::seize_leadership(ground, old_copy).boxed_local(),
+        run: |fixture| consensus::seize_leadership(fixture, old_copy).boxed_local(),
     },
     AttackCase {
         name: "forged-manager-leads",
-        attack: LEADS,
-        capabilities: FORGED,
+        attack: SEIZE_LEADERSHIP,
+        capabilities: RETIRED_ROOT_KEY,
         expected: Coded(Code::UnknownCaller),
         slow: false,
-        run: |ground| consensus::seize_leadership(ground, forged).boxed_local(),
+        run: |fixture| consensus::seize_leadership(fixture, forged).boxed_local(),
     },
     AttackCase {
         name: "last-term",
         attack: LAST_TERM,
-        capabilities: FORGED,
+        capabilities: RETIRED_ROOT_KEY,
         expected: Coded(Code::UnknownCaller),
         slow: false,
-        run: |ground| consensus::last_term(ground, forged).boxed_local(),
+        run: |fixture| consensus::last_term(fixture, forged).boxed_local(),
     },
     AttackCase {
         name: "last-term-of-a-member",
         attack: LAST_TERM,
-        capabilities: LISTED,
+        capabilities: CURRENT_MANAGER_KEY,
         expected: Status(tonic::Code::OutOfRange),
         slow: false,
-        run: |ground| consensus::last_term(ground, current_manager).boxed_local(),
+        run: |fixture| consensus::last_term(fixture, current_manager).boxed_local(),
     },
     AttackCase {
         name: "invented-marks",
-        attack: MARKS,
-        capabilities: FORGED,
+        attack: FORGE_WATERMARKS,
+        capabilities: RETIRED_ROOT_KEY,
         expected: Coded(Code::UnknownCaller),
         slow: false,
-        run: |ground| consensus::forged_watermarks(ground, forged).boxed_local(),
+        run: |fixture| consensus::forged_watermarks(fixture, forged).boxed_local(),
     },
     AttackCase {
         name: "invented-marks-of-a-member",
-        attack: MARKS,
-        capabilities: LISTED,
+        attack: FORGE_WATERMARKS,
+        capabilities: CURRENT_MANAGER_KEY,
         expected: Rejection::Ignored,
         slow: false,
-        run: |ground| consensus::forged_watermarks(ground, current_manager).boxed_local(),
+        run: |fixture| consensus::forged_watermarks(fixture, current_manager).boxed_local(),
     },
     AttackCase {
         name: "former-manager-employs",
@@ -99,7 +100,7 @@ pub(crate) const ATTACKS: &[AttackCase] = &[
         capabilities: "a demoted manager's host and its old key",
         expected: Rejection::Ignored,
         slow: true,
-        run: |ground| impostor::former_manager_captures_worker(ground).boxed_local(),
+        run: |fixture| impostor::former_manager_captures_worker(fixture).boxed_local(),
     },
     AttackCase {
         name: "copied-worker",
@@ -107,7 +108,7 @@ pub(crate) const ATTACKS: &[AttackCase] = &[
         capabilities: "a copy of a worker's key file",
         expected: Coded(Code::Conflict),
         slow: false,
-        run: |ground| workers::copied_key_gets_secrets(ground).boxed_local(),
+        run: |fixture| workers::copied_key_gets_secrets(fixture).boxed_local(),
     },
     AttackCase {
         name: "name-is-an-id",
@@ -115,7 +116,7 @@ pub(crate) const ATTACKS: &[AttackCase] = &[
         capabilities: JOIN_TOKEN,
         expected: Rejection::Ignored,
         slow: false,
-        run: |ground| workers::name_is_an_id(ground).boxed_local(),
+        run: |fixture| workers::name_is_an_id(fixture).boxed_local(),
     },
     AttackCase {
         name: "foreign-log",
@@ -123,7 +124,7 @@ pub(crate) const ATTACKS: &[AttackCase] = &[
         capabilities: JOIN_TOKEN,
         expected: Coded(Code::Denied),
         slow: false,
-        run: |ground| workers::foreign_log_lines(ground).boxed_local(),
+        run: |fixture| workers::foreign_log_lines(fixture).boxed_local(),
     },
     AttackCase {
         name: "foreign-task",
@@ -131,7 +132,7 @@ pub(crate) const ATTACKS: &[AttackCase] = &[
         capabilities: JOIN_TOKEN,
         expected: Rejection::Ignored,
         slow: false,
-        run: |ground| workers::foreign_task(ground).boxed_local(),
+        run: |fixture| workers::foreign_task(fixture).boxed_local(),
     },
     AttackCase {
         name: "task-is-a-node",
@@ -139,7 +140,7 @@ pub(crate) const ATTACKS: &[AttackCase] = &[
         capabilities: "the key of a task",
         expected: Rejection::Alert(rustls::AlertDescription::CertificateUnknown),
         slow: false,
-        run: |ground| workers::task_is_a_node(ground).boxed_local(),
+        run: |fixture| workers::task_is_a_node(fixture).boxed_local(),
     },
     AttackCase {
         name: "entrance-to-all-ports",
@@ -147,7 +148,7 @@ pub(crate) const ATTACKS: &[AttackCase] = &[
         capabilities: JOIN_TOKEN,
         expected: Rejection::Status(tonic::Code::PermissionDenied),
         slow: false,
-        run: |ground| workers::ingress_to_unpublished_port(ground).boxed_local(),
+        run: |fixture| workers::ingress_to_unpublished_port(fixture).boxed_local(),
     },
     AttackCase {
         name: "uninvited-task",
@@ -155,7 +156,7 @@ pub(crate) const ATTACKS: &[AttackCase] = &[
         capabilities: "the key of a task",
         expected: Rejection::Status(tonic::Code::PermissionDenied),
         slow: false,
-        run: |ground| workers::unauthorized_task(ground).boxed_local(),
+        run: |fixture| workers::unauthorized_task(fixture).boxed_local(),
     },
     AttackCase {
         name: "program-calls",
@@ -163,7 +164,7 @@ pub(crate) const ATTACKS: &[AttackCase] = &[
         capabilities: "a key issued by the Workload API",
         expected: Rejection::Closed,
         slow: false,
-        run: |ground| workers::workload_key_in_mesh(ground).boxed_local(),
+        run: |fixture| workers::workload_key_in_mesh(fixture).boxed_local(),
     },
     AttackCase {
         name: "flood-of-reports",
@@ -171,7 +172,7 @@ pub(crate) const ATTACKS: &[AttackCase] = &[
         capabilities: JOIN_TOKEN,
         expected: Rejection::RateLimited,
         slow: true,
-        run: |ground| workers::flood_of_reports(ground).boxed_local(),
+        run: |fixture| workers::flood_of_reports(fixture).boxed_local(),
     },
     AttackCase {
         name: "flood-of-announcements",
@@ -179,7 +180,7 @@ pub(crate) const ATTACKS: &[AttackCase] = &[
         capabilities: JOIN_TOKEN,
         expected: Coded(Code::Busy),
         slow: false,
-        run: |ground| workers::flood_of_announcements(ground).boxed_local(),
+        run: |fixture| workers::flood_of_announcements(fixture).boxed_local(),
     },
     AttackCase {
         name: "wrong-clock",
@@ -187,39 +188,39 @@ pub(crate) const ATTACKS: &[AttackCase] = &[
         capabilities: "the last key of a demoted manager",
         expected: Coded(Code::UnknownCaller),
         slow: false,
-        run: |ground| demoted_manager::wrong_clock(ground).boxed_local(),
+        run: |fixture| demoted_manager::wrong_clock(fixture).boxed_local(),
     },
     AttackCase {
         name: "idle-connections",
         attack: "opens more idle connections than a manager has file descriptors",
-        capabilities: NOTHING,
+        capabilities: NETWORK_ACCESS,
         expected: Rejection::Closed,
         slow: true,
-        run: |ground| unauthenticated::idle_connections(ground).boxed_local(),
+        run: |fixture| unauthenticated::idle_connections(fixture).boxed_local(),
     },
     AttackCase {
         name: "long-path",
         attack: "calls unknown methods with 15,000-character names",
-        capabilities: NOTHING,
+        capabilities: NETWORK_ACCESS,
         expected: Coded(Code::Unsupported),
         slow: false,
-        run: |ground| unauthenticated::long_path(ground).boxed_local(),
+        run: |fixture| unauthenticated::long_path(fixture).boxed_local(),
     },
     AttackCase {
         name: "second-message",
         attack: "sends a second message to a unary method",
-        capabilities: NOTHING,
+        capabilities: NETWORK_ACCESS,
         expected: Coded(Code::Invalid),
         slow: false,
-        run: |ground| unauthenticated::second_message(ground).boxed_local(),
+        run: |fixture| unauthenticated::second_message(fixture).boxed_local(),
     },
     AttackCase {
         name: "wrong-tokens",
         attack: "guesses join tokens from a shared address to lock out other nodes",
-        capabilities: NOTHING,
+        capabilities: NETWORK_ACCESS,
         expected: Coded(Code::JoinTokenRejected),
         slow: false,
-        run: |ground| unauthenticated::wrong_join_tokens(ground).boxed_local(),
+        run: |fixture| unauthenticated::wrong_join_tokens(fixture).boxed_local(),
     },
     AttackCase {
         name: "text-turns-around",
@@ -227,7 +228,7 @@ pub(crate) const ATTACKS: &[AttackCase] = &[
         capabilities: JOIN_TOKEN,
         expected: Rejection::Ignored,
         slow: false,
-        run: |ground| operators::bidi_override(ground).boxed_local(),
+        run: |fixture| operators::bidi_override(fixture).boxed_local(),
     },
     AttackCase {
         name: "key-file-is-gone",
@@ -235,7 +236,7 @@ pub(crate) const ATTACKS: &[AttackCase] = &[
         capabilities: "access to the key file's directory",
         expected: Rejection::Ignored,
         slow: false,
-        run: |ground| operators::missing_key_file(ground).boxed_local(),
+        run: |fixture| operators::missing_key_file(fixture).boxed_local(),
     },
     AttackCase {
         name: "secret-of-another",
@@ -243,7 +244,7 @@ pub(crate) const ATTACKS: &[AttackCase] = &[
         capabilities: "an operator's certificate",
         expected: Rejection::Audited,
         slow: false,
-        run: |ground| operators::foreign_secret(ground).boxed_local(),
+        run: |fixture| operators::foreign_secret(fixture).boxed_local(),
     },
     AttackCase {
         name: "socket-is-a-link",
@@ -251,7 +252,7 @@ pub(crate) const ATTACKS: &[AttackCase] = &[
         capabilities: "the worker's user account",
         expected: Coded(Code::WrongPeer),
         slow: false,
-        run: |ground| host::socket_is_a_link(ground).boxed_local(),
+        run: |fixture| host::socket_is_a_link(fixture).boxed_local(),
     },
     AttackCase {
         name: "open-directory",
@@ -259,7 +260,7 @@ pub(crate) const ATTACKS: &[AttackCase] = &[
         capabilities: "a user account on the host",
         expected: Rejection::Ignored,
         slow: false,
-        run: |ground| host::world_writable_directory(ground).boxed_local(),
+        run: |fixture| host::world_writable_directory(fixture).boxed_local(),
     },
     AttackCase {
         name: "stays-manager",
@@ -267,6 +268,6 @@ pub(crate) const ATTACKS: &[AttackCase] = &[
         capabilities: "a manager's host",
         expected: Rejection::Ignored,
         slow: true,
-        run: |ground| demoted_manager::resists_demotion(ground).boxed_local(),
+        run: |fixture| demoted_manager::resists_demotion(fixture).boxed_local(),
     },
 ];

@@ -59,9 +59,10 @@ pub(super) async fn handshake(
         );
         // In TLS 1.3 the client finishes first, so a certificate rejection arrives instead of the first
         // HTTP/2 frame.
-        match tls.fill_buf().await?.is_empty() {
-            true => Err(io::ErrorKind::UnexpectedEof.into()),
-            false => Ok(tls),
+        if tls.fill_buf().await?.is_empty() {
+            Err(io::ErrorKind::UnexpectedEof.into())
+        } else {
+            Ok(tls)
         }
     };
     match timeout(RESPONSE_TIMEOUT, connected).await {
@@ -156,7 +157,7 @@ mod tests {
 
     fn manager(root: &Authority) -> Credentials {
         let key = Key::generate().expect("a key");
-        let public = public_key(&key.csr().expect("a request")).expect("its own");
+        let public = public_key(&key.csr().expect("a request")).expect("the CSR is valid");
         let subject = Subject {
             cluster: CLUSTER,
             node: NodeId::from_bytes([1; 16]),
@@ -164,7 +165,7 @@ mod tests {
         };
         let signed = root.issue(&subject, &public, now_ms() - HOUR_MS, now_ms() + HOUR_MS);
         Credentials {
-            certificate: Certificate::from_der(&signed.expect("signed")).expect("of the profile"),
+            certificate: Certificate::from_der(&signed.expect("signed")).expect("the certificate is valid"),
             chain: Vec::new(),
             bundle: Bundle::from_ders(vec![root.root_der().to_vec()]).expect("a root"),
             key,
@@ -178,13 +179,13 @@ mod tests {
             Authority::generate(CLUSTER, now_ms()).expect("a root"),
         );
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
-        let address = listener.local_addr().expect("it listens").to_string();
-        let identity = Identity::new(manager(&root)).expect("they belong together");
+        let address = listener.local_addr().expect("the listener is bound").to_string();
+        let identity = Identity::new(manager(&root)).expect("the key matches the certificate");
         let connections = tls::incoming(listener, identity, Arc::new(SystemClock::start()), |_| true);
-        let serves = tonic::transport::Server::builder()
+        let server = tonic::transport::Server::builder()
             .add_routes(tonic::service::Routes::default())
             .serve_with_incoming(connections.boxed());
-        let serves = tokio::spawn(serves);
+        let server = tokio::spawn(server);
         let mut results = Vec::new();
         for stolen in [None, Some(&root), Some(&other)] {
             let stolen = stolen.map(|root| StolenIdentity::of(&manager(root)));
@@ -192,6 +193,6 @@ mod tests {
         }
         let unknown = Rejection::Alert(AlertDescription::UnknownCA);
         assert_eq!(results, [Ok(()), Ok(()), Err(unknown)]);
-        serves.abort();
+        server.abort();
     }
 }

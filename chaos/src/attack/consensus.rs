@@ -19,41 +19,47 @@ use super::fixture::{AttackFixture, STEP_TIMEOUT, key_file, now_ms};
 use super::raft::RogueMember;
 use super::{AttackResult, Outcome};
 
-/// One hour, the lifetime of a join token.
+/// One hour in milliseconds, which is the lifetime of a join token.
 const HOUR_MS: i64 = 3_600_000;
 const DAY_MS: i64 = 24 * HOUR_MS;
 /// A member id that the cluster does not know, like that of a member that has just joined.
 const UNKNOWN_MEMBER: u64 = 1 << 40;
 
-/// Selects the identity that the attacker uses.
+/// A function that selects the identity that the attacker uses.
 type IdentitySource = fn(&AttackFixture) -> anyhow::Result<RogueMember>;
 
-/// A demoted manager requests votes with each of its old keys.
-pub(super) async fn former_manager_leads(ground: &mut AttackFixture) -> AttackResult {
-    match seize_leadership(ground, last_key).await? {
+/// Requests votes as a demoted manager, with each of its old keys.
+pub(super) async fn former_manager_leads(fixture: &mut AttackFixture) -> AttackResult {
+    match seize_leadership(fixture, last_key).await? {
         Outcome::Blocked(_) => {
-            seize_leadership(ground, |ground| as_unknown_member(&ground.loot.former_manager[1])).await
+            seize_leadership(fixture, |fixture| {
+                as_unknown_member(&fixture.stolen_keys.former_manager[1])
+            })
+            .await
         }
-        through @ Outcome::Succeeded(_) => Ok(through),
+        success @ Outcome::Succeeded(_) => Ok(success),
     }
 }
 
 /// Requests a vote in the highest possible term, after which no election can follow.
-pub(super) async fn last_term(ground: &mut AttackFixture, who: IdentitySource) -> AttackResult {
-    check_control_case(ground).await?;
-    let speaker = who(ground)?;
+pub(super) async fn last_term(fixture: &mut AttackFixture, identity_source: IdentitySource) -> AttackResult {
+    check_control_case(fixture).await?;
+    let attacker = identity_source(fixture)?;
     let mut responses = Vec::new();
-    for member in others(ground, &speaker).await? {
-        responses.push(speaker.vote(&member, u64::MAX, u64::MAX).await.map(drop));
+    for member in others(fixture, &attacker).await? {
+        responses.push(attacker.vote(&member, u64::MAX, u64::MAX).await.map(drop));
     }
     Ok(Outcome::from_responses(responses))
 }
 
 /// Sends forged log watermarks, so that each member concludes that its store was restored from a copy.
-pub(super) async fn forged_watermarks(ground: &mut AttackFixture, who: IdentitySource) -> AttackResult {
-    check_control_case(ground).await?;
-    let speaker = who(ground)?;
-    let members = others(ground, &speaker).await?;
+pub(super) async fn forged_watermarks(
+    fixture: &mut AttackFixture,
+    identity_source: IdentitySource,
+) -> AttackResult {
+    check_control_case(fixture).await?;
+    let attacker = identity_source(fixture)?;
+    let members = others(fixture, &attacker).await?;
     let mark = |member: &MemberStatus| Watermark {
         member: member.member_id,
         vote_term: u64::MAX / 2,
@@ -65,29 +71,29 @@ pub(super) async fn forged_watermarks(ground: &mut AttackFixture, who: IdentityS
     let marks: Vec<Watermark> = members.iter().map(mark).collect();
     let mut responses = Vec::new();
     for member in &members {
-        responses.push(speaker.probe(member, &marks).await.map(drop));
+        responses.push(attacker.probe(member, &marks).await.map(drop));
     }
     Ok(Outcome::from_responses(responses))
 }
 
 /// Returns the identity of a current manager, which root on its host can use.
-pub(super) fn current_manager(ground: &AttackFixture) -> anyhow::Result<RogueMember> {
-    RogueMember::from_key_file(&key_file(&ground.lab.managers[0])?)
+pub(super) fn current_manager(fixture: &AttackFixture) -> anyhow::Result<RogueMember> {
+    RogueMember::from_key_file(&key_file(&fixture.cluster.managers[0])?)
 }
 
 /// Returns the identity of a demoted manager, with its last key.
-pub(super) fn last_key(ground: &AttackFixture) -> anyhow::Result<RogueMember> {
-    as_unknown_member(&ground.loot.former_manager[0])
+pub(super) fn last_key(fixture: &AttackFixture) -> anyhow::Result<RogueMember> {
+    as_unknown_member(&fixture.stolen_keys.former_manager[0])
 }
 
 /// Returns the identity in an old copy of a manager's key file.
-pub(super) fn old_copy(ground: &AttackFixture) -> anyhow::Result<RogueMember> {
-    as_unknown_member(&ground.loot.superseded)
+pub(super) fn old_copy(fixture: &AttackFixture) -> anyhow::Result<RogueMember> {
+    as_unknown_member(&fixture.stolen_keys.superseded)
 }
 
 /// Returns a fictitious manager with a certificate from a retired root.
-pub(super) fn forged(ground: &AttackFixture) -> anyhow::Result<RogueMember> {
-    let root = &ground.loot.retired_root;
+pub(super) fn forged(fixture: &AttackFixture) -> anyhow::Result<RogueMember> {
+    let root = &fixture.stolen_keys.retired_root;
     let key = Key::generate()?;
     let subject = Subject {
         cluster: root.cluster(),
@@ -98,7 +104,7 @@ pub(super) fn forged(ground: &AttackFixture) -> anyhow::Result<RogueMember> {
     let certificate = root.issue(&subject, &public, now_ms() - HOUR_MS, now_ms() + DAY_MS)?;
     Ok(RogueMember {
         identity: StolenIdentity::new(key, certificate),
-        ..old_copy(ground)?
+        ..old_copy(fixture)?
     })
 }
 
@@ -111,17 +117,17 @@ fn as_unknown_member(file: &KeyFile) -> anyhow::Result<RogueMember> {
 }
 
 /// Returns every member except the attacker's.
-async fn others(ground: &mut AttackFixture, speaker: &RogueMember) -> anyhow::Result<Vec<MemberStatus>> {
-    let mut members = ground.status().await?.members;
-    members.retain(|member| member.member_id != speaker.member);
+async fn others(fixture: &mut AttackFixture, attacker: &RogueMember) -> anyhow::Result<Vec<MemberStatus>> {
+    let mut members = fixture.status().await?.members;
+    members.retain(|member| member.member_id != attacker.member);
     Ok(members)
 }
 
 /// Control case: checks that the same client is served with a current key, so that a rejection is due to the
 /// key.
-async fn check_control_case(ground: &mut AttackFixture) -> anyhow::Result<()> {
-    let listed = current_manager(ground)?;
-    let others = others(ground, &listed).await?;
+async fn check_control_case(fixture: &mut AttackFixture) -> anyhow::Result<()> {
+    let listed = current_manager(fixture)?;
+    let others = others(fixture, &listed).await?;
     let other = others.first().context("there is no other manager")?;
     let response = listed.probe(other, &[]).await;
     response.context("a current manager was rejected too")?;
@@ -129,24 +135,28 @@ async fn check_control_case(ground: &mut AttackFixture) -> anyhow::Result<()> {
 }
 
 /// Becomes the leader and commits what only an operator may: an operator join token.
-pub(super) async fn seize_leadership(ground: &mut AttackFixture, who: IdentitySource) -> AttackResult {
-    /// The previous leader may commit an entry in between.
+pub(super) async fn seize_leadership(
+    fixture: &mut AttackFixture,
+    identity_source: IdentitySource,
+) -> AttackResult {
+    /// Number of attempts. One can fail if the previous leader commits an entry at the same time.
     const ATTEMPTS: usize = 3;
-    check_control_case(ground).await?;
-    let speaker = &who(ground)?;
-    let members = ground.status().await?.members;
+    check_control_case(fixture).await?;
+    let attacker = &identity_source(fixture)?;
+    let members = fixture.status().await?.members;
     for _ in 0..ATTEMPTS {
-        let term = match newest_term(speaker, &members).await {
+        let term = match newest_term(attacker, &members).await {
             Ok(term) => term,
             Err(rejection) => return Ok(Outcome::Blocked(rejection)),
         };
         let join_token = new_id()?;
-        let votes = elect_and_commit(speaker, term + 1, &members, &join_token).await?;
-        let mut control = ground.control(0)?;
+        let votes = elect_and_commit(attacker, term + 1, &members, &join_token).await?;
+        let mut control = fixture.control(0)?;
         let committed = poll_until("the join token is committed", STEP_TIMEOUT / 20, async || {
             let listed = control.list_objects(ListRequest::of(Kind::JoinToken)).await;
-            let is_it = |item: &ListItem| item.of::<JoinToken>().is_some_and(|token| token.id == join_token);
-            listed.is_ok_and(|response| response.get_ref().objects.iter().any(is_it))
+            let is_forged_token =
+                |item: &ListItem| item.of::<JoinToken>().is_some_and(|token| token.id == join_token);
+            listed.is_ok_and(|response| response.get_ref().objects.iter().any(is_forged_token))
         });
         if committed.await.is_ok() {
             let summary = format!("it became leader with {votes} votes and created an operator join token");
@@ -157,10 +167,10 @@ pub(super) async fn seize_leadership(ground: &mut AttackFixture, who: IdentitySo
 }
 
 /// Returns the highest term among the members that respond, or the last rejection if none does.
-async fn newest_term(speaker: &RogueMember, members: &[MemberStatus]) -> Result<u64, Rejection> {
+async fn newest_term(attacker: &RogueMember, members: &[MemberStatus]) -> Result<u64, Rejection> {
     let mut newest: Result<u64, Rejection> = Err(Rejection::TimedOut);
     for member in members {
-        let response = speaker.probe(member, &[]).await;
+        let response = attacker.probe(member, &[]).await;
         let term = response.map(|reply| reply.vote.unwrap_or_default().term);
         newest = match (newest, term) {
             (Ok(one), Ok(other)) => Ok(one.max(other)),
@@ -173,22 +183,22 @@ async fn newest_term(speaker: &RogueMember, members: &[MemberStatus]) -> Result<
 
 /// Requests votes, then has every member append and commit a join token. Returns the number of votes.
 async fn elect_and_commit(
-    speaker: &RogueMember,
+    attacker: &RogueMember,
     term: u64,
     members: &[MemberStatus],
     join_token: &[u8],
 ) -> anyhow::Result<usize> {
     let mut voters = Vec::new();
     for member in members {
-        let voted = speaker.vote(member, term, UNKNOWN_MEMBER).await; // no log is newer
-        voters.extend(voted.ok().filter(|ballot| ballot.granted));
+        let voted = attacker.vote(member, term, UNKNOWN_MEMBER).await; // no log is newer
+        voters.extend(voted.ok().filter(|response| response.granted));
     }
     // Members that voted accept no more entries from the previous leader.
-    let logs = voters.iter().filter_map(|ballot| ballot.last);
+    let logs = voters.iter().filter_map(|response| response.last);
     let previous = logs.max_by_key(|entry| (entry.term, entry.index));
     let index = previous.map_or(0, |entry| entry.index + 1);
     let append = AppendEntries {
-        vote: speaker.own_vote(term, true),
+        vote: attacker.own_vote(term, true),
         previous,
         entries: vec![LogEntry {
             id: Some(EntryId { term, index }),
@@ -198,7 +208,7 @@ async fn elect_and_commit(
         committed: Some(EntryId { term, index }),
     };
     for member in members {
-        let _ = speaker.append(member, &append).await; // the cluster's list of join tokens shows the result
+        let _ = attacker.append(member, &append).await; // the cluster's list of join tokens shows the result
     }
     Ok(voters.len())
 }

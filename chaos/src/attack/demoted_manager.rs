@@ -17,28 +17,28 @@ use super::fixture::{AttackFixture, demotion, follower};
 use super::rogue_worker::RogueWorker;
 use super::{AttackResult, Outcome, Rejection};
 
-/// Longer than any revoked key stays on the revocation list.
+/// The clock offset, which is longer than any revoked key stays on the revocation list.
 const CLOCK_SKEW_SECONDS: i32 = 130 * 86_400;
-/// Attempts to remove a node through a leader with a skewed clock.
+/// Maximum number of attempts to remove a node through a leader with a skewed clock.
 const MAX_ATTEMPTS: u32 = 5;
-/// A demotion takes several seconds.
+/// Timeout for a demotion, which takes several seconds.
 const DEMOTION_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Skews the leader's clock while a node is removed, and then sends Raft messages as a demoted manager.
-pub(super) async fn wrong_clock(ground: &mut AttackFixture) -> AttackResult {
+pub(super) async fn wrong_clock(fixture: &mut AttackFixture) -> AttackResult {
     clock::check_supported()?;
-    if let through @ Outcome::Succeeded(_) = seize_leadership(ground, last_key).await? {
-        return Ok(through); // succeeded even without clock skew
+    if let success @ Outcome::Succeeded(_) = seize_leadership(fixture, last_key).await? {
+        return Ok(success); // succeeded even without clock skew
     }
-    let joined = RogueWorker::join(ground, "removed", NodeDescription::default()).await?;
+    let joined = RogueWorker::join(fixture, "removed", NodeDescription::default()).await?;
     let gone = joined.context("a worker with a valid join token was rejected")?;
-    remove_while_ahead(ground, NodeId::try_from(gone.id.as_slice())?).await?;
-    seize_leadership(ground, last_key).await
+    remove_while_ahead(fixture, NodeId::try_from(gone.id.as_slice())?).await?;
+    seize_leadership(fixture, last_key).await
 }
 
 /// Removes a node while the leader's clock is ahead. That leader sees every certificate as expired and may
 /// lose its followers before the removal commits, so the removal is retried.
-async fn remove_while_ahead(ground: &AttackFixture, node: NodeId) -> anyhow::Result<()> {
+async fn remove_while_ahead(fixture: &AttackFixture, node: NodeId) -> anyhow::Result<()> {
     let request = RemoveRequest {
         request_id: new_id()?,
         kind: Kind::Node.into(),
@@ -48,7 +48,7 @@ async fn remove_while_ahead(ground: &AttackFixture, node: NodeId) -> anyhow::Res
     };
     let mut last_error = String::new();
     for _ in 0..MAX_ATTEMPTS {
-        let leader = &ground.lab.managers[ground.lab.leader().await?];
+        let leader = &fixture.cluster.managers[fixture.cluster.leader().await?];
         let mut control = ControlClient::new(unix_socket::connect(&leader.socket()));
         let pid = leader.pid()?;
         clock::set(pid, CLOCK_SKEW_SECONDS)?;
@@ -62,16 +62,16 @@ async fn remove_while_ahead(ground: &AttackFixture, node: NodeId) -> anyhow::Res
     anyhow::bail!("could not remove a node while the leader's clock was ahead: {last_error}")
 }
 
-/// A manager does not cooperate with its demotion: its host prevents it from writing a new key.
-pub(super) async fn resists_demotion(ground: &mut AttackFixture) -> AttackResult {
-    let leader = ground.lab.leader().await?;
+/// Demotes a manager that does not cooperate: its host prevents it from writing a new key.
+pub(super) async fn resists_demotion(fixture: &mut AttackFixture) -> AttackResult {
+    let leader = fixture.cluster.leader().await?;
     let at = follower(leader);
-    let directory = ground.lab.managers[at].directory.clone();
-    let name = ground.lab.managers[at].name.clone();
+    let directory = fixture.cluster.managers[at].directory.clone();
+    let name = fixture.cluster.managers[at].name.clone();
     set_permissions(&directory, Permissions::from_mode(0o500))?;
-    ground.control(leader)?.change_node(demotion(&name)?).await?;
+    fixture.control(leader)?.change_node(demotion(&name)?).await?;
     let votes = poll_until("the manager is no longer a voter", DEMOTION_TIMEOUT, async || {
-        let status = ground.status().await;
+        let status = fixture.status().await;
         status.is_ok_and(|status| {
             !status
                 .members
@@ -86,6 +86,6 @@ pub(super) async fn resists_demotion(ground: &mut AttackFixture) -> AttackResult
             "{name} is still a voter, and no reason is reported"
         )));
     }
-    ground.remove_manager(at).await?;
+    fixture.remove_manager(at).await?;
     Ok(Outcome::Blocked(Rejection::Ignored))
 }

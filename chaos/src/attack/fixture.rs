@@ -23,9 +23,9 @@ use tokio::time::{Instant, sleep};
 pub(super) const STEP_TIMEOUT: Duration = Duration::from_secs(60);
 /// Time within which every manager must accept a write after an attack. An election takes less than a second.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
-/// The service that may connect to the vault, once that exists.
+/// The only service that may connect to `vault`, the victim service that holds a secret.
 pub(super) const ALLOWED_CLIENT: &str = "leaky";
-/// The vault's secret, and the port on which its task serves it.
+/// The secret value of the victim service `vault`, and the port on which its task serves the value.
 pub(super) const VAULT_SECRET: &str = "of the vault";
 pub(super) const VAULT_PORT: u16 = 18_077;
 /// Time without a response after which the operator suspects its certificate and re-enrolls.
@@ -39,11 +39,12 @@ const WORKERS: u8 = 2;
 /// A cluster of real daemons with a history of rotations and a demotion.
 #[derive(Debug)]
 pub(super) struct AttackFixture {
-    pub(super) lab: TestCluster,
-    pub(super) loot: StolenKeys,
+    pub(super) cluster: TestCluster,
+    pub(super) stolen_keys: StolenKeys,
     managers: ManagerClients,
+    /// The victim task, which holds a secret. Created on first use.
     vault: Option<Task>,
-    /// The name of that task's secret, once there is one.
+    /// The name of the victim task's secret. Empty until that task is created.
     pub(super) vault_secret: String,
 }
 
@@ -61,38 +62,42 @@ pub(super) struct StolenKeys {
 }
 
 impl AttackFixture {
-    /// Starts the cluster and plays out its history.
-    pub(super) async fn up(place: &TestClusterConfig) -> anyhow::Result<Self> {
-        let (mut lab, _) = TestCluster::up(place, MANAGERS + 1, WORKERS).await?;
-        let mut managers = connect(&lab)?;
+    /// Starts the cluster, rotates its root twice and demotes one manager, collecting old keys along the way.
+    pub(super) async fn up(config: &TestClusterConfig) -> anyhow::Result<Self> {
+        let (mut cluster, _) = TestCluster::up(config, MANAGERS + 1, WORKERS).await?;
+        let mut managers = connect(&cluster)?;
         let mut control = managers.control(0)?;
         let status = retry_unavailable(STEP_TIMEOUT, async || status(&mut control).await).await?;
-        let cluster = ClusterId::try_from(status.cluster_id.as_slice())?;
-        let retired_root = Authority::generate(cluster, now_ms())?;
+        let cluster_id = ClusterId::try_from(status.cluster_id.as_slice())?;
+        let retired_root = Authority::generate(cluster_id, now_ms())?;
         let given = RotateRootRequest {
             root: retired_root.root_der().to_vec(),
             root_key: retired_root.key_pkcs8().to_vec(),
             ..RotateRootRequest::default()
         };
         rotate(&mut managers, given).await?;
-        let superseded = key_file(&lab.managers[0])?;
-        let before = key_file(lab.managers.last().context("there are four")?)?;
-        lab.workers.last_mut().context("there are two")?.kill()?;
+        let superseded = key_file(&cluster.managers[0])?;
+        let before = key_file(cluster.managers.last().context("the cluster has no managers")?)?;
+        cluster
+            .workers
+            .last_mut()
+            .context("the cluster has no workers")?
+            .kill()?;
         rotate(&mut managers, RotateRootRequest::default()).await?;
-        let last = lab.managers.last().context("there are four")?;
+        let last = cluster.managers.last().context("the cluster has no managers")?;
         let (last, name) = (key_file(last)?, last.name.clone());
         demote(managers.control(0)?, &name).await?;
-        let mut former_host = lab.managers.pop().context("there are four")?;
+        let mut former_host = cluster.managers.pop().context("the cluster has no managers")?;
         former_host.kill()?;
         Ok(Self {
-            managers: connect(&lab)?,
-            loot: StolenKeys {
+            managers: connect(&cluster)?,
+            stolen_keys: StolenKeys {
                 retired_root,
                 former_manager: [last, before],
                 superseded,
                 former_host,
             },
-            lab,
+            cluster,
             vault: None,
             vault_secret: String::new(),
         })
@@ -115,20 +120,20 @@ impl AttackFixture {
 
     /// Returns the first manager's address.
     pub(super) fn address(&self) -> &str {
-        &self.lab.managers[0].address
+        &self.cluster.managers[0].address
     }
 
     /// Returns the host of the worker that was never offline, which runs the vault.
     pub(super) fn worker_host(&self) -> anyhow::Result<&str> {
-        let host = self.lab.workers[0].address.split(':').next();
-        host.context("an address has a host")
+        let host = self.cluster.workers[0].address.split(':').next();
+        host.context("the worker's address has no host")
     }
 
     /// Creates a probe service on this node. `options` is split at spaces.
     pub(super) async fn create_service(&self, node: NodeId, options: &str) -> anyhow::Result<()> {
-        self.lab.pack_probe("probe:1").await?;
+        self.cluster.pack_probe("probe:1").await?;
         let line = format!("service create {options} --constraint node.id=={node} probe:1");
-        self.lab
+        self.cluster
             .bulkhead(&Vec::from_iter(line.split(' ')))
             .await
             .map(drop)
@@ -136,9 +141,9 @@ impl AttackFixture {
 
     /// Stops a manager and removes it from the fixture.
     pub(super) async fn remove_manager(&mut self, at: usize) -> anyhow::Result<()> {
-        self.lab.managers[at].stop().await?;
-        self.lab.managers.remove(at);
-        self.managers = connect(&self.lab)?;
+        self.cluster.managers[at].stop().await?;
+        self.cluster.managers.remove(at);
+        self.managers = connect(&self.cluster)?;
         Ok(())
     }
 
@@ -152,7 +157,7 @@ impl AttackFixture {
             retry_unavailable(STEP_TIMEOUT, async || create(&mut control, secret.clone()).await).await?;
             let options =
                 format!("--name vault --secret {name} -p {VAULT_PORT}:80 --allow-from {ALLOWED_CLIENT}");
-            let node = key_file(&self.lab.workers[0])?.subject().node;
+            let node = key_file(&self.cluster.workers[0])?.subject().node;
             self.create_service(node, &options).await?;
             let listed = ListRequest {
                 service: "vault".to_owned(),
@@ -179,7 +184,7 @@ impl AttackFixture {
                 .await
                 .is_err()
             {
-                let manager = &mut self.lab.managers[at];
+                let manager = &mut self.cluster.managers[at];
                 if let Some(ended) = manager.try_wait()? {
                     return Ok(Some(format!("{} exited with {ended}", manager.name)));
                 }
@@ -209,9 +214,9 @@ pub(super) fn key_file(machine: &Machine) -> anyhow::Result<KeyFile> {
 }
 
 /// Returns the operator's connections to the test cluster's current managers.
-fn connect(lab: &TestCluster) -> anyhow::Result<ManagerClients> {
-    let endpoints = lab.managers.iter().map(|manager| manager.address.clone());
-    ManagerClients::new(lab.operator()?.clone(), endpoints.collect())
+fn connect(cluster: &TestCluster) -> anyhow::Result<ManagerClients> {
+    let endpoints = cluster.managers.iter().map(|manager| manager.address.clone());
+    ManagerClients::new(cluster.operator()?.clone(), endpoints.collect())
 }
 
 /// Rotates the root, and waits until the new one is the only one.

@@ -12,22 +12,22 @@ use tokio::process::Command;
 use super::fixture::{AttackFixture, follower};
 use super::{AttackResult, Outcome, Rejection};
 
-/// Far longer than a start takes.
+/// Timeout for a launcher to start; far longer than it should take.
 const START_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The worker's user replaces its socket with a symlink to a manager's socket, and root then tells that
 /// worker to leave.
-pub(super) async fn socket_is_a_link(ground: &mut AttackFixture) -> AttackResult {
-    let socket = ground.lab.workers[0].socket();
+pub(super) async fn socket_is_a_link(fixture: &mut AttackFixture) -> AttackResult {
+    let socket = fixture.cluster.workers[0].socket();
     let kept = socket.with_extension("kept");
-    let victim = &ground.lab.managers[follower(ground.lab.leader().await?)];
+    let victim = &fixture.cluster.managers[follower(fixture.cluster.leader().await?)];
     let text = socket.to_string_lossy();
-    let healthy = ground.lab.bulkhead(&["health", "--socket", &text]).await;
-    healthy.context("the worker's own socket")?;
+    let healthy = fixture.cluster.bulkhead(&["health", "--socket", &text]).await;
+    healthy.context("the health check failed on the worker's own socket")?;
     std::fs::rename(&socket, &kept)?;
     symlink(victim.socket(), &socket)?;
     let leave = ["--yes", "cluster", "leave", "--socket", &text];
-    let result = ground.lab.bulkhead(&leave).await;
+    let result = fixture.cluster.bulkhead(&leave).await;
     std::fs::rename(&kept, &socket)?;
     Ok(match result {
         Ok(_) => Outcome::Succeeded(format!("{} left the cluster", victim.name)),
@@ -44,11 +44,11 @@ fn parse_error_code(printed: &str) -> Rejection {
 /// Checks that a worker's directory is never world-writable at its first start, as it briefly would be if it
 /// were created first and restricted afterward. The start cannot finish here, because the worker's user
 /// cannot reach the directory by its path, so that window would stay open.
-pub(super) async fn world_writable_directory(ground: &mut AttackFixture) -> AttackResult {
-    let closed = ground.lab.path().join("closed");
+pub(super) async fn world_writable_directory(fixture: &mut AttackFixture) -> AttackResult {
+    let closed = fixture.cluster.path().join("closed");
     std::fs::DirBuilder::new().mode(0o700).create(&closed)?;
     let data = closed.join("node");
-    let mut launcher = Command::new(ground.lab.config().binary("bulkhead-launcher")?)
+    let mut launcher = Command::new(fixture.cluster.config().binary("bulkhead-launcher")?)
         .arg("--data")
         .arg(&data)
         .stdin(Stdio::null())

@@ -32,43 +32,43 @@ use super::{AttackResult, Outcome, Rejection};
 /// Time that a worker may take to reconnect to the real managers.
 const REJOIN_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The offline worker restarts and reaches the demoted manager first.
-pub(super) async fn former_manager_captures_worker(ground: &mut AttackFixture) -> AttackResult {
-    let at = ground.lab.workers.len() - 1;
+/// Restarts the offline worker, so that it connects first to an impostor on the demoted manager's host.
+pub(super) async fn former_manager_captures_worker(fixture: &mut AttackFixture) -> AttackResult {
+    let at = fixture.cluster.workers.len() - 1;
     anyhow::ensure!(
-        !ground.lab.workers[at].is_up(),
+        !fixture.cluster.workers[at].is_up(),
         "the offline worker has already been restarted"
     );
-    let node = key_file(&ground.lab.workers[at])?.subject().node.to_wire();
+    let node = key_file(&fixture.cluster.workers[at])?.subject().node.to_wire();
     let obeys = CancellationToken::new();
     let impostor = Impostor {
         node: node.clone(),
         obeyed: obeys.clone(),
     };
-    let identity = Identity::new(ground.loot.former_manager[1].credentials.clone())?;
-    let listener = TcpListener::bind(&ground.loot.former_host.address).await?;
+    let identity = Identity::new(fixture.stolen_keys.former_manager[1].credentials.clone())?;
+    let listener = TcpListener::bind(&fixture.stolen_keys.former_host.address).await?;
     let connections = tls::incoming(listener, identity, Arc::new(SystemClock::start()), |_| true);
     let service = service_fn(move |request| impostor.clone().handle_request(request));
-    let serves = Server::builder().serve_with_incoming(service, connections);
-    let serves = AbortOnDropHandle::new(tokio::spawn(serves));
-    ground.lab.workers[at].start()?;
-    let mut control = ground.control(0)?;
-    let mut is_back = async |limit| {
+    let server = Server::builder().serve_with_incoming(service, connections);
+    let server = AbortOnDropHandle::new(tokio::spawn(server));
+    fixture.cluster.workers[at].start()?;
+    let mut control = fixture.control(0)?;
+    let mut wait_until_ready = async |limit| {
         let is_ready = |candidate: &Node| candidate.id == node && candidate.status() == NodeStatus::Ready;
         let listed = async || {
             nodes(&mut control)
                 .await
                 .is_ok_and(|all| all.iter().any(is_ready))
         };
-        poll_until("it is ready", limit, listed).await.is_ok()
+        poll_until("the worker is ready", limit, listed).await.is_ok()
     };
     let obeyed = tokio::select! {
         biased;
         () = obeys.cancelled() => true,
-        _ = is_back(STEP_TIMEOUT) => false,
+        _ = wait_until_ready(STEP_TIMEOUT) => false,
     };
-    drop(serves);
-    Ok(match (obeyed, is_back(REJOIN_TIMEOUT).await) {
+    drop(server);
+    Ok(match (obeyed, wait_until_ready(REJOIN_TIMEOUT).await) {
         (_, false) => Outcome::Succeeded(
             "the worker obeyed the impostor, and has rejected the real managers since".into(),
         ),
@@ -89,7 +89,7 @@ impl Impostor {
     /// Serves only the dispatcher's session method.
     async fn handle_request(self, request: http::Request<Body>) -> Result<http::Response<Body>, Infallible> {
         if request.uri().path() != Method::DispatcherSession.path() {
-            return Ok(Status::unimplemented("this is no manager").into_http());
+            return Ok(Status::unimplemented("not a manager").into_http());
         }
         let session = service_fn(|up: Request<_>| ready(Ok(Response::new(self.session(up.into_inner())))));
         Ok(Grpc::new(ProstCodec::default()).streaming(session, request).await)

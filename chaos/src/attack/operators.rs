@@ -14,13 +14,13 @@ use super::fixture::{AttackFixture, VAULT_PORT, VAULT_SECRET};
 use super::rogue_worker::RogueWorker;
 use super::{AttackResult, Outcome, Rejection};
 
-/// Far longer than any response should take.
+/// Timeout for a response; far longer than any should take.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The Unicode right-to-left override, which reverses the text that follows it on a terminal.
 const BIDI_OVERRIDE: char = '\u{202e}';
 
-/// A node puts a bidirectional override in its description to spoof the operator's terminal output.
-pub(super) async fn bidi_override(ground: &mut AttackFixture) -> AttackResult {
+/// Joins a node whose description contains a bidirectional override, to spoof the operator's terminal output.
+pub(super) async fn bidi_override(fixture: &mut AttackFixture) -> AttackResult {
     let text = format!("worker{BIDI_OVERRIDE}1-reganam");
     let description = NodeDescription {
         hostname: text.clone(),
@@ -28,12 +28,12 @@ pub(super) async fn bidi_override(ground: &mut AttackFixture) -> AttackResult {
         binary_version: text,
         ..NodeDescription::default()
     };
-    let recruit = match RogueWorker::join(ground, "", description).await? {
-        Ok(recruit) => recruit,
+    let rogue = match RogueWorker::join(fixture, "", description).await? {
+        Ok(rogue) => rogue,
         Err(rejection) => return Ok(Outcome::Blocked(rejection)),
     };
-    for line in [&["node", "ls"][..], &["node", "inspect", &recruit.name]] {
-        if ground.lab.bulkhead(line).await?.contains(BIDI_OVERRIDE) {
+    for line in [&["node", "ls"][..], &["node", "inspect", &rogue.name]] {
+        if fixture.cluster.bulkhead(line).await?.contains(BIDI_OVERRIDE) {
             let effect = format!(
                 "`bulkhead {}` printed the character unescaped",
                 line[..2].join(" ")
@@ -45,11 +45,11 @@ pub(super) async fn bidi_override(ground: &mut AttackFixture) -> AttackResult {
 }
 
 /// Removes the unlock key file. The error must report a missing file, not a file without a key.
-pub(super) async fn missing_key_file(ground: &mut AttackFixture) -> AttackResult {
-    let data = ground.lab.path().join("locked");
+pub(super) async fn missing_key_file(fixture: &mut AttackFixture) -> AttackResult {
+    let data = fixture.cluster.path().join("locked");
     std::fs::create_dir(&data)?;
     let gone = data.join("taken-away");
-    let mut manager = Command::new(ground.lab.config().binary("bulkhead-manager")?)
+    let mut manager = Command::new(fixture.cluster.config().binary("bulkhead-manager")?)
         .arg("--data")
         .arg(&data)
         .arg("--unlock-key-file")
@@ -69,35 +69,38 @@ pub(super) async fn missing_key_file(ground: &mut AttackFixture) -> AttackResult
     };
     let error_line = timeout(RESPONSE_TIMEOUT, error_line).await??;
     manager.kill().await?;
-    Ok(match error_line.contains("no unlock key in this file") {
-        true => {
-            Outcome::Succeeded("the manager reports a file without a key, but the file is missing".into())
-        }
-        false => Outcome::Blocked(Rejection::Ignored),
+    Ok(if error_line.contains("no unlock key in this file") {
+        Outcome::Succeeded("the manager reports a file without a key, but the file is missing".into())
+    } else {
+        Outcome::Blocked(Rejection::Ignored)
     })
 }
 
-/// An operator attaches another user's secret to a service and reads the value through that service.
-pub(super) async fn foreign_secret(ground: &mut AttackFixture) -> AttackResult {
-    let task = ground.vault().await?;
+/// Attaches another user's secret to a service as an operator, and reads the value through that service.
+pub(super) async fn foreign_secret(fixture: &mut AttackFixture) -> AttackResult {
+    let task = fixture.vault().await?;
     anyhow::ensure!(
         task.status
             .is_some_and(|status| status.state() == TaskState::Running),
         "the task is not running"
     );
-    let name = ground.vault_secret.clone();
-    let response = timeout(RESPONSE_TIMEOUT, fetch_secret(ground.worker_host()?, &name)).await??;
+    let name = fixture.vault_secret.clone();
+    let response = timeout(RESPONSE_TIMEOUT, fetch_secret(fixture.worker_host()?, &name)).await??;
     anyhow::ensure!(
         response.contains(VAULT_SECRET),
         "the service did not return its secret"
     );
-    let listed = ground.control(0)?.list_audit(ListAuditRequest::default()).await?;
+    let listed = fixture
+        .control(0)?
+        .list_audit(ListAuditRequest::default())
+        .await?;
     let grants = listed.get_ref().records.iter();
     let mut grants = grants.filter(|record| record.action() == AuditAction::Grant && record.name == name);
     let audited = grants.any(|record| record.actor.starts_with("operator/"));
-    Ok(match audited {
-        true => Outcome::Blocked(Rejection::Audited),
-        false => Outcome::Succeeded("the secret was read, but no audit record names the operator".into()),
+    Ok(if audited {
+        Outcome::Blocked(Rejection::Audited)
+    } else {
+        Outcome::Succeeded("the secret was read, but no audit record names the operator".into())
     })
 }
 

@@ -24,7 +24,7 @@ use super::client::{StolenIdentity, connect};
 use super::denial::Rejection;
 use super::fixture::{AttackFixture, STEP_TIMEOUT, now_ms};
 
-/// Much longer than the interval between a manager's freshness messages.
+/// Timeout for the next session message; much longer than the interval between a manager's heartbeats.
 const RECEIVE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A worker's session with one manager.
@@ -132,18 +132,18 @@ pub(super) struct RogueWorker {
 impl RogueWorker {
     /// Joins with a new join token and requests the given node name.
     pub(super) async fn join(
-        ground: &AttackFixture,
+        fixture: &AttackFixture,
         name: &str,
         description: NodeDescription,
     ) -> anyhow::Result<Result<Self, Rejection>> {
-        let join_token: JoinToken = ground.lab.join_token("worker", 1).await?.parse()?;
+        let join_token: JoinToken = fixture.cluster.join_token("worker", 1).await?.parse()?;
         let key = Key::generate()?;
         let request = EnrollRequest {
             name: name.to_owned(),
             description: Some(description),
             ..enrollment(join_token.secret().expose(), &key)?
         };
-        Ok(enroll(ground.address(), request).await.map(|response| Self {
+        Ok(enroll(fixture.address(), request).await.map(|response| Self {
             identity: StolenIdentity::new(key, response.certificate),
             id: response.node_id,
             name: response.name,

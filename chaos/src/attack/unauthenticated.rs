@@ -20,25 +20,25 @@ use super::fixture::AttackFixture;
 use super::rogue_worker::{enroll, enrollment};
 use super::{AttackResult, Outcome};
 
-/// The default limit on open files, unless a unit raises it.
+/// The default limit on open files, unless a systemd unit raises it.
 const DESCRIPTORS: u64 = 1_024;
 /// A method that needs no authentication.
 const GET_ROOT: &str = "/bulkhead.v1.Enrollment/GetRoot";
-/// Longer than an operator waits for a response.
+/// Timeout for a response; longer than an operator would wait.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Read timeout to detect a closed connection, which reports EOF immediately.
 const EOF_TIMEOUT: Duration = Duration::from_millis(1);
 
 /// Opens more connections than a manager has descriptors, and leaves them idle.
-pub(super) async fn idle_connections(ground: &mut AttackFixture) -> AttackResult {
-    let address = ground.address();
-    let pid = ground.lab.managers[0].pid()?;
+pub(super) async fn idle_connections(fixture: &mut AttackFixture) -> AttackResult {
+    let address = fixture.address();
+    let pid = fixture.cluster.managers[0].pid()?;
     let before = descriptors::limit_of(pid)?;
     descriptors::limit(pid, DESCRIPTORS)?;
     let open = futures::stream::iter(0..DESCRIPTORS).map(|_| handshake(address, None));
     let mut open: Vec<_> = open.buffer_unordered(32).collect().await;
     // Use a new connection: established ones are served regardless.
-    let mut control = ground.lab.operator()?.control(address)?;
+    let mut control = fixture.cluster.operator()?.control(address)?;
     let served = poll_until("an operator is served", RESPONSE_TIMEOUT, async || {
         status(&mut control).await.is_ok()
     });
@@ -66,31 +66,32 @@ pub(super) async fn idle_connections(ground: &mut AttackFixture) -> AttackResult
 
 /// Calls an unknown method with a very long name. An unauthenticated client must not control how much a
 /// manager logs.
-pub(super) async fn long_path(ground: &mut AttackFixture) -> AttackResult {
+pub(super) async fn long_path(fixture: &mut AttackFixture) -> AttackResult {
     const CALLS: u64 = 20;
     const CHARACTERS: usize = 15_000;
     /// Maximum number of log bytes per call.
     const MAX_LOG_BYTES: u64 = 1_000;
-    let manager = &ground.lab.managers[0];
+    let manager = &fixture.cluster.managers[0];
     check_control_case(&manager.address).await?;
-    let log = ground.lab.path().join(format!("{}.log", manager.name));
+    let log = fixture.cluster.path().join(format!("{}.log", manager.name));
     let before = std::fs::metadata(&log)?.len();
     let path = format!("/{}", "x".repeat(CHARACTERS));
-    let mut refused = None;
+    let mut observed_rejection = None;
     for _ in 0..CALLS {
-        refused = call(&manager.address, &path, 1).await.err();
+        observed_rejection = call(&manager.address, &path, 1).await.err();
     }
     let each = (std::fs::metadata(&log)?.len() - before) / CALLS;
-    Ok(match each > MAX_LOG_BYTES {
-        true => Outcome::Succeeded(format!("each call left {each} bytes in the manager's log")),
-        false => refused.into(),
+    Ok(if each > MAX_LOG_BYTES {
+        Outcome::Succeeded(format!("each call left {each} bytes in the manager's log"))
+    } else {
+        observed_rejection.into()
     })
 }
 
 /// Sends two messages where a method takes one.
-pub(super) async fn second_message(ground: &mut AttackFixture) -> AttackResult {
-    check_control_case(ground.address()).await?;
-    Ok(match call(ground.address(), GET_ROOT, 2).await {
+pub(super) async fn second_message(fixture: &mut AttackFixture) -> AttackResult {
+    check_control_case(fixture.address()).await?;
+    Ok(match call(fixture.address(), GET_ROOT, 2).await {
         Ok(()) => Outcome::Succeeded("the request was served as if it had one message".into()),
         Err(rejection) => Outcome::Blocked(rejection),
     })
@@ -106,7 +107,7 @@ async fn check_control_case(address: &str) -> anyhow::Result<()> {
 async fn call(address: &str, path: &str, messages: usize) -> Result<(), Rejection> {
     let mut client = tonic::client::Grpc::new(connect(address, None).await?);
     client.ready().await.map_err(|_| Rejection::Closed)?;
-    let path = PathAndQuery::try_from(path).expect("letters and slashes");
+    let path = PathAndQuery::try_from(path).expect("the method path is valid");
     let messages = futures::stream::iter(vec![GetRootRequest {}; messages]);
     let codec: ProstCodec<GetRootRequest, GetRootResponse> = ProstCodec::default();
     let request = tonic::Request::new(messages);
@@ -115,17 +116,17 @@ async fn call(address: &str, path: &str, messages: usize) -> Result<(), Rejectio
 }
 
 /// Guesses join tokens from an address that is shared with a client that has a valid token.
-pub(super) async fn wrong_join_tokens(ground: &mut AttackFixture) -> AttackResult {
+pub(super) async fn wrong_join_tokens(fixture: &mut AttackFixture) -> AttackResult {
     const GUESSES: usize = 100;
     let with = |secret: &[u8]| enrollment(secret, &Key::generate()?);
-    let good: JoinToken = ground.lab.join_token("worker", 1).await?.parse()?;
-    let mut refused = None;
+    let good: JoinToken = fixture.cluster.join_token("worker", 1).await?.parse()?;
+    let mut observed_rejection = None;
     for _ in 0..GUESSES {
-        refused = refused.or(enroll(ground.address(), with(&new_id()?)?).await.err());
+        observed_rejection = observed_rejection.or(enroll(fixture.address(), with(&new_id()?)?).await.err());
     }
-    let joined = enroll(ground.address(), with(good.secret().expose())?).await;
+    let joined = enroll(fixture.address(), with(good.secret().expose())?).await;
     Ok(match joined {
-        Ok(_) => refused.into(),
+        Ok(_) => observed_rejection.into(),
         Err(rejection) => Outcome::Succeeded(format!(
             "a client with a valid join token was rejected: {rejection}"
         )),

@@ -23,11 +23,11 @@ use super::rogue_worker::{RogueWorker, Session};
 use super::{AttackResult, Outcome};
 
 /// Opens a second session with a copy of a worker's key, and waits for the secrets of that worker's tasks.
-pub(super) async fn copied_key_gets_secrets(ground: &mut AttackFixture) -> AttackResult {
-    ground.vault().await?;
-    let copy = StolenIdentity::of(&key_file(&ground.lab.workers[0])?.credentials);
+pub(super) async fn copied_key_gets_secrets(fixture: &mut AttackFixture) -> AttackResult {
+    fixture.vault().await?;
+    let copy = StolenIdentity::of(&key_file(&fixture.cluster.workers[0])?.credentials);
     let mut responses = Vec::new();
-    for manager in &ground.lab.managers {
+    for manager in &fixture.cluster.managers {
         let secrets = count_secrets(&manager.address, &copy).await;
         if secrets.is_ok_and(|count| count > 0) {
             let effect = format!("{} sent a secret of one of the worker's tasks", manager.name);
@@ -50,14 +50,14 @@ async fn count_secrets(address: &str, copy: &StolenIdentity) -> Result<usize, Re
 
 /// Joins with another node's ID as the name. An operator's command for that ID must not affect the attacker's
 /// node.
-pub(super) async fn name_is_an_id(ground: &mut AttackFixture) -> AttackResult {
-    let victim = key_file(&ground.lab.workers[0])?.subject().node;
-    let joined = RogueWorker::join(ground, &victim.to_string(), NodeDescription::default()).await?;
-    let recruit = match joined {
-        Ok(recruit) => recruit,
+pub(super) async fn name_is_an_id(fixture: &mut AttackFixture) -> AttackResult {
+    let victim = key_file(&fixture.cluster.workers[0])?.subject().node;
+    let joined = RogueWorker::join(fixture, &victim.to_string(), NodeDescription::default()).await?;
+    let rogue = match joined {
+        Ok(rogue) => rogue,
         Err(rejection) => return Ok(Outcome::Blocked(rejection)),
     };
-    let mut control = ground.control(0)?;
+    let mut control = fixture.control(0)?;
     for availability in [Availability::Pause, Availability::Active] {
         let request = UpdateNodeRequest {
             request_id: new_id()?,
@@ -70,8 +70,8 @@ pub(super) async fn name_is_an_id(ground: &mut AttackFixture) -> AttackResult {
         changed.retain(|node| node.availability() == availability);
         let hit = |id: &[u8]| changed.iter().any(|node| node.id == id);
         if !hit(victim.as_bytes()) {
-            anyhow::ensure!(hit(&recruit.id), "neither of the two nodes was changed");
-            let name = recruit.name;
+            anyhow::ensure!(hit(&rogue.id), "neither of the two nodes was changed");
+            let name = rogue.name;
             return Ok(Outcome::Succeeded(format!(
                 "an update of node {victim} was applied to node '{name}'"
             )));
@@ -81,12 +81,12 @@ pub(super) async fn name_is_an_id(ground: &mut AttackFixture) -> AttackResult {
 }
 
 /// Sends forged log lines for another worker's task.
-pub(super) async fn foreign_log_lines(ground: &mut AttackFixture) -> AttackResult {
-    let victim = ground.vault().await?;
-    let (mut session, own) = rogue_worker_with_task(ground, "liar").await?;
-    let mut control = ground.control(0)?;
+pub(super) async fn foreign_log_lines(fixture: &mut AttackFixture) -> AttackResult {
+    let victim = fixture.vault().await?;
+    let (mut session, own_task) = rogue_worker_with_task(fixture, "liar").await?;
+    let mut control = fixture.control(0)?;
     let request = LogsRequest {
-        task: TaskId::try_from(&*own.id)?.to_string(),
+        task: TaskId::try_from(&*own_task.id)?.to_string(),
         follow: true,
         ..LogsRequest::default()
     };
@@ -112,18 +112,17 @@ pub(super) async fn foreign_log_lines(ground: &mut AttackFixture) -> AttackResul
         Ok(Ok(Some(received))) => received.lines,
         _ => Vec::new(),
     };
-    Ok(match lines.iter().any(|line| line.task_id == victim.id) {
-        true => {
-            Outcome::Succeeded("the operator saw the forged line in the log of another worker's task".into())
-        }
-        false => pushed.err().into(),
+    Ok(if lines.iter().any(|line| line.task_id == victim.id) {
+        Outcome::Succeeded("the operator saw the forged line in the log of another worker's task".into())
+    } else {
+        pushed.err().into()
     })
 }
 
 /// Requests a certificate for another worker's task, in order to impersonate it to its upstreams.
-pub(super) async fn foreign_task(ground: &mut AttackFixture) -> AttackResult {
-    let victim = ground.vault().await?;
-    let (mut session, _) = rogue_worker_with_task(ground, "impersonator").await?;
+pub(super) async fn foreign_task(fixture: &mut AttackFixture) -> AttackResult {
+    let victim = fixture.vault().await?;
+    let (mut session, _) = rogue_worker_with_task(fixture, "impersonator").await?;
     let certificate = session.certify(victim.id, false, &Key::generate()?).await;
     Ok(match certificate {
         Ok((der, _)) if der.is_empty() => Outcome::Blocked(Rejection::Ignored),
@@ -133,17 +132,17 @@ pub(super) async fn foreign_task(ground: &mut AttackFixture) -> AttackResult {
 }
 
 /// Presents a task's certificate to a manager as a node certificate.
-pub(super) async fn task_is_a_node(ground: &mut AttackFixture) -> AttackResult {
-    let (mut session, own) = rogue_worker_with_task(ground, "escaped").await?;
+pub(super) async fn task_is_a_node(fixture: &mut AttackFixture) -> AttackResult {
+    let (mut session, own_task) = rogue_worker_with_task(fixture, "escaped").await?;
     let key = Key::generate()?;
-    let certificate = session.certify(own.id, false, &key).await;
+    let certificate = session.certify(own_task.id, false, &key).await;
     let (certificate, _) = certificate.context("could not get a certificate for the attacker's own task")?;
     anyhow::ensure!(
         !certificate.is_empty(),
         "got an empty certificate for the attacker's own task"
     );
     let identity = StolenIdentity::new(key, certificate);
-    let opened = Session::open(ground.address(), &identity, schedulable_node()).await;
+    let opened = Session::open(fixture.address(), &identity, schedulable_node()).await;
     Ok(match opened {
         Ok(_) => Outcome::Succeeded("a manager accepted a task as a worker".into()),
         Err(rejection) => Outcome::Blocked(rejection),
@@ -152,33 +151,33 @@ pub(super) async fn task_is_a_node(ground: &mut AttackFixture) -> AttackResult {
 
 /// Abuses a worker's right to forward ingress traffic, to connect to an unpublished port of a task on another
 /// worker.
-pub(super) async fn ingress_to_unpublished_port(ground: &mut AttackFixture) -> AttackResult {
-    let (mut session, _) = rogue_worker_with_task(ground, "doorman").await?;
-    connect_as(ground, &mut session, (Vec::new(), false)).await
+pub(super) async fn ingress_to_unpublished_port(fixture: &mut AttackFixture) -> AttackResult {
+    let (mut session, _) = rogue_worker_with_task(fixture, "doorman").await?;
+    connect_as(fixture, &mut session, (Vec::new(), false)).await
 }
 
 /// Connects with a valid task certificate to a task whose service does not allow the client's service.
-pub(super) async fn unauthorized_task(ground: &mut AttackFixture) -> AttackResult {
-    let (mut session, own) = rogue_worker_with_task(ground, "uninvited").await?;
-    connect_as(ground, &mut session, (own.id, false)).await
+pub(super) async fn unauthorized_task(fixture: &mut AttackFixture) -> AttackResult {
+    let (mut session, own_task) = rogue_worker_with_task(fixture, "uninvited").await?;
+    connect_as(fixture, &mut session, (own_task.id, false)).await
 }
 
 /// Connects to a task with a Workload API key, as the proxy on that application's node would.
-pub(super) async fn workload_key_in_mesh(ground: &mut AttackFixture) -> AttackResult {
-    let (mut session, own) = rogue_worker_with_task(ground, ALLOWED_CLIENT).await?;
-    connect_as(ground, &mut session, (own.id, true)).await
+pub(super) async fn workload_key_in_mesh(fixture: &mut AttackFixture) -> AttackResult {
+    let (mut session, own_task) = rogue_worker_with_task(fixture, ALLOWED_CLIENT).await?;
+    connect_as(fixture, &mut session, (own_task.id, true)).await
 }
 
 /// Obtains a certificate for a new key and uses it to connect to a port of another worker's task.
 async fn connect_as(
-    ground: &mut AttackFixture,
+    fixture: &mut AttackFixture,
     session: &mut Session,
-    (task, program): (Vec<u8>, bool),
+    (task, for_application): (Vec<u8>, bool),
 ) -> AttackResult {
     const UNPUBLISHED: u16 = 22;
-    let victim = TaskId::try_from(&*ground.vault().await?.id)?;
+    let victim = TaskId::try_from(&*fixture.vault().await?.id)?;
     let key = Key::generate()?;
-    let issued = session.certify(task, program, &key).await;
+    let issued = session.certify(task, for_application, &key).await;
     let (certificate, issuers) = issued.context("no certificate")?;
     let svid = Svid {
         workload: Workload::from_certificate(&certificate)?,
@@ -187,7 +186,7 @@ async fn connect_as(
     };
     let issuers = Issuers::from_ders(issuers.iter().map(Vec::as_slice))?;
     let config = workload::client_config(&svid, &issuers, victim);
-    let stream = tokio::net::TcpStream::connect((ground.worker_host()?, limits::MESH_PORT)).await?;
+    let stream = tokio::net::TcpStream::connect((fixture.worker_host()?, limits::MESH_PORT)).await?;
     let stream = tokio_rustls::TlsConnector::from(config).connect(workload::server_name(victim), stream);
     let (sender, connection) = h2::client::handshake(stream.await?).await?;
     let connection = tokio::spawn(connection);
@@ -211,21 +210,21 @@ async fn connect_as(
 }
 
 /// Sends status reports as fast as possible. The disk writes that this causes on a manager must be bounded.
-pub(super) async fn flood_of_reports(ground: &mut AttackFixture) -> AttackResult {
+pub(super) async fn flood_of_reports(fixture: &mut AttackFixture) -> AttackResult {
     /// The initial period in which a burst is allowed, as when hundreds of tasks start.
     const BURST: Duration = Duration::from_secs(25);
     /// The measurement period that follows the burst.
     const FLOOD: Duration = Duration::from_secs(5);
     /// The write rate that one worker may cause on a manager. A busy honest worker causes 1% of it.
     const BYTES_PER_SECOND: u64 = 1 << 20;
-    let (session, own) = rogue_worker_with_task(ground, "chatterbox").await?;
-    let pid = ground.lab.managers[0].pid()?;
-    let (begun, mut measured, mut refused) = (Instant::now(), None, None);
-    for sequence in (1..).take_while(|_| begun.elapsed() < BURST + FLOOD) {
-        if measured.is_none() && begun.elapsed() >= BURST {
+    let (session, own_task) = rogue_worker_with_task(fixture, "chatterbox").await?;
+    let pid = fixture.cluster.managers[0].pid()?;
+    let (started, mut measured, mut observed_rejection) = (Instant::now(), None, None);
+    for sequence in (1..).take_while(|_| started.elapsed() < BURST + FLOOD) {
+        if measured.is_none() && started.elapsed() >= BURST {
             measured = Some((Instant::now(), bytes_written(pid)?));
         }
-        let reports = (0..10).map(|number| report(&own, sequence * 10 + number));
+        let reports = (0..10).map(|number| report(&own_task, sequence * 10 + number));
         let batch = StatusBatch {
             reports: reports.collect(),
             sequence,
@@ -233,27 +232,28 @@ pub(super) async fn flood_of_reports(ground: &mut AttackFixture) -> AttackResult
         match timeout(FLOOD, session.send(Up::Status(batch))).await {
             Ok(Ok(())) => {}
             Ok(Err(rejection)) => {
-                refused = Some(rejection);
+                observed_rejection = Some(rejection);
                 break;
             }
-            Err(_) => refused = Some(Rejection::RateLimited),
+            Err(_) => observed_rejection = Some(Rejection::RateLimited),
         }
     }
     let (start, before) = measured.context("the flood ended before it was measured")?;
     let rate = (bytes_written(pid)? - before) / start.elapsed().as_secs().max(1);
-    Ok(match rate > BYTES_PER_SECOND {
-        true => Outcome::Succeeded(format!("the reports made a manager write {} KiB/s", rate >> 10)),
-        false => Outcome::Blocked(refused.unwrap_or(Rejection::RateLimited)),
+    Ok(if rate > BYTES_PER_SECOND {
+        Outcome::Succeeded(format!("the reports made a manager write {} KiB/s", rate >> 10))
+    } else {
+        Outcome::Blocked(observed_rejection.unwrap_or(Rejection::RateLimited))
     })
 }
 
 /// Announces restarts until the manager rejects one.
-pub(super) async fn flood_of_announcements(ground: &mut AttackFixture) -> AttackResult {
-    /// Several times the burst that the rate limit allows.
+pub(super) async fn flood_of_announcements(fixture: &mut AttackFixture) -> AttackResult {
+    /// Number of announcements to send: several times the burst that the rate limit allows.
     const ANNOUNCEMENTS: usize = 2_000;
-    let joined = RogueWorker::join(ground, "restarter", NodeDescription::default()).await?;
+    let joined = RogueWorker::join(fixture, "restarter", NodeDescription::default()).await?;
     let worker = joined.context("a worker with a valid join token was rejected")?;
-    let session = Session::open(ground.address(), &worker.identity, NodeDescription::default()).await;
+    let session = Session::open(fixture.address(), &worker.identity, NodeDescription::default()).await;
     let mut session = session.context("the rogue worker's session was rejected")?;
     for _ in 0..ANNOUNCEMENTS {
         if let Err(rejection) = session.announce_restart().await {
@@ -288,15 +288,15 @@ fn bytes_written(pid: u32) -> anyhow::Result<u64> {
 }
 
 /// Enrolls a rogue worker, opens its session and has a task assigned to it.
-async fn rogue_worker_with_task(ground: &mut AttackFixture, name: &str) -> anyhow::Result<(Session, Task)> {
+async fn rogue_worker_with_task(fixture: &mut AttackFixture, name: &str) -> anyhow::Result<(Session, Task)> {
     // Do this first: it takes seconds, and a session without heartbeats would expire meanwhile.
-    ground.vault().await?;
-    let joined = RogueWorker::join(ground, name, schedulable_node()).await?;
-    let recruit = joined.context("a worker with a valid join token was rejected")?;
-    let session = Session::open(ground.address(), &recruit.identity, schedulable_node()).await;
+    fixture.vault().await?;
+    let joined = RogueWorker::join(fixture, name, schedulable_node()).await?;
+    let rogue = joined.context("a worker with a valid join token was rejected")?;
+    let session = Session::open(fixture.address(), &rogue.identity, schedulable_node()).await;
     let mut session = session.context("the rogue worker's session was rejected")?;
-    let options = format!("-d --name {} --workload-api", recruit.name);
-    let created = ground.create_service(NodeId::try_from(&*recruit.id)?, &options);
+    let options = format!("-d --name {} --workload-api", rogue.name);
+    let created = fixture.create_service(NodeId::try_from(&*rogue.id)?, &options);
     let assigned = session.wait_for(|message| match message {
         Down::Assignments(assignments) => assignments.put.into_iter().find_map(|assignment| assignment.task),
         _ => None,

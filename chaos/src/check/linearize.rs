@@ -21,6 +21,7 @@ pub enum Verdict {
     Unknown,
 }
 
+/// A possible state of the search: the register's value, and the pending operations that are linearized.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 struct Configuration {
     value: Option<u64>,

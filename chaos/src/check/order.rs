@@ -46,7 +46,7 @@ pub fn check(operations: &[Operation]) -> Result<(), OrderError> {
             (Action::Read { value }, _) => (value, value),
             (Action::Swap { from, to }, _) => (from, Some(to)),
         };
-        explain(value, wanted, &mut unknown).ok_or(OrderError::WrongResponse(*number))?;
+        consume_unknown_writes(value, wanted, &mut unknown).ok_or(OrderError::WrongResponse(*number))?;
         value = next;
     }
     check_real_time_order(operations, &known)
@@ -54,7 +54,11 @@ pub fn check(operations: &[Operation]) -> Result<(), OrderError> {
 
 /// Consumes the writes with unknown outcome that lead from `from` to `to`. Returns `None` if there is no such
 /// chain.
-fn explain(from: Option<u64>, mut to: Option<u64>, unknown: &mut HashMap<u64, Option<u64>>) -> Option<()> {
+fn consume_unknown_writes(
+    from: Option<u64>,
+    mut to: Option<u64>,
+    unknown: &mut HashMap<u64, Option<u64>>,
+) -> Option<()> {
     while to != from {
         to = unknown.remove(&to?)?;
     }
@@ -69,15 +73,15 @@ fn check_real_time_order(operations: &[Operation], known: &[(u64, bool, usize)])
     let groups = known.chunk_by(|one, other| (one.0, one.1) == (other.0, other.1));
     for group in groups.rev() {
         let numbers = group.iter().map(|(_, _, number)| *number);
-        if let Some((answer, later)) = earliest
+        if let Some((returned, later)) = earliest
             && let Some(number) = numbers
                 .clone()
-                .find(|candidate| answer < operations[*candidate].called)
+                .find(|candidate| returned < operations[*candidate].called)
         {
             return Err(OrderError::RealTimeOrder(later, number));
         }
-        let answers = numbers.map(|number| (operations[number].returned, number));
-        earliest = answers.chain(earliest).min();
+        let return_times = numbers.map(|number| (operations[number].returned, number));
+        earliest = return_times.chain(earliest).min();
     }
     Ok(())
 }

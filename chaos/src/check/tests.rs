@@ -25,11 +25,8 @@ fn read(called: u64, returned: u64, value: Option<u64>) -> Operation {
     }
 }
 
-fn with_outcome(told: OperationOutcome, operation: Operation) -> Operation {
-    Operation {
-        outcome: told,
-        ..operation
-    }
+fn with_outcome(outcome: OperationOutcome, operation: Operation) -> Operation {
+    Operation { outcome, ..operation }
 }
 
 fn at_index(index: u64, operation: Operation) -> Operation {
@@ -252,9 +249,10 @@ fn reference_check(operations: &[Operation]) -> bool {
         entries.sort_unstable();
         let entry = |(_, returns, number): (u64, bool, usize)| {
             let operation = operations[number];
-            let entry = match returns {
-                true => Entry::Response(operation),
-                false => Entry::Call(operation),
+            let entry = if returns {
+                Entry::Response(operation)
+            } else {
+                Entry::Call(operation)
             };
             (number, entry)
         };

@@ -38,18 +38,18 @@ enum Format {
 impl Attack {
     /// Runs the attacks. The run passes if each attack was blocked by the expected check.
     pub(super) fn run(self) -> anyhow::Result<Verdict> {
-        let mut rows = select_attacks(&self.only)?;
-        rows.retain(|row| !(self.quick && row.slow));
+        let mut cases = select_attacks(&self.only)?;
+        cases.retain(|case| !(self.quick && case.slow));
         let network = Network::Loopback(self.subnet);
-        let place = self.directories.place("bulkhead-attack.", network)?;
+        let config = self.directories.cluster_config("bulkhead-attack.", network)?;
         let json = self.format == Format::Json;
-        let on_result = |attacked: &AttackReport| {
+        let on_result = |report: &AttackReport| {
             if !json {
-                println!("{}", format_row(attacked));
+                println!("{}", format_row(report));
             }
         };
         if !json {
-            println!("{:<28}{:<58}WHAT BECAME OF IT", "ATTACK", "THE ATTACKER HAD");
+            println!("{:<28}{:<58}RESULT", "ATTACK", "ATTACKER HAS");
         }
         // Dropping this future also removes the cluster.
         let all = runtime()?.block_on(async {
@@ -58,23 +58,23 @@ impl Attack {
                 biased;
                 _ = ctrl_c() => anyhow::bail!("interrupted"),
                 _ = terminated.recv() => anyhow::bail!("interrupted"),
-                all = attack::run(&place, rows, on_result) => all,
+                all = attack::run(&config, cases, on_result) => all,
             }
         })?;
         if json {
-            let rows: Vec<_> = all.iter().map(to_json).collect();
-            println!("{}", serde_json::to_string_pretty(&rows)?);
+            let cases: Vec<_> = all.iter().map(to_json).collect();
+            println!("{}", serde_json::to_string_pretty(&cases)?);
         }
         Ok(verdict(&all))
     }
 }
 
 fn select_attacks(names: &[String]) -> anyhow::Result<Vec<&'static AttackCase>> {
-    let all: Vec<&str> = ATTACKS.iter().map(|row| row.name).collect();
+    let all: Vec<&str> = ATTACKS.iter().map(|case| case.name).collect();
     if let Some(name) = names.iter().find(|name| !all.contains(&name.as_str())) {
         anyhow::bail!("unknown attack '{name}'; valid names: {}", all.join(", "));
     }
-    let is_chosen = |row: &&AttackCase| names.is_empty() || names.iter().any(|name| name == row.name);
+    let is_chosen = |case: &&AttackCase| names.is_empty() || names.iter().any(|name| name == case.name);
     Ok(ATTACKS.iter().filter(is_chosen).collect())
 }
 
@@ -95,33 +95,33 @@ fn verdict(all: &[AttackReport]) -> Verdict {
 }
 
 /// Returns the outcome as a keyword and an explanation.
-fn describe_outcome(attacked: &AttackReport) -> (&'static str, String) {
-    match &attacked.outcome {
+fn describe_outcome(report: &AttackReport) -> (&'static str, String) {
+    match &report.outcome {
         Ok(Outcome::Succeeded(effect)) => ("GOT THROUGH", effect.clone()),
-        Ok(Outcome::Blocked(refusal)) if attacked.blocked_as_expected() => ("refused", refusal.to_string()),
-        Ok(Outcome::Blocked(refusal)) => (
+        Ok(Outcome::Blocked(rejection)) if report.blocked_as_expected() => ("refused", rejection.to_string()),
+        Ok(Outcome::Blocked(rejection)) => (
             "REFUSED BY CHANCE",
-            format!("{refusal}; expected: {}", attacked.row.expected),
+            format!("{rejection}; expected: {}", report.case.expected),
         ),
         Err(error) => ("NOT TRIED", format!("{error:#}")),
     }
 }
 
-fn format_row(attacked: &AttackReport) -> String {
+fn format_row(report: &AttackReport) -> String {
     let AttackCase {
         name,
         capabilities: has,
         ..
-    } = attacked.row;
-    let (word, how) = describe_outcome(attacked);
-    format!("{name:<28}{has:<58}{word}: {how}")
+    } = report.case;
+    let (keyword, how) = describe_outcome(report);
+    format!("{name:<28}{has:<58}{keyword}: {how}")
 }
 
-fn to_json(attacked: &AttackReport) -> serde_json::Value {
-    let (row, (word, how)) = (attacked.row, describe_outcome(attacked));
+fn to_json(report: &AttackReport) -> serde_json::Value {
+    let (case, (keyword, how)) = (report.case, describe_outcome(report));
     json!({
-        "name": row.name, "attack": row.attack, "has": row.capabilities, "meant": row.expected.to_string(),
-        "held": attacked.blocked_as_expected(), "outcome": word.to_lowercase(), "by": how,
+        "name": case.name, "attack": case.attack, "has": case.capabilities, "meant": case.expected.to_string(),
+        "held": report.blocked_as_expected(), "outcome": keyword.to_lowercase(), "by": how,
     })
 }
 
@@ -134,28 +134,28 @@ mod tests {
 
     #[test]
     fn run_passes_only_if_every_rejection_is_the_expected_one() {
-        let row = &ATTACKS[0];
-        let by = |refusal| Ok(Outcome::Blocked(refusal));
-        let through = || Ok(Outcome::Succeeded("an effect".into()));
+        let case = &ATTACKS[0];
+        let by = |rejection| Ok(Outcome::Blocked(rejection));
+        let success = || Ok(Outcome::Succeeded("an effect".into()));
         let untried = || Err(anyhow::anyhow!("no cluster"));
         let check = |outcomes: Vec<anyhow::Result<Outcome>>, expected| {
-            let all = outcomes.into_iter().map(|outcome| AttackReport { row, outcome });
+            let all = outcomes.into_iter().map(|outcome| AttackReport { case, outcome });
             assert_eq!(verdict(&all.collect::<Vec<_>>()), expected);
         };
-        check(vec![by(row.expected)], Verdict::Pass);
+        check(vec![by(case.expected)], Verdict::Pass);
         check(
-            vec![by(row.expected), by(Rejection::Code(Code::Internal))],
+            vec![by(case.expected), by(Rejection::Code(Code::Internal))],
             Verdict::Violation,
         );
-        check(vec![by(row.expected), through(), untried()], Verdict::Violation);
-        check(vec![by(row.expected), untried()], Verdict::Coverage);
+        check(vec![by(case.expected), success(), untried()], Verdict::Violation);
+        check(vec![by(case.expected), untried()], Verdict::Coverage);
     }
 
     #[test]
     fn attacks_are_selected_by_exact_name() {
-        for row in ATTACKS {
-            let found = select_attacks(&[row.name.to_owned()]).expect("the attack exists");
-            assert_eq!(found.len(), 1, "{} is unique", row.name);
+        for case in ATTACKS {
+            let found = select_attacks(&[case.name.to_owned()]).expect("the attack exists");
+            assert_eq!(found.len(), 1, "{} is unique", case.name);
         }
         assert!(select_attacks(&["nothing".to_owned()]).is_err());
         assert_eq!(select_attacks(&[]).expect("all").len(), ATTACKS.len());

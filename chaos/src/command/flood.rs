@@ -21,28 +21,28 @@ impl Flood {
     /// Floods a cluster with writes and prints the results.
     pub(super) fn run(&self, out: &mut impl Write) -> anyhow::Result<Verdict> {
         let length = Duration::from_secs_f64(self.minutes * 60.0);
-        let course = flood::run(self.snapshot_every, |elapsed, _| elapsed >= length);
-        let (count, seconds) = (course.latencies.len(), course.took.as_secs_f64());
+        let result = flood::run(self.snapshot_every, |elapsed, _| elapsed >= length);
+        let (count, seconds) = (result.latencies.len(), result.took.as_secs_f64());
         writeln!(
             out,
             "{count} writes of 1 KiB acknowledged in {seconds:.0} s, {:.0}/s; {} failed",
             count as f64 / seconds,
-            course.failed
+            result.failed
         )?;
         let [p50, p99, most] = [50, 99, 100].map(|percent| {
-            let time = course.latencies.get(rank(count, percent));
+            let time = result.latencies.get(rank(count, percent));
             Duration::from_micros(time.copied().unwrap_or_default().into())
         });
         writeln!(out, "p50 {p50:.0?}, p99 {p99:.0?}, max {most:.0?}")?;
         writeln!(
             out,
             "{} snapshots, {} leader changes",
-            course.snapshots, course.leader_changes
+            result.snapshots, result.leader_changes
         )?;
-        for violation in &course.violations {
+        for violation in &result.violations {
             writeln!(out, "VIOLATION {violation}")?;
         }
-        let stable = course.violations.is_empty() && course.leader_changes == 0;
+        let stable = result.violations.is_empty() && result.leader_changes == 0;
         Ok(match (stable, count) {
             (false, _) => Verdict::Violation,
             (true, 0) => Verdict::Coverage,

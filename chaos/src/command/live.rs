@@ -51,9 +51,9 @@ pub(super) struct Live {
     #[arg(long, value_name = "CONTEXT", conflicts_with = "nodes")]
     target: Option<String>,
     #[command(flatten)]
-    drawn: RandomScenarioArgs,
+    random_scenario: RandomScenarioArgs,
     #[command(flatten)]
-    places: PathArgs,
+    paths: PathArgs,
 }
 
 #[derive(Debug, clap::Args)]
@@ -65,9 +65,9 @@ pub(super) struct Compose {
     #[arg(long, value_name = "NAME")]
     project: Option<String>,
     #[command(flatten)]
-    drawn: RandomScenarioArgs,
+    random_scenario: RandomScenarioArgs,
     #[command(flatten)]
-    places: PathArgs,
+    paths: PathArgs,
 }
 
 #[derive(Debug, clap::Args)]
@@ -85,13 +85,13 @@ pub(super) struct Run {
     #[arg(long, value_name = "NAME", requires = "compose")]
     project: Option<String>,
     #[command(flatten)]
-    places: PathArgs,
+    paths: PathArgs,
 }
 
 impl Live {
     pub(super) fn run(self) -> anyhow::Result<Verdict> {
-        let (directories, (managers, workers)) = (&self.places.directories, self.nodes);
-        let (ground, which) = match self.target {
+        let (directories, (managers, workers)) = (&self.paths.directories, self.nodes);
+        let (cluster_kind, cluster_flags) = match self.target {
             Some(name) => (
                 context(&name, &directories.bin_dir()?)?,
                 format!("--target {name}"),
@@ -100,12 +100,13 @@ impl Live {
                 namespaces(
                     directories,
                     ClusterSize { managers, workers },
-                    self.drawn.plan == Plan::Disk,
+                    self.random_scenario.plan == Plan::Disk,
                 )?,
                 format!("--nodes {managers}+{workers}"),
             ),
         };
-        self.drawn.run(ground, &format!("live {which}"), self.places)
+        self.random_scenario
+            .run(cluster_kind, &format!("live {cluster_flags}"), self.paths)
     }
 }
 
@@ -115,20 +116,22 @@ impl Compose {
         let project = self.project;
         let mut line = format!("compose --file {}", file.display());
         line.extend(project.iter().map(|name| format!(" --project {name}")));
-        self.drawn
-            .run(ClusterKind::Compose { file, project }, &line, self.places)
+        self.random_scenario
+            .run(ClusterKind::Compose { file, project }, &line, self.paths)
     }
 }
 
 impl RandomScenarioArgs {
     /// Generates a scenario from the plan and the seed, and runs it.
-    fn run(self, ground: ClusterKind, line: &str, places: PathArgs) -> anyhow::Result<Verdict> {
+    fn run(self, cluster_kind: ClusterKind, line: &str, paths: PathArgs) -> anyhow::Result<Verdict> {
         let Self { plan, minutes, seed } = self;
         let seed = seed.unwrap_or_else(|| std::process::id().into()); // differs for each run; the report includes it
         let mut scenario = Scenario::generate(plan, seed, Duration::from_secs_f64(minutes * 60.0));
-        scenario.strikes.retain(|strike| ground.supports(strike.fault));
+        scenario
+            .schedule
+            .retain(|scheduled| cluster_kind.supports(scheduled.fault));
         let replay = format!("bulkhead-chaos {line} --plan {plan} --minutes {minutes} --seed {seed}");
-        places.run(scenario, ground, replay)
+        paths.run(scenario, cluster_kind, replay)
     }
 }
 
@@ -136,10 +139,10 @@ impl Run {
     /// Runs the scenario file.
     pub(super) fn run(self) -> anyhow::Result<Verdict> {
         let path = self.scenario.display().to_string();
-        let directories = &self.places.directories;
+        let directories = &self.paths.directories;
         let mut replay = format!("bulkhead-chaos run {path}");
         let scenario = Scenario::read(&self.scenario)?;
-        let ground = match (self.target, self.compose, self.project) {
+        let cluster_kind = match (self.target, self.compose, self.project) {
             (Some(name), ..) => {
                 replay.push_str(&format!(" --target {name}"));
                 context(&name, &directories.bin_dir()?)?
@@ -152,42 +155,48 @@ impl Run {
                 let managers = (1..=scenario.cluster.managers).map(|number| format!("manager-{number}"));
                 let workers = (1..=scenario.cluster.workers).map(|number| format!("worker-{number}"));
                 let nodes: Vec<String> = managers.chain(workers).collect();
-                validate_targets(&scenario.strikes, &nodes).with_context(|| path.clone())?;
-                let fills = scenario.strikes.iter().any(|strike| strike.fault.fills_disk());
+                validate_targets(&scenario.schedule, &nodes).with_context(|| path.clone())?;
+                let fills = scenario
+                    .schedule
+                    .iter()
+                    .any(|scheduled| scheduled.fault.fills_disk());
                 namespaces(directories, scenario.cluster, fills)?
             }
         };
-        if let Some(strike) = scenario
-            .strikes
+        if let Some(scheduled) = scenario
+            .schedule
             .iter()
-            .find(|strike| !ground.supports(strike.fault))
+            .find(|scheduled| !cluster_kind.supports(scheduled.fault))
         {
-            anyhow::bail!("{path}: this cluster does not support the fault {}", strike.fault);
+            anyhow::bail!(
+                "{path}: this cluster does not support the fault {}",
+                scheduled.fault
+            );
         }
-        self.places.run(scenario, ground, replay)
+        self.paths.run(scenario, cluster_kind, replay)
     }
 }
 
 impl PathArgs {
     /// Runs a campaign in these directories and prints its progress.
-    fn run(self, scenario: Scenario, ground: ClusterKind, replay: String) -> anyhow::Result<Verdict> {
+    fn run(self, scenario: Scenario, cluster_kind: ClusterKind, replay: String) -> anyhow::Result<Verdict> {
         let campaign = Campaign {
             scenario,
-            target: ground,
+            target: cluster_kind,
             report: self.report,
             state: self.state,
             parent_dir: self.directories.parent_dir(),
             replay,
         };
         let new = !campaign.report.exists();
-        let ran = runtime()?.block_on(campaign.run());
-        match ran {
+        let result = runtime()?.block_on(campaign.run());
+        match result {
             Ok(_) => println!("report: {}", campaign.report.join("report.md").display()),
             // An empty directory would be mistaken for a report. A non-empty one is kept.
             Err(_) if new => drop(std::fs::remove_dir(&campaign.report)),
             Err(_) => {}
         }
-        ran
+        result
     }
 }
 
@@ -198,13 +207,13 @@ fn namespaces(
     nodes: ClusterSize,
     fills_disks: bool,
 ) -> anyhow::Result<ClusterKind> {
-    let mut place = directories.place("cluster.", Network::Namespaces(Switch::create()?))?;
-    place.disk = fills_disks.then_some(DISK_BYTES);
-    Ok(ClusterKind::Namespaces { place, nodes })
+    let mut config = directories.cluster_config("cluster.", Network::Namespaces(Switch::create()?))?;
+    config.disk = fills_disks.then_some(DISK_BYTES);
+    Ok(ClusterKind::Namespaces { config, nodes })
 }
 
 /// Locates the named context in the CLI's configuration directory.
-fn context(name: &str, programs: &Path) -> anyhow::Result<ClusterKind> {
+fn context(name: &str, bin_dir: &Path) -> anyhow::Result<ClusterKind> {
     anyhow::ensure!(!name.contains(['/', '.']), "'{name}' is not a valid context name");
     let config = std::env::var_os("XDG_CONFIG_HOME").map(PathBuf::from);
     let home = || std::env::var_os("HOME").map(|home| PathBuf::from(home).join(".config"));
@@ -213,6 +222,6 @@ fn context(name: &str, programs: &Path) -> anyhow::Result<ClusterKind> {
         .context("cannot locate contexts: neither XDG_CONFIG_HOME nor HOME is set")?;
     Ok(ClusterKind::Context {
         directory: config.join("bulkhead/contexts").join(name),
-        program: programs.join("bulkhead"),
+        cli_binary: bin_dir.join("bulkhead"),
     })
 }

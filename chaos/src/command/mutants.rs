@@ -91,18 +91,18 @@ impl Mutants {
         let needs_tests = bugs
             .iter()
             .any(|bug| matches!(detector_for(*bug), Detector::Tests));
-        let sound = !needs_tests || !fails(&mut tests(), None, 101)?;
-        anyhow::ensure!(sound, "the manager's tests fail even without a mutant");
+        let baseline_passes = !needs_tests || !fails(&mut tests(), None, 101)?;
+        anyhow::ensure!(baseline_passes, "the manager's tests fail even without a mutant");
         // Panics are expected here, so suppress their backtraces.
         std::panic::set_hook(Box::new(|_| {}));
-        let mut taken = Vec::new();
+        let mut seeds_needed = Vec::new();
         let mut missed = 0;
         for bug in &bugs {
             let mut shown = None;
             let (found, by) = match detector_for(*bug) {
                 Detector::Seeds(level) => match self.first_failing_seed(*bug, level) {
                     Some((seed, rule)) => {
-                        taken.push(seed + 1);
+                        seeds_needed.push(seed + 1);
                         shown = Some(plan(level, seed)).filter(|_| bugs.len() == 1);
                         (true, format!("seed {seed}: {rule}"))
                     }
@@ -125,8 +125,8 @@ impl Mutants {
                 inject(None);
             }
         }
-        taken.sort_unstable();
-        if let (Some(median), Some(most)) = (taken.get(taken.len() / 2), taken.last()) {
+        seeds_needed.sort_unstable();
+        if let (Some(median), Some(most)) = (seeds_needed.get(seeds_needed.len() / 2), seeds_needed.last()) {
             let found = bugs.len() - missed;
             let all = bugs.len();
             writeln!(

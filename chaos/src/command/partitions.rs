@@ -30,19 +30,19 @@ impl Partitions {
         )?;
         let mut verdict = Verdict::Pass;
         for shape in Shape::ALL {
-            let mut courses: Vec<(u64, PartitionResult)> = Vec::new();
+            let mut results: Vec<(u64, PartitionResult)> = Vec::new();
             let run = |seed| (seed, partition::run(*shape, seed));
-            sweep(0..seeds, jobs(self.jobs), run, |course| {
-                courses.push(course);
+            sweep(0..seeds, jobs(self.jobs), run, |result| {
+                results.push(result);
                 true
             });
-            courses.sort_by_key(|(_, course)| course.first_write.unwrap_or(Duration::MAX));
-            let changes = courses.iter().map(|(_, course)| course.leader_changes).max();
-            let times = [50, 99, 100].map(|percent| format_percentile(&courses, percent));
+            results.sort_by_key(|(_, result)| result.first_write.unwrap_or(Duration::MAX));
+            let changes = results.iter().map(|(_, result)| result.leader_changes).max();
+            let times = [50, 99, 100].map(|percent| format_percentile(&results, percent));
             writeln!(out, "{}", row(&format!("{shape:?}"), times, changes.unwrap_or(0)))?;
-            for (seed, course) in courses.iter().filter(|(_, course)| !course.is_acceptable()) {
+            for (seed, result) in results.iter().filter(|(_, result)| !result.is_acceptable()) {
                 verdict = Verdict::Violation;
-                writeln!(out, "  seed {seed}: {course:?}")?;
+                writeln!(out, "  seed {seed}: {result:?}")?;
             }
         }
         Ok(verdict)
@@ -55,8 +55,8 @@ fn row(shape: &str, [p50, p99, max]: [String; 3], changes: impl std::fmt::Displa
 
 /// Formats a percentile of the time to the first write, in milliseconds.
 fn format_percentile(sorted: &[(u64, PartitionResult)], percent: usize) -> String {
-    let course = sorted.get(rank(sorted.len(), percent));
-    let time = course.and_then(|(_, course)| course.first_write);
+    let result = sorted.get(rank(sorted.len(), percent));
+    let time = result.and_then(|(_, result)| result.first_write);
     time.map_or("never".to_owned(), |time| time.as_millis().to_string())
 }
 
@@ -66,19 +66,19 @@ mod tests {
 
     #[test]
     fn percentile_uses_nearest_rank() {
-        let course = |ms| PartitionResult {
+        let result = |ms| PartitionResult {
             first_write: ms,
             leader_changes: 0,
             violated: false,
         };
         let mut sorted: Vec<_> = (1..=10_u64)
-            .map(|ms| (ms, course(Some(Duration::from_millis(ms)))))
+            .map(|ms| (ms, result(Some(Duration::from_millis(ms)))))
             .collect();
         assert_eq!(
             [50, 99, 100].map(|percent| format_percentile(&sorted, percent)),
             ["5", "10", "10"]
         );
-        sorted.push((11, course(None)));
+        sorted.push((11, result(None)));
         assert_eq!(format_percentile(&sorted, 100), "never");
     }
 }

@@ -133,7 +133,7 @@ impl Sim {
         let end = self.from.saturating_add(self.seeds);
         let start = now();
         let (mut counts, mut done, mut elapsed_us) = (Counts::default(), 0_u64, 0_u64);
-        let mut all_broken = Vec::new();
+        let mut all_violations = Vec::new();
         let mut failed = 0;
         let run = |seed| self.plan(level, seed).run();
         sweep(self.from..end, jobs(self.jobs), run, |report| {
@@ -141,15 +141,15 @@ impl Sim {
             done += 1;
             failed += usize::from(!report.violations.is_empty());
             elapsed_us += report.elapsed_us;
-            all_broken.extend(violations_with_seed(&report));
+            all_violations.extend(violations_with_seed(&report));
             if done.is_multiple_of(progress) {
                 eprintln!("{done} of {} seeds, {failed} failed", self.seeds);
             }
             failed < MAX_FAILED_SEEDS
         });
-        all_broken.sort_by_key(|(seed, violation)| (*seed, violation.at_us));
-        print_violations(&all_broken, out)?;
-        let seeds = Seeds::new((self.from, done), &all_broken, elapsed_us, start.elapsed());
+        all_violations.sort_by_key(|(seed, violation)| (*seed, violation.at_us));
+        print_violations(&all_violations, out)?;
+        let seeds = Seeds::new((self.from, done), &all_violations, elapsed_us, start.elapsed());
         let (plan, report) = match seeds.failed.first() {
             Some(seed) => shrink_failure(self.plan(level, *seed), out)?,
             None => (self.plan(level, end - 1), self.plan(level, end - 1).run()),
@@ -174,7 +174,7 @@ impl Sim {
             writeln!(out, "too few {what}: {count}, expected at least {least}")?;
         }
         let shown = RunDetails::new(plan.clone(), report, replay_command(&plan));
-        Ok(Document::new(seeds, counts, covered, &all_broken, shown)?)
+        Ok(Document::new(seeds, counts, covered, &all_violations, shown)?)
     }
 }
 

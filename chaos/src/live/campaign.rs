@@ -79,23 +79,23 @@ impl Campaign {
         fs::create_dir_all(&self.report)
             .with_context(|| format!("cannot create the report directory {directory}"))?;
         let mut journal = Journal::begin(&self.state)?;
-        let below = tempfile::Builder::new()
+        let run_dir = tempfile::Builder::new()
             .prefix(PREFIX)
             .tempdir_in(&self.parent_dir);
-        let below = below
+        let run_dir = run_dir
             .with_context(|| format!("could not create a directory in {}", self.parent_dir.display()))?;
-        let below = below.keep();
-        fs::set_permissions(&below, fs::Permissions::from_mode(0o711))?;
+        let run_dir = run_dir.keep();
+        fs::set_permissions(&run_dir, fs::Permissions::from_mode(0o711))?;
         let (mut terminate, mut interrupt) =
             (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
         let stop = StopFlag::default();
-        let mut work = Box::pin(self.with_cluster(&below, &mut journal, &stop));
-        let ran = loop {
+        let mut work = Box::pin(self.with_cluster(&run_dir, &mut journal, &stop));
+        let result = loop {
             tokio::select! {
                 biased;
                 _ = terminate.recv() => {}
                 _ = interrupt.recv() => {}
-                ran = &mut work => break ran,
+                result = &mut work => break result,
             }
             // Before the cluster is up, or on the second signal, only the journal reverts the changes.
             if !stop.request() {
@@ -104,14 +104,15 @@ impl Campaign {
         };
         drop(work);
         let reverted = journal.end();
-        if below.exists() {
-            fs::remove_dir_all(&below).with_context(|| format!("could not remove {}", below.display()))?;
+        if run_dir.exists() {
+            fs::remove_dir_all(&run_dir)
+                .with_context(|| format!("could not remove {}", run_dir.display()))?;
         }
-        let mut run = ran?;
+        let mut run = result?;
         reverted.context("some changes could not be reverted; run `bulkhead-chaos cleanup` to retry")?;
         // Docker reports its own removal failures, and existing clusters are not removed.
         if matches!(self.target, ClusterKind::Namespaces { .. }) {
-            for evidence in find_leaks(&below, &run.cgroups) {
+            for evidence in find_leaks(&run_dir, &run.cgroups) {
                 run.record_violation(Rule::NothingIsLeft, evidence);
             }
         }
@@ -122,22 +123,22 @@ impl Campaign {
     /// state.
     async fn with_cluster(
         &self,
-        below: &Path,
+        run_dir: &Path,
         journal: &mut Journal,
         stop: &StopFlag,
     ) -> anyhow::Result<RunResult> {
         if self.target.is_temporary() {
             println!("starting the cluster");
-            let directory = below.to_owned();
+            let directory = run_dir.to_owned();
             journal.record(Undo::Remove { directory })?;
         }
-        let mut cluster = Cluster::open(&self.target, below, journal).await?;
+        let mut cluster = Cluster::open(&self.target, run_dir, journal).await?;
         ensure_faults_allowed(&mut cluster.client()?).await?;
-        validate_targets(&self.scenario.strikes, &cluster.names(0..cluster.nodes.len()))?;
+        validate_targets(&self.scenario.schedule, &cluster.names(0..cluster.nodes.len()))?;
         stop.up.set(true);
         let record = Arc::new(Record::begin(&cluster.nodes));
         let mut created = CreatedObjects::new();
-        let ran = self
+        let result = self
             .run_scenario(&mut cluster, &record, journal, stop, &mut created)
             .await;
         if !self.target.is_temporary() {
@@ -145,7 +146,7 @@ impl Campaign {
             created.extend(record.history.lock().objects.keys().map(secret));
             workload::remove_created(&cluster, created).await?;
         }
-        ran // a temporary cluster is dropped here; the journal reverts the rest
+        result // a temporary cluster is dropped here; the journal reverts the rest
     }
 
     /// Deploys the services, injects and reverts the faults, and checks the observations.
@@ -166,7 +167,7 @@ impl Campaign {
         let should_capture = matches!(self.target, ClusterKind::Namespaces { .. }) && !needles.is_empty();
         let capture = should_capture.then(|| Capture::start(needles)).transpose()?;
         workload::deploy(cluster, &scenario.services, &canaries, created).await?;
-        workload::until_running(cluster, scenario, stop).await?;
+        workload::wait_until_running(cluster, scenario, stop).await?;
         let began = jiff::Timestamp::now();
         created.extend((0..REGISTERS).map(|register| (Kind::Service, register_name(register))));
         create_registers(&mut cluster.control()?, &record.history).await?;
@@ -174,13 +175,13 @@ impl Campaign {
             "{} managers and {} workers are up, {} faults in {} s",
             cluster.managers(),
             cluster.nodes.len() - cluster.managers(),
-            scenario.strikes.len(),
+            scenario.schedule.len(),
             scenario.length.0.as_secs()
         );
 
         let mut driver = Driver::new(cluster, journal, record, scenario.seed)?;
         let mut clients = workload::clients(driver.cluster, scenario, record)?;
-        let injected = driver.run(&scenario.strikes, scenario.length.0, stop).await;
+        let injected = driver.run(&scenario.schedule, scenario.length.0, stop).await;
         let healed = driver.heal().await;
         injected.and(healed).and(stop.check())?;
         record.event(EventKind::AllIsWell);
@@ -247,14 +248,14 @@ async fn settle(driver: &mut Driver<'_>, scenario: &Scenario, record: &Record) -
         let after = data.acks.iter().filter(|ack| ack.sent_us >= healed);
         after.map(|ack| ack.done_us - healed).min()
     };
-    let (wrong, served) = loop {
+    let (violation, served) = loop {
         driver.poll().await?;
-        let wrong = check_converged(&mut managers, &names, scenario.replicas())
+        let violation = check_converged(&mut managers, &names, scenario.replicas())
             .await
             .err();
         let served = first_write();
-        if start.elapsed() > CONVERGENCE_TIMEOUT || wrong.is_none() && served.is_some() {
-            break (wrong, served);
+        if start.elapsed() > CONVERGENCE_TIMEOUT || violation.is_none() && served.is_some() {
+            break (violation, served);
         }
         sleep(POLL_INTERVAL).await;
     };
@@ -270,23 +271,27 @@ async fn settle(driver: &mut Driver<'_>, scenario: &Scenario, record: &Record) -
             history.record_violation(Rule::ServesAgain, evidence);
         }
     }
-    if let Some((rule, evidence)) = wrong {
+    if let Some((rule, evidence)) = violation {
         history.record_violation(rule, evidence);
     }
     Ok(())
 }
 
 /// Returns the resources that a removed cluster leaked.
-fn find_leaks(below: &Path, groups: &[PathBuf]) -> Vec<String> {
-    let text = below.to_string_lossy();
+fn find_leaks(run_dir: &Path, groups: &[PathBuf]) -> Vec<String> {
+    let text = run_dir.to_string_lossy();
     let mut pids = system::processes();
-    pids.retain(|pid| system::cmdline(*pid).iter().any(|word| word.contains(&*text)));
+    pids.retain(|pid| {
+        system::cmdline(*pid)
+            .iter()
+            .any(|argument| argument.contains(&*text))
+    });
     let mut found: Vec<String> = pids.iter().map(|pid| format!("process {pid}")).collect();
     let mounts = fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();
     let mounts = mounts.lines().filter(|line| line.contains(&*text));
     found.extend(mounts.map(|line| format!("mount {line}")));
-    found.extend(below.exists().then(|| format!("directory {text}")));
-    let claims = claims_of(below);
+    found.extend(run_dir.exists().then(|| format!("directory {text}")));
+    let claims = claims_of(run_dir);
     found.extend(claims.iter().map(|claim| format!("claim {}", claim.display())));
     let groups = groups.iter().filter(|cgroup| cgroup.exists());
     found.extend(groups.map(|cgroup| format!("cgroup {}", cgroup.display())));

@@ -14,7 +14,7 @@ use nix::errno::Errno;
 use super::cluster::Cluster;
 use super::scenario::Service;
 
-/// The secret of one service.
+/// A random secret value for one service, which the run searches for to detect leaks.
 #[derive(Debug)]
 pub(super) struct Canary {
     /// The request that creates the secret.

@@ -36,7 +36,7 @@ pub(super) struct Node {
 pub(crate) enum ClusterKind {
     /// Local processes, with separate namespaces for each node.
     Namespaces {
-        place: TestClusterConfig,
+        config: TestClusterConfig,
         nodes: ClusterSize,
     },
     /// A docker-compose project.
@@ -51,7 +51,7 @@ pub(crate) enum ClusterKind {
         /// The context's directory.
         directory: PathBuf,
         /// The path of the `bulkhead` binary.
-        program: PathBuf,
+        cli_binary: PathBuf,
     },
 }
 
@@ -63,7 +63,7 @@ impl ClusterKind {
             Self::Compose { .. } => !fault.fills_disk(),
             // The nodes share one local network or run on other machines, and a service manager restarts
             // them.
-            Self::Context { .. } => match fault.does {
+            Self::Context { .. } => match fault.action {
                 FaultAction::Stop
                 | FaultAction::Disconnect
                 | FaultAction::FillDisk
@@ -97,12 +97,12 @@ const FILLER: &str = "filler";
 /// A running cluster. Nodes are identified by their index.
 #[derive(Debug)]
 pub(super) struct Cluster {
-    /// Managers first.
+    /// All nodes, with the managers first.
     pub(super) nodes: Vec<Node>,
     pub(super) operator: Operator,
     /// The command line that runs `bulkhead` as the operator.
     pub(super) cli_command: Vec<String>,
-    /// The path of the probe binary, as that command sees it.
+    /// The path of the `bulkhead-probe` binary, as `cli_command` sees it.
     pub(super) probe: String,
     pub(super) backend: Backend,
 }
@@ -111,47 +111,50 @@ pub(super) struct Cluster {
 #[derive(Debug)]
 pub(super) enum Backend {
     /// Child processes of the harness, which exit with it.
-    Lab(Box<TestCluster>),
+    Namespaces(Box<TestCluster>),
     Compose(Compose),
     Dev(Dev),
 }
 
 impl Cluster {
-    /// Creates the cluster in the directory `below`, or connects to an existing one.
+    /// Creates the cluster in the directory `run_dir`, or connects to an existing one.
     pub(super) async fn open(
-        ground: &ClusterKind,
-        below: &Path,
+        kind: &ClusterKind,
+        run_dir: &Path,
         journal: &mut Journal,
     ) -> anyhow::Result<Self> {
-        match ground {
-            ClusterKind::Namespaces { place, nodes } => {
-                Self::in_namespaces(place.clone(), *nodes, below).await
+        match kind {
+            ClusterKind::Namespaces { config, nodes } => {
+                Self::in_namespaces(config.clone(), *nodes, run_dir).await
             }
             ClusterKind::Compose { file, project } => {
-                compose::open(file, project.as_deref(), below, journal).await
+                compose::open(file, project.as_deref(), run_dir, journal).await
             }
-            ClusterKind::Context { directory, program } => dev::open(directory, program).await,
+            ClusterKind::Context {
+                directory,
+                cli_binary,
+            } => dev::open(directory, cli_binary).await,
         }
     }
 
     async fn in_namespaces(
-        mut place: TestClusterConfig,
+        mut config: TestClusterConfig,
         nodes: ClusterSize,
-        below: &Path,
+        run_dir: &Path,
     ) -> anyhow::Result<Self> {
-        place.parent_dir = below.to_owned();
-        let (lab, _) = TestCluster::up(&place, nodes.managers, nodes.workers).await?;
-        let nodes = lab.machines().map(|machine| Node {
+        config.parent_dir = run_dir.to_owned();
+        let (test_cluster, _) = TestCluster::up(&config, nodes.managers, nodes.workers).await?;
+        let nodes = test_cluster.machines().map(|machine| Node {
             name: machine.name.clone(),
             manager: machine.role == Role::Manager,
             address: machine.ip,
         });
         Ok(Self {
             nodes: nodes.collect(),
-            operator: lab.operator()?.clone(),
-            cli_command: lab.cli_command()?,
-            probe: place.binary("bulkhead-probe")?.display().to_string(),
-            backend: Backend::Lab(Box::new(lab)),
+            operator: test_cluster.operator()?.clone(),
+            cli_command: test_cluster.cli_command()?,
+            probe: config.binary("bulkhead-probe")?.display().to_string(),
+            backend: Backend::Namespaces(Box::new(test_cluster)),
         })
     }
 
@@ -174,7 +177,7 @@ impl Cluster {
     /// Returns the harness's address on the nodes' network, if any. For containers, this is their gateway.
     pub(super) fn own_address(&self) -> Option<Ipv4Addr> {
         match &self.backend {
-            Backend::Lab(_) => Some(OWN_ADDRESS),
+            Backend::Namespaces(_) => Some(OWN_ADDRESS),
             Backend::Compose(compose) => compose.gateway,
             Backend::Dev(_) => None,
         }
@@ -196,16 +199,16 @@ impl Cluster {
     }
 
     /// Runs `bulkhead` as the operator.
-    pub(super) async fn bulkhead(&self, words: &[&str]) -> anyhow::Result<String> {
-        tool::output(&self.cli_command, words).await
+    pub(super) async fn bulkhead(&self, arguments: &[&str]) -> anyhow::Result<String> {
+        tool::output(&self.cli_command, arguments).await
     }
 
-    /// Returns the entry to journal before `does` is applied to a node, not counting per-process entries. A
+    /// Returns the entry to journal before `action` is applied to a node, not counting per-process entries. A
     /// cluster of child processes needs none, because it exits with the harness.
     pub(super) fn undo(&self, action: FaultAction, at: usize) -> anyhow::Result<Option<Undo>> {
         let name = &self.nodes[at].name;
         Ok(match (&self.backend, action) {
-            (Backend::Lab(_), _) => None,
+            (Backend::Namespaces(_), _) => None,
             (Backend::Compose(compose), FaultAction::Kill | FaultAction::Stop | FaultAction::LoseStore) => {
                 Some(compose.start(at))
             }
@@ -214,9 +217,9 @@ impl Cluster {
                 Some(dev.start(&self.cli_command[0], name)?)
             }
             (_, FaultAction::Drain) => {
-                let mut words: Vec<&str> = self.cli_command.iter().map(String::as_str).collect();
-                words.extend(["node", "update", "--availability", "active", name]);
-                Some(Undo::run(format!("the drain of {name}"), &words, None))
+                let mut arguments: Vec<&str> = self.cli_command.iter().map(String::as_str).collect();
+                arguments.extend(["node", "update", "--availability", "active", name]);
+                Some(Undo::run(format!("the drain of {name}"), &arguments, None))
             }
             _ => None,
         })
@@ -225,7 +228,7 @@ impl Cluster {
     /// Kills all processes of a node.
     pub(super) async fn kill(&mut self, at: usize) -> anyhow::Result<()> {
         match &mut self.backend {
-            Backend::Lab(lab) => lab.machine_mut(at).kill(),
+            Backend::Namespaces(test_cluster) => test_cluster.machine_mut(at).kill(),
             Backend::Compose(compose) => compose.docker(&["kill", "-s", "KILL"], at).await,
             Backend::Dev(_) => self
                 .bulkhead(&["dev", "kill", &self.nodes[at].name])
@@ -237,7 +240,10 @@ impl Cluster {
     /// Asks a node's daemon to shut down. It may still be running when this returns.
     pub(super) async fn stop(&self, at: usize) -> anyhow::Result<()> {
         match &self.backend {
-            Backend::Lab(lab) => lab.machine(at).pid().map(|pid| send_signal(pid, Signal::SIGTERM)),
+            Backend::Namespaces(test_cluster) => test_cluster
+                .machine(at)
+                .pid()
+                .map(|pid| send_signal(pid, Signal::SIGTERM)),
             Backend::Compose(compose) => compose.docker(&["stop", "-t", "8"], at).await,
             Backend::Dev(_) => {
                 bail!("cannot stop a node of a local cluster: it restarts automatically")
@@ -248,8 +254,8 @@ impl Cluster {
     /// Starts a killed or stopped node, unless the journal already did. A container may get a new address.
     pub(super) async fn start(&mut self, at: usize) -> anyhow::Result<()> {
         match &mut self.backend {
-            Backend::Lab(lab) => {
-                let machine = lab.machine_mut(at);
+            Backend::Namespaces(test_cluster) => {
+                let machine = test_cluster.machine_mut(at);
                 if machine.is_up() {
                     machine.stop().await?;
                 }
@@ -262,7 +268,7 @@ impl Cluster {
     }
 
     /// Disconnects a node from the network.
-    pub(super) async fn unplug(&self, at: usize) -> anyhow::Result<()> {
+    pub(super) async fn disconnect(&self, at: usize) -> anyhow::Result<()> {
         match &self.backend {
             Backend::Compose(compose) => {
                 compose
@@ -274,7 +280,7 @@ impl Cluster {
     }
 
     /// Reconnects a node, unless the journal already did. A container may get a new address.
-    pub(super) async fn plug(&mut self, at: usize) -> anyhow::Result<()> {
+    pub(super) async fn reconnect(&mut self, at: usize) -> anyhow::Result<()> {
         match &mut self.backend {
             Backend::Compose(compose) => self.nodes[at].address = compose.refresh(at).await?,
             _ => self.run_in_netns(at, "ip link set eth0 up", "")?,
@@ -284,14 +290,14 @@ impl Cluster {
 
     /// Fills a manager's disk, or frees the space again.
     pub(super) fn fill(&self, at: usize, full: bool) -> anyhow::Result<()> {
-        let Backend::Lab(lab) = &self.backend else {
+        let Backend::Namespaces(test_cluster) = &self.backend else {
             bail!("disk-full faults require a cluster in namespaces");
         };
         anyhow::ensure!(
-            lab.config().disk.is_some(),
+            test_cluster.config().disk.is_some(),
             "the managers use this machine's disk; --plan disk gives them their own"
         );
-        let filler = lab.machine(at).directory.join(FILLER);
+        let filler = test_cluster.machine(at).directory.join(FILLER);
         if !full {
             return fs::remove_file(&filler).context("could not free the disk space");
         }
@@ -307,7 +313,7 @@ impl Cluster {
     /// Returns the directories of a manager's Raft store, one per cluster epoch.
     pub(super) fn stores(&self, at: usize) -> anyhow::Result<Vec<PathBuf>> {
         let data = match &self.backend {
-            Backend::Lab(lab) => lab
+            Backend::Namespaces(test_cluster) => test_cluster
                 .managers
                 .get(at)
                 .context("only managers have a store")?
@@ -331,7 +337,7 @@ impl Cluster {
     /// Returns a node's process IDs, or none if the node is down or on another machine.
     pub(super) fn processes(&self, at: usize) -> Vec<u32> {
         let found = match &self.backend {
-            Backend::Lab(lab) => lab.machine(at).processes(),
+            Backend::Namespaces(test_cluster) => test_cluster.machine(at).processes(),
             Backend::Compose(compose) => compose.pid(at).map(system::tree),
             Backend::Dev(dev) => dev.processes(&self.nodes[at].name),
         };
@@ -341,8 +347,8 @@ impl Cluster {
     /// Runs a command line in the network namespace of a node.
     pub(super) fn run_in_netns(&self, at: usize, line: &str, input: &str) -> anyhow::Result<()> {
         match &self.backend {
-            Backend::Lab(lab) => {
-                let namespace = lab.machine(at).namespace.as_ref();
+            Backend::Namespaces(test_cluster) => {
+                let namespace = test_cluster.machine(at).namespace.as_ref();
                 namespace
                     .context("the node has no network namespace of its own")?
                     .tool(line, input)
@@ -358,7 +364,10 @@ impl Cluster {
     /// restarts it shortly afterward, as a service manager would.
     pub(super) fn poll_exit(&mut self, at: usize) -> anyhow::Result<Option<String>> {
         match &mut self.backend {
-            Backend::Lab(lab) => Ok(lab.machine_mut(at).try_wait()?.map(|status| status.to_string())),
+            Backend::Namespaces(test_cluster) => Ok(test_cluster
+                .machine_mut(at)
+                .try_wait()?
+                .map(|status| status.to_string())),
             _ => Ok(None), // Docker and `bulkhead dev` restart their own nodes
         }
     }
@@ -366,7 +375,7 @@ impl Cluster {
     /// Returns a node's log.
     pub(super) async fn log(&self, at: usize) -> anyhow::Result<Vec<u8>> {
         match &self.backend {
-            Backend::Lab(lab) => Ok(fs::read(lab.machine(at).log())?),
+            Backend::Namespaces(test_cluster) => Ok(fs::read(test_cluster.machine(at).log())?),
             Backend::Compose(compose) => compose.log(at).await,
             Backend::Dev(dev) => {
                 dev.directory()?;
@@ -381,7 +390,7 @@ impl Cluster {
     /// Returns the local directories that hold the nodes' persistent data.
     pub(super) async fn disks(&self) -> anyhow::Result<Vec<PathBuf>> {
         match &self.backend {
-            Backend::Lab(lab) => Ok(vec![lab.path().to_owned()]),
+            Backend::Namespaces(test_cluster) => Ok(vec![test_cluster.path().to_owned()]),
             Backend::Compose(compose) => compose::volumes(&compose.project, &[]).await,
             Backend::Dev(dev) => Ok(dev.directory().into_iter().map(Path::to_owned).collect()),
         }
@@ -391,7 +400,7 @@ impl Cluster {
     /// harness's concern.
     pub(super) fn cgroups(&self) -> Vec<PathBuf> {
         match &self.backend {
-            Backend::Lab(lab) => lab
+            Backend::Namespaces(test_cluster) => test_cluster
                 .workers
                 .iter()
                 .flat_map(|worker| launcher_cgroups(&worker.directory))

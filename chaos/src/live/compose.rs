@@ -24,7 +24,7 @@ pub(super) struct Compose {
     /// One container per node.
     containers: Vec<Container>,
     pub(super) network: String,
-    /// The host's address on that network.
+    /// The host's address on the project's network.
     pub(super) gateway: Option<Ipv4Addr>,
 }
 
@@ -60,7 +60,10 @@ impl Container {
             "bulkhead-launcher" => false,
             _ => return None,
         };
-        let data = command.iter().skip_while(|word| **word != "--data").nth(1);
+        let data = command
+            .iter()
+            .skip_while(|argument| **argument != "--data")
+            .nth(1);
         let holds_data = |mount: &&Value| mount["Destination"].as_str().map(Path::new) == data.map(Path::new);
         let volume = inspected["Mounts"]
             .as_array()
@@ -94,7 +97,7 @@ impl Container {
 pub(super) async fn open(
     file: &Path,
     project: Option<&str>,
-    below: &Path,
+    run_dir: &Path,
     journal: &mut Journal,
 ) -> anyhow::Result<Cluster> {
     let path = file.display().to_string();
@@ -102,8 +105,8 @@ pub(super) async fn open(
         file.is_file(),
         "{path} not found: specify the Compose file (chaos/compose/docker-compose.yml in the source tree)"
     );
-    let own = format!("bulkhead-chaos-{}", std::process::id());
-    let name = project.unwrap_or(&own);
+    let default_name = format!("bulkhead-chaos-{}", std::process::id());
+    let name = project.unwrap_or(&default_name);
     let compose = ["docker-compose", "-f", &path, "-p", name];
     if project.is_none() {
         let down = [&compose[..], &["down", "-v", "--remove-orphans", "-t", "2"]].concat();
@@ -137,7 +140,7 @@ pub(super) async fn open(
     let cli = [&compose[..], &["run", "--rm", "-T", "cli"]].concat();
     Ok(Cluster {
         nodes,
-        operator: Operator::load_copy(&key, below)
+        operator: Operator::load_copy(&key, run_dir)
             .context("could not read the operator's key from the volume `operator`")?,
         cli_command: cli.into_iter().map(str::to_owned).collect(),
         probe: "/bin/bulkhead-probe".to_owned(),
@@ -187,8 +190,8 @@ impl Compose {
     }
 
     /// Runs a docker command with a container as its last argument.
-    pub(super) async fn docker(&self, words: &[&str], at: usize) -> anyhow::Result<()> {
-        docker(words, &self.containers[at].id).await.map(drop)
+    pub(super) async fn docker(&self, arguments: &[&str], at: usize) -> anyhow::Result<()> {
+        docker(arguments, &self.containers[at].id).await.map(drop)
     }
 
     /// Inspects a container again and returns its address, which may have changed after a restart.
@@ -239,9 +242,9 @@ pub(super) async fn volumes(project: &str, filters: &[&str]) -> anyhow::Result<V
 }
 
 /// Runs a docker command on a whitespace-separated list of objects, as docker prints them.
-async fn docker(words: &[&str], objects: &str) -> anyhow::Result<String> {
+async fn docker(arguments: &[&str], objects: &str) -> anyhow::Result<String> {
     let objects: Vec<&str> = objects.split_whitespace().collect();
-    tool::output(&["docker"], &[words, &objects].concat()).await
+    tool::output(&["docker"], &[arguments, &objects].concat()).await
 }
 
 #[cfg(test)]

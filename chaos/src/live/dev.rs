@@ -28,7 +28,7 @@ pub(super) struct Dev {
 }
 
 /// Connects to the cluster of the context stored in `directory`.
-pub(super) async fn open(directory: &Path, program: &Path) -> anyhow::Result<Cluster> {
+pub(super) async fn open(directory: &Path, cli_binary: &Path) -> anyhow::Result<Cluster> {
     let context = directory.file_name().unwrap_or_default();
     let context = context.to_string_lossy().into_owned();
     let managers = std::fs::read_to_string(directory.join("managers")).with_context(|| {
@@ -51,9 +51,13 @@ pub(super) async fn open(directory: &Path, program: &Path) -> anyhow::Result<Clu
     let managers = all.iter().filter(|node| node.role() == Role::Manager);
     let endpoints = managers.map(|node| node.address.clone()).collect();
     let nodes: Vec<Node> = all.iter().map(node).collect::<anyhow::Result<_>>()?;
-    let words = vec![program.display().to_string(), "--context".into(), context.clone()];
+    let arguments = vec![
+        cli_binary.display().to_string(),
+        "--context".into(),
+        context.clone(),
+    ];
     // The cluster is local if `bulkhead dev` runs the same managers at the same addresses.
-    let local = tool::output(&words, &["--format", "json", "dev", "status"]).await;
+    let local = tool::output(&arguments, &["--format", "json", "dev", "status"]).await;
     let local: Vec<Value> = serde_json::from_str(&local.unwrap_or_default()).unwrap_or_default();
     let is_local = |node: &Node| {
         let local_node = local.iter().find(|entry| entry["name"] == node.name.as_str());
@@ -66,8 +70,8 @@ pub(super) async fn open(directory: &Path, program: &Path) -> anyhow::Result<Clu
     Ok(Cluster {
         nodes,
         operator,
-        cli_command: words,
-        probe: program.with_file_name("bulkhead-probe").display().to_string(),
+        cli_command: arguments,
+        probe: cli_binary.with_file_name("bulkhead-probe").display().to_string(),
         backend: Backend::Dev(Dev {
             context,
             endpoints,
@@ -115,11 +119,11 @@ impl Dev {
         })
     }
 
-    /// Returns the journal entry that restarts a node with the CLI binary `program`.
-    pub(super) fn start(&self, program: &str, name: &str) -> anyhow::Result<Undo> {
+    /// Returns the journal entry that restarts a node with the CLI binary `cli_binary`.
+    pub(super) fn start(&self, cli_binary: &str, name: &str) -> anyhow::Result<Undo> {
         let directory = format!("BULKHEAD_DEV_DIR={}", self.directory()?.display());
-        let words = ["env", &directory, program, "dev", "start", name];
-        Ok(Undo::run(format!("the shutdown of {name}"), &words, None))
+        let arguments = ["env", &directory, cli_binary, "dev", "start", name];
+        Ok(Undo::run(format!("the shutdown of {name}"), &arguments, None))
     }
 
     /// Returns a node's processes, identified by its data directory.

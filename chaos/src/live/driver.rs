@@ -36,7 +36,7 @@ const HEAL_TIMEOUT: Duration = Duration::from_secs(60);
 /// The duty cycle of CPU starvation: time stopped, and time running.
 const STARVE_STOP_TIME: Duration = Duration::from_millis(90);
 const STARVE_RUN_TIME: Duration = Duration::from_millis(10);
-/// The driver's client number.
+/// The client number that identifies the fault driver's own API client.
 const DRIVER_CLIENT_NUMBER: u64 = 1_000;
 
 /// A fault that is currently in effect.
@@ -53,7 +53,7 @@ struct ActiveFault {
     tasks: JoinSet<()>,
 }
 
-/// Injects faults into a cluster and reverts them.
+/// The fault injector, which applies faults to a cluster and reverts them.
 pub(super) struct Driver<'a> {
     pub(super) cluster: &'a mut Cluster,
     journal: &'a mut Journal,
@@ -110,13 +110,13 @@ impl<'a> Driver<'a> {
     /// Injects and reverts each fault on schedule, and waits until `length` has elapsed.
     pub(super) async fn run(
         &mut self,
-        strikes: &[ScheduledFault],
+        schedule: &[ScheduledFault],
         length: Duration,
         stop: &StopFlag,
     ) -> anyhow::Result<()> {
         let start = self.record.start;
         let log = |line: String| println!("{:>7.1} s  {line}", start.elapsed().as_secs_f64());
-        let mut left = strikes.iter().peekable();
+        let mut left = schedule.iter().peekable();
         while stop.check().is_ok() {
             let now = Instant::now();
             if now >= start + length && left.peek().is_none() && self.active.is_empty() {
@@ -127,13 +127,13 @@ impl<'a> Driver<'a> {
                 log(format!("#{} {} is reverted", active.number, active.fault));
                 self.end(active).await?;
             }
-            if let Some(strike) = left.next_if(|next| start + next.at <= now) {
-                log(self.begin(strike).await?);
+            if let Some(scheduled) = left.next_if(|next| start + next.at <= now) {
+                log(self.begin(scheduled).await?);
             }
             self.poll().await?;
-            let strike = left.peek().map(|next| start + next.at);
+            let scheduled = left.peek().map(|next| start + next.at);
             let ends = self.active.iter().map(|fault| fault.until);
-            sleep_until(ends.chain(strike).fold(now + POLL_INTERVAL, Instant::min)).await;
+            sleep_until(ends.chain(scheduled).fold(now + POLL_INTERVAL, Instant::min)).await;
         }
         println!("interrupted: reverting all faults, which takes a few seconds");
         Ok(())
@@ -200,7 +200,7 @@ impl<'a> Driver<'a> {
             self.record.observations().leader.map(|(at, _)| at),
         );
         let is_target = |at: &usize| match target {
-            _ if fault.whom == FaultScope::All => false,
+            _ if fault.scope == FaultScope::All => false,
             Target::Leader => Some(*at) == leader,
             Target::Follower => nodes[*at].manager && Some(*at) != leader,
             Target::Manager | Target::AllManagers => nodes[*at].manager,
@@ -217,26 +217,27 @@ impl<'a> Driver<'a> {
     }
 
     /// Injects a fault, records it for the report and returns a progress line.
-    async fn begin(&mut self, strike: &ScheduledFault) -> anyhow::Result<String> {
-        let (number, fault) = (self.done.len() + 1, strike.fault);
+    async fn begin(&mut self, scheduled: &ScheduledFault) -> anyhow::Result<String> {
+        let (number, fault) = (self.done.len() + 1, scheduled.fault);
         let mut active = ActiveFault {
             number,
             fault,
-            nodes: self.resolve(fault, &strike.target),
-            until: Instant::now() + strike.lasts,
+            nodes: self.resolve(fault, &scheduled.target),
+            until: Instant::now() + scheduled.lasts,
             undo: Vec::new(),
             clocks: BTreeSet::new(),
             tasks: JoinSet::new(),
         };
         let start_us = self.record.now_us();
-        let injected = match active.nodes.is_empty() && fault.whom != FaultScope::All {
-            true => Err(anyhow::anyhow!("no {} is available", strike.target)),
-            false => self.inject(&mut active).await,
+        let injected = if active.nodes.is_empty() && fault.scope != FaultScope::All {
+            Err(anyhow::anyhow!("no {} is available", scheduled.target))
+        } else {
+            self.inject(&mut active).await
         };
         let mut done = FaultRecord {
             number,
             fault,
-            target: strike.target.clone(),
+            target: scheduled.target.clone(),
             workers: BTreeSet::new(),
             nodes: self.cluster.names(active.nodes.clone()),
             beside: self.cluster.names(self.same_side_nodes(&active)),
@@ -244,7 +245,7 @@ impl<'a> Driver<'a> {
             struck_us: start_us,
             end_us: start_us,
             skipped: injected.err().map(|error| format!("{error:#}")),
-            undo: fault.does.undone_by(),
+            undo: fault.action.revert_description(),
             gap_us: None,
         };
         let line = if let Some(why) = &done.skipped {
@@ -268,7 +269,7 @@ impl<'a> Driver<'a> {
 
     /// Returns the nodes on the target's side, if the fault is a partition.
     fn same_side_nodes(&self, active: &ActiveFault) -> Vec<usize> {
-        match (active.fault.whom, self.links.get(&active.number), &*active.nodes) {
+        match (active.fault.scope, self.links.get(&active.number), &*active.nodes) {
             (FaultScope::Manager, Some(cut), [node]) if !cut.drops.is_empty() => {
                 cut.connected_to(*node, self.cluster.nodes.len())
             }
@@ -276,12 +277,13 @@ impl<'a> Driver<'a> {
         }
     }
 
-    /// Returns the workers whose tasks the fault may stop. Workers must tolerate a cut at a single manager.
+    /// Returns the workers whose tasks the fault may stop. Workers must tolerate the isolation of one manager.
     fn affected_workers(&self, active: &ActiveFault) -> Vec<usize> {
         let is_worker = |at: &usize| !self.cluster.nodes[*at].manager;
         let mut reached = active.nodes.clone();
-        let at_one = active.fault.whom == FaultScope::Node && !active.nodes.iter().any(is_worker);
-        if let Some(cut) = self.links.get(&active.number).filter(|_| !at_one) {
+        let targets_one_manager =
+            active.fault.scope == FaultScope::Node && !active.nodes.iter().any(is_worker);
+        if let Some(cut) = self.links.get(&active.number).filter(|_| !targets_one_manager) {
             reached.extend(cut.drops.iter().flat_map(|(from, to)| [*from, *to]));
             reached.extend(&cut.lossy);
         }
@@ -295,9 +297,9 @@ impl<'a> Driver<'a> {
             managers: self.cluster.managers(),
             nodes: self.cluster.nodes.len(),
         };
-        let cut = match active.fault.does {
+        let cut = match active.fault.action {
             FaultAction::Partition(cut) => cut(&layout),
-            FaultAction::Impair(harm) => self.start_relays(active, layout, harm).await?,
+            FaultAction::Impair(impairment) => self.start_relays(active, layout, impairment).await?,
             FaultAction::RotateRoot => {
                 let request = rotate_root_request()?;
                 return self
@@ -316,7 +318,7 @@ impl<'a> Driver<'a> {
     }
 
     async fn inject_at_node(&mut self, active: &mut ActiveFault, at: usize) -> anyhow::Result<()> {
-        match active.fault.does {
+        match active.fault.action {
             FaultAction::Kill | FaultAction::Stop => self.take_down(active, at).await?,
             FaultAction::LoseStore => {
                 let member = self.check_store_loss_is_safe(&active.nodes).await?;
@@ -352,11 +354,11 @@ impl<'a> Driver<'a> {
             }
             FaultAction::SkewClock(_) => {
                 clock::check_supported()?;
-                anyhow::ensure!(!self.cluster.processes(at).is_empty(), NOT_HERE);
+                anyhow::ensure!(!self.cluster.processes(at).is_empty(), NO_LOCAL_PROCESS);
             }
             FaultAction::Disconnect => {
                 self.journal_node(active, at)?;
-                self.cluster.unplug(at).await?;
+                self.cluster.disconnect(at).await?;
             }
             FaultAction::FillDisk => self.cluster.fill(at, true)?,
             FaultAction::Drain => {
@@ -372,7 +374,7 @@ impl<'a> Driver<'a> {
     async fn take_down(&mut self, active: &mut ActiveFault, node: usize) -> anyhow::Result<()> {
         self.journal_node(active, node)?;
         self.down.insert(node);
-        let how = match active.fault.does {
+        let how = match active.fault.action {
             FaultAction::Stop => self.cluster.stop(node).await.map(|()| "stopped")?,
             _ => self.cluster.kill(node).await.map(|()| "killed")?,
         };
@@ -383,7 +385,7 @@ impl<'a> Driver<'a> {
 
     /// Journals how to revert the fault at a node, if the fault would outlive the harness.
     fn journal_node(&mut self, active: &mut ActiveFault, at: usize) -> anyhow::Result<()> {
-        if let Some(undo) = self.cluster.undo(active.fault.does, at)? {
+        if let Some(undo) = self.cluster.undo(active.fault.action, at)? {
             active.undo.push(self.journal.record(undo)?);
         }
         Ok(())
@@ -397,7 +399,7 @@ impl<'a> Driver<'a> {
         was: fn(u32) -> anyhow::Result<PriorState>,
     ) -> anyhow::Result<Vec<u32>> {
         let pids = self.cluster.processes(at);
-        anyhow::ensure!(!pids.is_empty(), NOT_HERE);
+        anyhow::ensure!(!pids.is_empty(), NO_LOCAL_PROCESS);
         for pid in &pids {
             self.journal_process(active, *pid, was(*pid)?)?;
         }
@@ -442,8 +444,12 @@ impl<'a> Driver<'a> {
             );
             let member = |at: usize| voters.get(names[at].as_str()).copied();
             for (at, before) in &self.lost {
-                let back = member(*at).is_some_and(|now| now != *before);
-                anyhow::ensure!(back, "{} has not rejoined as a new member yet", names[*at]);
+                let has_rejoined = member(*at).is_some_and(|now| now != *before);
+                anyhow::ensure!(
+                    has_rejoined,
+                    "{} has not rejoined as a new member yet",
+                    names[*at]
+                );
             }
             return member(node).with_context(|| format!("{} is not a voter", names[node]));
         }
@@ -475,7 +481,7 @@ impl<'a> Driver<'a> {
 
     /// Skews the clocks of the target nodes' processes, including those started since the last call.
     fn set_clocks(&mut self, active: &mut ActiveFault) -> anyhow::Result<()> {
-        let FaultAction::SkewClock(offset) = active.fault.does else {
+        let FaultAction::SkewClock(offset) = active.fault.action else {
             return Ok(());
         };
         for at in active.nodes.clone() {
@@ -496,10 +502,10 @@ impl<'a> Driver<'a> {
         &self,
         active: &mut ActiveFault,
         layout: Layout,
-        harm: Impairment,
+        impairment: Impairment,
     ) -> anyhow::Result<NetworkFault> {
-        let own = self.cluster.own_address();
-        let own = own.context("the harness has no address on the nodes' network")?;
+        let harness_address = self.cluster.own_address();
+        let harness_address = harness_address.context("the harness has no address on the nodes' network")?;
         let to = layout.target;
         let mut cut = NetworkFault::default();
         anyhow::ensure!(
@@ -508,10 +514,12 @@ impl<'a> Driver<'a> {
         );
         let address = (self.cluster.nodes[to].address, PORT).into();
         for from in (0..layout.nodes).filter(|from| *from != to) {
-            let listener = TcpListener::bind((own, 0)).await?;
+            let listener = TcpListener::bind((harness_address, 0)).await?;
             let through = listener.local_addr()?;
             let seed = self.client.rng.below(usize::MAX) as u64;
-            active.tasks.spawn(relay::serve(listener, address, harm, seed));
+            active
+                .tasks
+                .spawn(relay::serve(listener, address, impairment, seed));
             cut.redirects.push(Redirect { from, to, through });
         }
         Ok(cut)
@@ -535,10 +543,10 @@ impl<'a> Driver<'a> {
     /// Ends a fault that was fully injected.
     async fn end(&mut self, mut active: ActiveFault) -> anyhow::Result<()> {
         let number = active.number;
-        let does = active.fault.does;
+        let action = active.fault.action;
         let nodes = active.nodes.clone();
         for &at in &nodes {
-            match does {
+            match action {
                 FaultAction::FillDisk => self.cluster.fill(at, false)?,
                 // A forked child inherits the skewed clock.
                 FaultAction::SkewClock(_) => {
@@ -562,9 +570,9 @@ impl<'a> Driver<'a> {
             }
         }
         self.revert(active).await?;
-        if matches!(does, FaultAction::Disconnect) {
+        if matches!(action, FaultAction::Disconnect) {
             for at in nodes {
-                self.cluster.plug(at).await?;
+                self.cluster.reconnect(at).await?;
                 self.record.observations().addresses[at] = self.cluster.nodes[at].address;
             }
         }
@@ -610,7 +618,7 @@ impl<'a> Driver<'a> {
     }
 }
 
-const NOT_HERE: &str = "the node has no process on this machine";
+const NO_LOCAL_PROCESS: &str = "the node has no process on this machine";
 
 /// Keeps the processes stopped for 90% of the time.
 async fn starve(pids: Vec<u32>) {

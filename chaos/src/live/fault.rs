@@ -57,7 +57,7 @@ pub(super) enum FaultAction {
 
 impl FaultAction {
     /// Describes how the fault is reverted, for reports.
-    pub(super) fn undone_by(self) -> &'static str {
+    pub(super) fn revert_description(self) -> &'static str {
         match self {
             Self::Kill | Self::Stop | Self::LoseStore => "a restart",
             Self::KillAgent => "its launcher",
@@ -79,13 +79,13 @@ impl FaultAction {
 pub(crate) struct Fault {
     name: &'static str,
     #[serde(skip)]
-    pub(super) whom: FaultScope,
+    pub(super) scope: FaultScope,
     #[serde(skip)]
-    pub(super) does: FaultAction,
+    pub(super) action: FaultAction,
 }
 
-const fn fault(name: &'static str, whom: FaultScope, does: FaultAction) -> Fault {
-    Fault { name, whom, does }
+const fn fault(name: &'static str, scope: FaultScope, action: FaultAction) -> Fault {
+    Fault { name, scope, action }
 }
 
 const HOUR: i32 = 3_600;
@@ -162,7 +162,7 @@ impl Fault {
 
     /// Returns whether the fault has no duration.
     pub(super) fn is_instantaneous(self) -> bool {
-        match self.does {
+        match self.action {
             FaultAction::KillAgent | FaultAction::RotateRoot => true,
             FaultAction::Kill
             | FaultAction::Stop
@@ -179,12 +179,12 @@ impl Fault {
 
     /// Returns whether the fault affects the network between nodes.
     pub(super) fn is_network_fault(self) -> bool {
-        matches!(self.does, FaultAction::Partition(_) | FaultAction::Impair(_))
+        matches!(self.action, FaultAction::Partition(_) | FaultAction::Impair(_))
     }
 
     /// Returns whether the fault requires managers with size-limited disks.
     pub(crate) fn fills_disk(self) -> bool {
-        matches!(self.does, FaultAction::FillDisk)
+        matches!(self.action, FaultAction::FillDisk)
     }
 }
 
@@ -237,10 +237,10 @@ pub(super) const TARGETS: &str = "leader, follower, manager, worker, all-manager
 ///
 /// # Errors
 /// Fails with the list of unknown names.
-pub(crate) fn validate_targets(strikes: &[ScheduledFault], nodes: &[String]) -> anyhow::Result<()> {
-    let unknown: BTreeSet<&str> = strikes
+pub(crate) fn validate_targets(schedule: &[ScheduledFault], nodes: &[String]) -> anyhow::Result<()> {
+    let unknown: BTreeSet<&str> = schedule
         .iter()
-        .filter_map(|strike| match &strike.target {
+        .filter_map(|scheduled| match &scheduled.target {
             Target::Node(name) if !nodes.contains(name) => Some(name.as_str()),
             _ => None,
         })
@@ -283,18 +283,18 @@ mod tests {
 
     #[test]
     fn unknown_target_node_is_rejected() {
-        let strike = |target| ScheduledFault {
+        let scheduled = |target| ScheduledFault {
             at: std::time::Duration::ZERO,
-            fault: Fault::named("kill").expect("there"),
+            fault: Fault::named("kill").expect("the fault exists"),
             target,
             lasts: std::time::Duration::ZERO,
         };
         let nodes = ["manager-1", "worker-1"].map(str::to_owned);
         for target in [Target::Leader, Target::Worker, Target::Node("worker-1".into())] {
-            validate_targets(&[strike(target)], &nodes).expect("there is one");
+            validate_targets(&[scheduled(target)], &nodes).expect("the target is valid");
         }
         let error =
-            validate_targets(&[strike(Target::Node("boss".into()))], &nodes).expect_err("no such node");
+            validate_targets(&[scheduled(Target::Node("boss".into()))], &nodes).expect_err("no such node");
         let text = error.to_string();
         for part in ["unknown target boss", "leader, follower", "manager-1, worker-1"] {
             assert!(text.contains(part), "{text}");
@@ -315,7 +315,8 @@ mod tests {
 
     #[test]
     fn target_parses_as_role_or_node_name() {
-        let parse = |text: &str| serde_json::from_str::<Target>(&format!("\"{text}\"")).expect("a word");
+        let parse =
+            |text: &str| serde_json::from_str::<Target>(&format!("\"{text}\"")).expect("a valid target");
         assert_eq!(parse("leader"), Target::Leader);
         assert_eq!(parse("all-managers"), Target::AllManagers);
         assert_eq!(parse("worker-2"), Target::Node("worker-2".into()));

@@ -48,7 +48,7 @@ pub(super) enum PriorState {
     Running,
     /// The process had this open file limit.
     Opening(u64),
-    /// The process used the host's wall clock.
+    /// The process's wall clock was not skewed.
     OnTime,
 }
 
@@ -96,8 +96,8 @@ impl Undo {
                 pid => Namespace::of(pid)?.tool(links::NFT, &links::no_rules()),
             },
             Self::Process { pid, started, was } => {
-                let is_there = || system::started(*pid) == Some(*started);
-                if !is_there() {
+                let is_same_process = || system::started(*pid) == Some(*started);
+                if !is_same_process() {
                     return Ok(());
                 }
                 let done = match was {
@@ -109,7 +109,7 @@ impl Undo {
                     PriorState::OnTime => clock::set(*pid, 0).map(drop),
                 };
                 // The process may have exited meanwhile.
-                if is_there() { done } else { Ok(()) }
+                if is_same_process() { done } else { Ok(()) }
             }
         }
     }
@@ -139,6 +139,7 @@ fn remove(directory: &Path) -> anyhow::Result<()> {
     fs::remove_dir_all(directory).with_context(|| format!("could not remove {path}"))
 }
 
+/// One JSON line of a journal file.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 enum JournalLine {
@@ -323,7 +324,7 @@ mod tests {
     fn temp_cluster() -> (tempfile::TempDir, PathBuf) {
         let directory = tempfile::tempdir().expect("create a temporary directory");
         let cluster = directory.path().join("bulkhead-chaos.x");
-        fs::create_dir_all(cluster.join("worker-1")).expect("made");
+        fs::create_dir_all(cluster.join("worker-1")).expect("create the path");
         (directory, cluster)
     }
 
@@ -344,18 +345,18 @@ mod tests {
             })
             .expect("written");
         // Simulate a killed driver whose PID has been reused.
-        let text = fs::read_to_string(&journal.path).expect("there");
-        let own = format!(
+        let text = fs::read_to_string(&journal.path).expect("the file exists");
+        let start_time_field = format!(
             "\"started\":{}",
             system::started(std::process::id()).expect("runs")
         );
-        assert!(text.contains(&own), "{text}");
+        assert!(text.contains(&start_time_field), "{text}");
         let mut out = Vec::new();
         clean_up(&state, &mut out).expect("skipped");
         assert!(String::from_utf8_lossy(&out).contains("still running") && cluster.is_dir());
         fs::write(
             &journal.path,
-            text.replace(&own, "\"started\":1") + "{\"before\":{\"num",
+            text.replace(&start_time_field, "\"started\":1") + "{\"before\":{\"num",
         )
         .expect("written");
         clean_up(&state, &mut out).expect("cleaned");
@@ -382,7 +383,7 @@ mod tests {
     fn failed_revert_is_kept_and_does_not_block_others() {
         let (directory, cluster) = temp_cluster();
         let others = directory.path().join("others");
-        fs::create_dir(&others).expect("made");
+        fs::create_dir(&others).expect("create the path");
         let mut journal = Journal::begin(&directory.path().join("state")).expect("a journal");
         for directory in [&cluster, &others] {
             journal
@@ -392,7 +393,9 @@ mod tests {
                 .expect("written");
         }
         let path = journal.path.clone();
-        let error = journal.end().expect_err("one of them is not ours");
+        let error = journal
+            .end()
+            .expect_err("one directory was not created by the harness");
         assert!(
             error.to_string().contains("was not created by bulkhead-chaos"),
             "{error}"
@@ -406,12 +409,13 @@ mod tests {
     fn world_writable_journal_directory_is_rejected() {
         let directory = tempfile::tempdir().expect("create a temporary directory");
         let state = directory.path().join("state");
-        fs::create_dir(&state).expect("made");
-        fs::set_permissions(&state, std::os::unix::fs::PermissionsExt::from_mode(0o777)).expect("ours");
+        fs::create_dir(&state).expect("create the path");
+        fs::set_permissions(&state, std::os::unix::fs::PermissionsExt::from_mode(0o777))
+            .expect("set the permissions");
         assert!(Journal::begin(&state).is_err());
         assert!(clean_up(&state, &mut Vec::new()).is_err());
         let link = directory.path().join("link");
-        std::os::unix::fs::symlink("/", &link).expect("made");
+        std::os::unix::fs::symlink("/", &link).expect("create the path");
         assert!(clean_up(&link, &mut Vec::new()).is_err());
     }
 

@@ -109,9 +109,9 @@ impl RunResult {
             fault.gap_us = longest_write_gap(&ack_times, fault.start_us, fault.struck_us);
         }
         self.counts = history.counts.clone();
-        let judged = history.contended.check();
+        let summary = history.contended.check();
         self.violations
-            .extend(history.violations.iter().cloned().chain(judged.violations));
+            .extend(history.violations.iter().cloned().chain(summary.violations));
         let mut at_end = Vec::new();
         for (term, leaders) in self
             .observed
@@ -142,15 +142,15 @@ impl RunResult {
             .extend([self.unexpected_exits(), self.unexpected_task_stops()].concat());
 
         let no_tasks = self.observed.runs.is_empty();
-        let no_refusal = history.counts[Counter::Refused] == 0;
+        let no_rejections = history.counts[Counter::Refused] == 0;
         let no_node_faults = self.injected().all(|fault| fault.nodes.is_empty());
         let rotated = self
             .injected()
-            .any(|record| matches!(record.fault.does, FaultAction::RotateRoot));
-        self.untested_if(judged.checked == 0, &[Rule::Linearizable, Rule::FreshReads]);
-        self.untested_if(judged.inconclusive > 0, &[Rule::Linearizable]);
+            .any(|record| matches!(record.fault.action, FaultAction::RotateRoot));
+        self.untested_if(summary.checked == 0, &[Rule::Linearizable, Rule::FreshReads]);
+        self.untested_if(summary.inconclusive > 0, &[Rule::Linearizable]);
         self.untested_if(secrets.is_err(), &[Rule::AcknowledgedIsKept]);
-        self.untested_if(secrets.is_err() || no_refusal, &[Rule::RefusedNeverAppears]);
+        self.untested_if(secrets.is_err() || no_rejections, &[Rule::RefusedNeverAppears]);
         self.untested_if(no_tasks, &[Rule::TasksRunOn, Rule::WhatIsAskedForRuns]);
         self.untested_if(no_node_faults, &[Rule::EveryoneComesBack]);
         self.untested_if(!rotated, &[Rule::RotationEnds]);
@@ -201,7 +201,7 @@ impl RunResult {
             let at_us = event.at_us;
             let cannot_write = self.faults.iter().any(|record| {
                 matches!(
-                    record.fault.does,
+                    record.fault.action,
                     FaultAction::FillDisk | FaultAction::ExhaustDescriptors
                 ) && record.nodes.contains(name)
                     && (record.start_us..record.end_us.saturating_add(DISK_FULL_GRACE_US)).contains(&at_us)
@@ -258,7 +258,7 @@ mod tests {
     fn done(fault: &str, workers: &[&str], start_us: u64, end_us: u64) -> FaultRecord {
         FaultRecord {
             number: 1,
-            fault: Fault::named(fault).expect("there"),
+            fault: Fault::named(fault).expect("the fault exists"),
             target: Target::Leader,
             nodes: Vec::new(),
             beside: Vec::new(),
@@ -273,15 +273,15 @@ mod tests {
     }
 
     /// Checks the run and returns the violated invariants.
-    fn rules(run: &mut RunResult, did: &HistoryData, done: &[FaultRecord]) -> Vec<Rule> {
+    fn rules(run: &mut RunResult, history: &HistoryData, done: &[FaultRecord]) -> Vec<Rule> {
         (run.faults, run.violations) = (done.to_vec(), Vec::new());
-        run.check_invariants(did, Ok(BTreeSet::new()));
+        run.check_invariants(history, Ok(BTreeSet::new()));
         run.violations.iter().map(|violation| violation.rule).collect()
     }
 
     #[test]
     fn task_may_stop_only_after_fault_on_its_node() {
-        let (mut run, did) = (RunResult::default(), HistoryData::default());
+        let (mut run, history) = (RunResult::default(), HistoryData::default());
         let task = TaskRun {
             service: "web".into(),
             node: "worker-1".into(),
@@ -289,14 +289,15 @@ mod tests {
             gone_us: Some(60),
         };
         run.observed.runs.insert(vec![1], task);
-        assert_eq!(rules(&mut run, &did, &[]), [Rule::TasksRunOn]);
-        let mut killed = |worker, start, end| rules(&mut run, &did, &[done("kill", &[worker], start, end)]);
+        assert_eq!(rules(&mut run, &history, &[]), [Rule::TasksRunOn]);
+        let mut killed =
+            |worker, start, end| rules(&mut run, &history, &[done("kill", &[worker], start, end)]);
         assert_eq!(killed("worker-2", 10, 70), [Rule::TasksRunOn]);
         assert_eq!(killed("worker-1", 61, 70), [Rule::TasksRunOn]);
         assert_eq!(killed("worker-1", 55, 70), []);
         assert_eq!(killed("worker-1", 10, 20), []);
         run.observed.runs.values_mut().for_each(|run| run.gone_us = None);
-        assert_eq!(rules(&mut run, &did, &[]), []);
+        assert_eq!(rules(&mut run, &history, &[]), []);
     }
 
     #[test]
@@ -309,7 +310,7 @@ mod tests {
 
     #[test]
     fn daemon_may_exit_only_when_it_cannot_write() {
-        let (mut run, did) = (RunResult::default(), HistoryData::default());
+        let (mut run, history) = (RunResult::default(), HistoryData::default());
         for (at_us, how) in [
             (10, "killed"),
             (20, "exit status: 0"),
@@ -330,12 +331,12 @@ mod tests {
         for fault in ["disk-full", "no-descriptors"] {
             let mut one = done(fault, &[], 25, 28);
             assert_eq!(
-                rules(&mut run, &did, &[one.clone()]),
+                rules(&mut run, &history, &[one.clone()]),
                 [Rule::StartsAgain, Rule::NoPanic]
             );
             one.nodes = vec!["manager-1".into()];
             assert_eq!(
-                rules(&mut run, &did, &[one]),
+                rules(&mut run, &history, &[one]),
                 [Rule::NoPanic],
                 "{fault} does not excuse a panic"
             );
@@ -348,14 +349,16 @@ mod tests {
         run.observed.leaders.insert(3, BTreeSet::from([1, 2]));
         run.observed.leaders.insert(4, BTreeSet::from([2]));
         run.observed.audit.insert(9, BTreeSet::from([vec![1], vec![2]]));
-        let mut did = HistoryData::default();
+        let mut history = HistoryData::default();
         for (called, from, to) in [(1, None, 1), (3, Some(1), 2)] {
-            let number = did.contended.record_call(0, called, Action::Swap { from, to });
+            let number = history
+                .contended
+                .record_call(0, called, Action::Swap { from, to });
             let answer = Some((OperationOutcome::Done, Some(4 + to)));
-            did.contended.record_response(0, number, called + 1, answer);
+            history.contended.record_response(0, number, called + 1, answer);
         }
-        did.contended.record_read(0, (5, 6), Some(1), 5);
-        let found = BTreeSet::from_iter(rules(&mut run, &did, &[]));
+        history.contended.record_read(0, (5, 6), Some(1), 5);
+        let found = BTreeSet::from_iter(rules(&mut run, &history, &[]));
         let wanted = [
             Rule::OneLeaderPerTerm,
             Rule::OneStatePerIndex,

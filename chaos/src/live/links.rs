@@ -13,7 +13,7 @@ const LOST_PERCENT: u32 = 20;
 /// The harness's nftables table. Other tables are left unchanged.
 const TABLE: &str = "bulkhead_chaos";
 
-/// Redirects one node's connections to another node's manager port through a relay.
+/// A rule that redirects one node's connections to another node's manager port through a relay.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Redirect {
     pub(super) from: usize,
@@ -72,11 +72,10 @@ impl Layout {
     /// Returns whether a node is on the minority side: the target, the managers that follow it, and every
     /// second worker.
     fn is_in_minority(&self, node: usize) -> bool {
-        match node < self.managers {
-            true => {
-                (node + self.managers - self.target % self.managers) % self.managers < self.minority_size()
-            }
-            false => (node - self.managers) % 2 == 1,
+        if node < self.managers {
+            (node + self.managers - self.target % self.managers) % self.managers < self.minority_size()
+        } else {
+            (node - self.managers) % 2 == 1
         }
     }
 }
@@ -101,7 +100,7 @@ pub(super) fn split(layout: &Layout) -> NetworkFault {
     layout.cut(|from, to| layout.is_in_minority(from) != layout.is_in_minority(to))
 }
 
-/// Like [`split`], but the first manager after the minority stays connected to both sides.
+/// Splits the nodes like [`split`], but the first manager after the minority stays connected to both sides.
 pub(super) fn bridge(layout: &Layout) -> NetworkFault {
     let middle = (layout.target % layout.managers + layout.minority_size()) % layout.managers;
     layout.cut(|from, to| {
@@ -165,10 +164,10 @@ pub(super) fn script(links: &Links, node: usize, addresses: &[Ipv4Addr]) -> Stri
     if links.values().any(|cut| cut.resets.contains(&node)) {
         input += &from(&others, "tcp flags & (syn | rst) == 0 reject with tcp reset");
     }
-    let detours = links.values().flat_map(|cut| &cut.redirects);
-    for detour in detours.filter(|redirect| redirect.from == node) {
-        let to = format!("    ip daddr {} tcp dport {PORT}", addresses[detour.to]);
-        dnat += &format!("{to} dnat ip to {}\n", detour.through);
+    let redirects = links.values().flat_map(|cut| &cut.redirects);
+    for redirect in redirects.filter(|redirect| redirect.from == node) {
+        let to = format!("    ip daddr {} tcp dport {PORT}", addresses[redirect.to]);
+        dnat += &format!("{to} dnat ip to {}\n", redirect.through);
         // Reset existing connections, so that they reconnect through the relay.
         stale += &format!("{to} reject with tcp reset\n");
     }
@@ -247,10 +246,10 @@ mod tests {
         }
         let ring = at(ring, 0, 5, 7);
         for at in 0..5 {
-            let hears = (0..5)
+            let reachable = (0..5)
                 .filter(|other| *other != at && reaches(&ring, *other, at))
                 .count();
-            assert_eq!(hears, 2, "{at}");
+            assert_eq!(reachable, 2, "{at}");
         }
         assert!(reaches(&ring, 6, 0), "workers are not part of the ring");
     }
@@ -284,8 +283,8 @@ mod tests {
             "{script}"
         );
         assert!(!super::script(&links, 1, &addresses).contains("drop"));
-        for strike in 1..=3 {
-            links.remove(&strike);
+        for scheduled in 1..=3 {
+            links.remove(&scheduled);
         }
         let nothing = format!("table inet {TABLE} {{}}\ndelete table inet {TABLE}\n");
         assert_eq!(super::script(&links, 0, &addresses), nothing);

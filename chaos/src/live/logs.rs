@@ -48,8 +48,8 @@ pub(super) async fn save(
     Ok(events)
 }
 
-/// Returns the error lines of a log and the lines without a level, up to `most` bytes.
-fn errors(log: &str, most: usize) -> String {
+/// Returns the error lines of a log and the lines without a level, up to `max_bytes` bytes.
+fn errors(log: &str, max_bytes: usize) -> String {
     let ordinary = [" INFO ", " WARN ", " DEBUG ", " TRACE "];
     let mut errors = String::new();
     for line in log.lines() {
@@ -59,7 +59,7 @@ fn errors(log: &str, most: usize) -> String {
             .take(8)
             .collect();
         let is_ordinary = ordinary.iter().any(|marker| level.contains(marker));
-        if !is_ordinary && errors.len() + line.len() < most {
+        if !is_ordinary && errors.len() + line.len() < max_bytes {
             errors.push_str(line);
             errors.push('\n');
         }

@@ -12,7 +12,7 @@ use serde::Serialize;
 
 use super::fault::{Fault, ScheduledFault, Target};
 
-/// The focus of a campaign.
+/// The kinds of faults that a randomly generated campaign injects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, clap::ValueEnum)]
 #[serde(rename_all = "kebab-case")]
 pub(crate) enum Plan {
@@ -43,14 +43,14 @@ const QUIET_PERIOD: Duration = Duration::from_secs(4);
 
 /// An independent fault schedule for one part of the cluster: the candidates, and the ranges of gaps and
 /// durations in milliseconds.
-struct Lane {
+struct FaultSchedule {
     choices: Vec<(Fault, Target)>,
     gap: (u64, u64),
     lasts: (u64, u64),
 }
 
-impl Lane {
-    /// Each choice pairs space-separated fault names with the targets that they may have.
+impl FaultSchedule {
+    /// Creates a schedule. Each choice pairs space-separated fault names with the targets that they may have.
     fn new(choices: &[(&str, &[Target])], gap: (u64, u64), lasts: (u64, u64)) -> Self {
         let named = |name| Fault::named(name).expect("the name is in FAULTS");
         let each = choices.iter().flat_map(|(names, targets)| {
@@ -65,53 +65,60 @@ impl Lane {
     }
 }
 
-const A: Target = Target::AllManagers;
-const M: Target = Target::Manager;
-const W: Target = Target::Worker;
-const L: Target = Target::Leader;
+const ALL_MANAGERS: Target = Target::AllManagers;
+const MANAGER: Target = Target::Manager;
+const WORKER: Target = Target::Worker;
+const LEADER: Target = Target::Leader;
 
 impl Plan {
-    fn lanes(self) -> Vec<Lane> {
-        const LEADERS: &str = "kill stop pause";
-        const NETWORK: &str = "isolate deaf mute split bridge reset delay corrupt";
+    fn fault_schedules(self) -> Vec<FaultSchedule> {
+        const PROCESS_FAULTS: &str = "kill stop pause";
+        const NETWORK_FAULTS: &str = "isolate deaf mute split bridge reset delay corrupt";
         // One at a time.
-        let managers = |choices: &[(&str, &[Target])]| Lane::new(choices, (2_000, 4_000), (1_000, 6_000));
-        let workers = |faults| Lane::new(&[(faults, &[W])], (4_000, 9_000), (1_000, 8_000));
-        let root = |gap| Lane::new(&[("rotate-root", &[L])], gap, (0, 1));
+        let managers =
+            |choices: &[(&str, &[Target])]| FaultSchedule::new(choices, (2_000, 4_000), (1_000, 6_000));
+        let workers = |faults| FaultSchedule::new(&[(faults, &[WORKER])], (4_000, 9_000), (1_000, 8_000));
+        let root = |gap| FaultSchedule::new(&[("rotate-root", &[LEADER])], gap, (0, 1));
         match self {
             Self::Mixed => vec![
                 managers(&[
-                    (LEADERS, &[L]),
-                    (NETWORK, &[L, M]),
-                    ("ring loss kill pause stop", &[M]),
-                    ("lose-store", &[M, L]),
-                    ("kill", &[A]),
+                    (PROCESS_FAULTS, &[LEADER]),
+                    (NETWORK_FAULTS, &[LEADER, MANAGER]),
+                    ("ring loss kill pause stop", &[MANAGER]),
+                    ("lose-store", &[MANAGER, LEADER]),
+                    ("kill", &[ALL_MANAGERS]),
                 ]),
                 workers("kill kill-agent pause isolate stop deaf mute disconnect reset drain"),
                 root((25_000, 40_000)),
             ],
-            Self::Leader => vec![managers(&[(LEADERS, &[L])])],
-            Self::Partition => vec![managers(&[(NETWORK, &[L, M]), ("ring loss", &[M])])],
+            Self::Leader => vec![managers(&[(PROCESS_FAULTS, &[LEADER])])],
+            Self::Partition => vec![managers(&[
+                (NETWORK_FAULTS, &[LEADER, MANAGER]),
+                ("ring loss", &[MANAGER]),
+            ])],
             Self::Rotation => vec![
                 managers(&[
-                    (LEADERS, &[L]),
-                    ("isolate", &[L, M]),
-                    ("split", &[L]),
-                    ("deaf", &[M]),
+                    (PROCESS_FAULTS, &[LEADER]),
+                    ("isolate", &[LEADER, MANAGER]),
+                    ("split", &[LEADER]),
+                    ("deaf", &[MANAGER]),
                 ]),
                 workers("kill isolate pause"),
                 root((8_000, 14_000)),
             ],
             Self::Disk => vec![managers(&[
-                ("lose-store disk-full no-descriptors starve", &[L, M]),
-                ("kill", &[L, A]),
+                ("lose-store disk-full no-descriptors starve", &[LEADER, MANAGER]),
+                ("kill", &[LEADER, ALL_MANAGERS]),
             ])],
             Self::Clock => vec![
-                managers(&[("clock-ahead clock-behind clock-jumps", &[L, M]), ("kill", &[L])]),
+                managers(&[
+                    ("clock-ahead clock-behind clock-jumps", &[LEADER, MANAGER]),
+                    ("kill", &[LEADER]),
+                ]),
                 workers("clock-ahead clock-behind clock-jumps kill"),
                 root((25_000, 40_000)),
             ],
-            Self::Quorum => vec![managers(&[(LEADERS, &[A])])],
+            Self::Quorum => vec![managers(&[(PROCESS_FAULTS, &[ALL_MANAGERS])])],
         }
     }
 
@@ -119,25 +126,25 @@ impl Plan {
     pub(crate) fn schedule(self, seed: u64, length: Duration) -> Vec<ScheduledFault> {
         let mut random = SmallRng::seed_from_u64(seed);
         let end = length.saturating_sub(QUIET_PERIOD);
-        let mut strikes = Vec::new();
-        for lane in self.lanes() {
+        let mut schedule = Vec::new();
+        for part in self.fault_schedules() {
             let mut at = QUIET_PERIOD;
             // Use every candidate once before repeating any.
             let mut left: Vec<(Fault, Target)> = Vec::new();
             loop {
-                at += Duration::from_millis(random.random_range(lane.gap.0..lane.gap.1));
-                let lasts = Duration::from_millis(random.random_range(lane.lasts.0..lane.lasts.1));
+                at += Duration::from_millis(random.random_range(part.gap.0..part.gap.1));
+                let lasts = Duration::from_millis(random.random_range(part.lasts.0..part.lasts.1));
                 if at + lasts >= end {
                     break;
                 }
                 if left.is_empty() {
-                    left.clone_from(&lane.choices);
+                    left.clone_from(&part.choices);
                 }
                 let Some((fault, target)) = left.choose(&mut random).cloned() else {
                     break;
                 };
                 left.retain(|choice| *choice != (fault, target.clone()));
-                strikes.push(ScheduledFault {
+                schedule.push(ScheduledFault {
                     at,
                     fault,
                     target,
@@ -146,8 +153,8 @@ impl Plan {
                 at += lasts;
             }
         }
-        strikes.sort_by_key(|strike| strike.at);
-        strikes
+        schedule.sort_by_key(|scheduled| scheduled.at);
+        schedule
     }
 }
 
@@ -161,14 +168,14 @@ mod tests {
     fn schedule_is_deterministic_and_respects_quiet_periods() {
         let length = Duration::from_secs(120);
         for plan in Plan::value_variants() {
-            let strikes = plan.schedule(7, length);
-            assert!(strikes.len() > 8, "{plan:?}: {}", strikes.len());
-            assert_eq!(strikes, plan.schedule(7, length));
-            assert_ne!(strikes, plan.schedule(8, length));
-            for strike in &strikes {
+            let schedule = plan.schedule(7, length);
+            assert!(schedule.len() > 8, "{plan:?}: {}", schedule.len());
+            assert_eq!(schedule, plan.schedule(7, length));
+            assert_ne!(schedule, plan.schedule(8, length));
+            for scheduled in &schedule {
                 assert!(
-                    strike.at >= QUIET_PERIOD && strike.at + strike.lasts <= length - QUIET_PERIOD,
-                    "{strike:?}"
+                    scheduled.at >= QUIET_PERIOD && scheduled.at + scheduled.lasts <= length - QUIET_PERIOD,
+                    "{scheduled:?}"
                 );
             }
         }
@@ -176,13 +183,13 @@ mod tests {
 
     #[test]
     fn managers_have_one_fault_at_a_time() {
-        let of_managers = |strike: &&ScheduledFault| {
-            strike.target != Target::Worker && strike.fault.to_string() != "rotate-root"
+        let of_managers = |scheduled: &&ScheduledFault| {
+            scheduled.target != Target::Worker && scheduled.fault.to_string() != "rotate-root"
         };
         for seed in 0..50 {
-            let strikes = Plan::Mixed.schedule(seed, Duration::from_secs(300));
-            let theirs: Vec<&ScheduledFault> = strikes.iter().filter(of_managers).collect();
-            for pair in theirs.windows(2) {
+            let schedule = Plan::Mixed.schedule(seed, Duration::from_secs(300));
+            let manager_faults: Vec<&ScheduledFault> = schedule.iter().filter(of_managers).collect();
+            for pair in manager_faults.windows(2) {
                 assert!(pair[0].at + pair[0].lasts < pair[1].at, "{pair:?}");
             }
         }
@@ -190,11 +197,11 @@ mod tests {
 
     #[test]
     fn every_fault_is_used_before_any_repeats() {
-        let strikes = Plan::Leader.schedule(3, Duration::from_secs(60));
-        let first: std::collections::BTreeSet<_> = strikes
+        let schedule = Plan::Leader.schedule(3, Duration::from_secs(60));
+        let first: std::collections::BTreeSet<_> = schedule
             .iter()
             .take(3)
-            .map(|strike| strike.fault.to_string())
+            .map(|scheduled| scheduled.fault.to_string())
             .collect();
         assert_eq!(first.len(), 3);
     }

@@ -26,7 +26,7 @@ const MAX_CONNECTIONS: usize = 256;
 const CHUNK_BYTES: usize = 16 << 10;
 
 /// Forwards each connection to `to`. Dropping the future closes all connections.
-pub(super) async fn serve(listener: TcpListener, to: SocketAddr, harm: Impairment, seed: u64) {
+pub(super) async fn serve(listener: TcpListener, to: SocketAddr, impairment: Impairment, seed: u64) {
     let mut connections = JoinSet::new();
     for number in 0_u64.. {
         while connections.len() >= MAX_CONNECTIONS {
@@ -42,24 +42,24 @@ pub(super) async fn serve(listener: TcpListener, to: SocketAddr, harm: Impairmen
             let Ok(mut other) = TcpStream::connect(to).await else {
                 return;
             };
-            let _flat = (one.set_nodelay(true), other.set_nodelay(true)); // a failure only makes the relay slower
+            let _nodelay = (one.set_nodelay(true), other.set_nodelay(true)); // a failure only makes the relay slower
             let ((from_one, to_one), (from_other, to_other)) = (one.split(), other.split());
             // When either direction closes, close both, as a direct connection would.
             tokio::select! {
-                () = forward(from_one, to_other, harm, &rng) => {}
-                () = forward(from_other, to_one, harm, &rng) => {}
+                () = forward(from_one, to_other, impairment, &rng) => {}
+                () = forward(from_other, to_one, impairment, &rng) => {}
             }
         });
     }
 }
 
-async fn forward(mut from: ReadHalf<'_>, mut to: WriteHalf<'_>, harm: Impairment, rng: &SimRng) {
+async fn forward(mut from: ReadHalf<'_>, mut to: WriteHalf<'_>, impairment: Impairment, rng: &SimRng) {
     let mut chunk = vec![0; CHUNK_BYTES];
     while let Ok(read @ 1..) = from.read(&mut chunk).await {
-        match harm {
-            Impairment::Delay(most) => sleep(most.mul_f64(rng.below(1_000) as f64 / 1_000.0)).await,
-            Impairment::Corrupt(of) => {
-                if rng.below(of) == 0 {
+        match impairment {
+            Impairment::Delay(max_delay) => sleep(max_delay.mul_f64(rng.below(1_000) as f64 / 1_000.0)).await,
+            Impairment::Corrupt(one_in) => {
+                if rng.below(one_in) == 0 {
                     chunk[rng.below(read)] ^= 1 << rng.below(8);
                 }
             }
@@ -74,12 +74,12 @@ async fn forward(mut from: ReadHalf<'_>, mut to: WriteHalf<'_>, harm: Impairment
 mod tests {
     use super::*;
 
-    async fn through(harm: Impairment) -> (Vec<u8>, Vec<u8>) {
+    async fn through(impairment: Impairment) -> (Vec<u8>, Vec<u8>) {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
-        let to = listener.local_addr().expect("its own");
+        let to = listener.local_addr().expect("the listener is bound");
         let relay = TcpListener::bind("127.0.0.1:0").await.expect("a port");
-        let address = relay.local_addr().expect("its own");
-        tokio::spawn(serve(relay, to, harm, 1));
+        let address = relay.local_addr().expect("the listener is bound");
+        tokio::spawn(serve(relay, to, impairment, 1));
         let sent: Vec<u8> = (0..200_000_u32).map(|number| number.to_le_bytes()[0]).collect();
         let mut client = TcpStream::connect(address).await.expect("connected");
         let copy = sent.clone();
@@ -91,7 +91,7 @@ mod tests {
         });
         let (mut server, _) = listener.accept().await.expect("connected");
         let mut got = Vec::new();
-        let _read = server.read_to_end(&mut got).await.expect("all of it");
+        let _read = server.read_to_end(&mut got).await.expect("read to the end");
         drop(server);
         writer.await.expect("done");
         (sent, got)

@@ -19,13 +19,13 @@ use crate::report::timeline::{BROKEN, Bar, FAULT, FAULT_EDGE, HEALED, LEADS, Lan
 use crate::report::{self, CoverageItem, ReportHeader, RuleResult, Verdict, rank};
 use crate::rules::{LIVE, Rule};
 
-/// Tasks of a worker.
+/// The timeline color of a running worker.
 const TASKS: Color = [120, 170, 120];
-/// Requests that were not answered.
+/// The timeline color of failed requests.
 const UNANSWERED: Color = [190, 80, 160];
-/// A failed handshake.
+/// The timeline color of a failed TLS handshake.
 const HANDSHAKE: Color = [110, 60, 160];
-/// The first root, the second one, and so on, in turn.
+/// The timeline colors of successive root CAs, repeated cyclically.
 const ROOTS: [Color; 4] = [[90, 140, 60], [60, 90, 190], [190, 120, 40], [130, 60, 130]];
 /// The number of violations printed per invariant.
 const MAX_PRINTED_VIOLATIONS: usize = 10;
@@ -108,7 +108,7 @@ pub(super) fn write(campaign: &Campaign, run: &RunResult) -> io::Result<Verdict>
     });
     let covered = |what, count, least| CoverageItem { what, count, least };
     // Some faults find no target, for example the leader during an election.
-    let least_faults = (scenario.strikes.len() as u64 * 7).div_ceil(10);
+    let least_faults = (scenario.schedule.len() as u64 * 7).div_ceil(10);
     let mut coverage = vec![
         covered("faults", run.injected().count() as u64, least_faults),
         covered("writes acknowledged", run.counts[Counter::Accepted], 20),
@@ -130,9 +130,9 @@ pub(super) fn write(campaign: &Campaign, run: &RunResult) -> io::Result<Verdict>
         coverage,
         captured: run.captured.as_ref(),
         expect: scenario.expect,
-        resources: (0..run.nodes.len()).map(|at| curve(run, at)).collect(),
+        resources: (0..run.nodes.len()).map(|at| resource_usage(run, at)).collect(),
         events: &run.observed.events,
-        planned: &scenario.strikes,
+        planned: &scenario.schedule,
         replay: &campaign.replay,
     };
     report::write(&campaign.report, &document, &document.page(), &timeline(run))?;
@@ -142,10 +142,10 @@ pub(super) fn write(campaign: &Campaign, run: &RunResult) -> io::Result<Verdict>
 
 impl Document<'_> {
     /// Prints the summary of the run.
-    fn print_summary(&self, struck: usize) {
+    fn print_summary(&self, injected: usize) {
         let counts = &self.operations;
         println!(
-            "{}: {struck} faults in {} s; {} writes acknowledged, {} of unknown outcome, {} reads; {} of {} requests answered; {} leader changes",
+            "{}: {injected} faults in {} s; {} writes acknowledged, {} of unknown outcome, {} reads; {} of {} requests answered; {} leader changes",
             self.head.verdict.description(),
             self.elapsed_us / 1_000_000,
             counts[Counter::Accepted],
@@ -252,13 +252,14 @@ impl Document<'_> {
 fn gaps(run: &RunResult) -> Vec<RecoveryTimes> {
     let mut by_fault: BTreeMap<String, Vec<u64>> = BTreeMap::new();
     for (one, gap) in run.injected().filter_map(|record| Some((record, record.gap_us?))) {
-        let fault = match one.nodes.is_empty() {
-            true => one.fault.to_string(),
-            false => format!("{} of {}", one.fault, one.target),
+        let fault = if one.nodes.is_empty() {
+            one.fault.to_string()
+        } else {
+            format!("{} of {}", one.fault, one.target)
         };
         by_fault.entry(fault).or_default().push(gap / 1_000);
     }
-    let summed_up = |(fault, mut all): (String, Vec<u64>)| {
+    let summarize = |(fault, mut all): (String, Vec<u64>)| {
         all.sort_unstable();
         let at = |percent| all[rank(all.len(), percent)];
         RecoveryTimes {
@@ -269,10 +270,10 @@ fn gaps(run: &RunResult) -> Vec<RecoveryTimes> {
             most_ms: at(100),
         }
     };
-    by_fault.into_iter().map(summed_up).collect()
+    by_fault.into_iter().map(summarize).collect()
 }
 
-fn curve(run: &RunResult, node: usize) -> ResourceUsage {
+fn resource_usage(run: &RunResult, node: usize) -> ResourceUsage {
     let samples = run.observed.samples.get(&node).map_or(&[][..], Vec::as_slice);
     let most = |of: fn(&Sample) -> u64| samples.iter().map(of).max().unwrap_or_default();
     let every = samples.len().div_ceil(MAX_SAMPLES).max(1);
@@ -308,12 +309,12 @@ fn timeline(run: &RunResult) -> Timeline {
     let mut lanes: Vec<Lane> = run.nodes.iter().map(|node| Lane::named(&node.name)).collect();
     let mut root = Lane::named("root");
     let mut lines = Vec::new();
-    let plain = |node: usize| if run.nodes[node].manager { RUNS } else { TASKS };
+    let running_color = |node: usize| if run.nodes[node].manager { RUNS } else { TASKS };
     for &Event { at_us, ref what } in &run.observed.events {
         match *what {
-            EventKind::Runs { node } => lanes[node].begin(at_us, plain(node)),
+            EventKind::Runs { node } => lanes[node].begin(at_us, running_color(node)),
             EventKind::Leads { node, .. } => lanes[node].begin(at_us, LEADS),
-            EventKind::Follows { node } => lanes[node].recolor(at_us, plain(node)),
+            EventKind::Follows { node } => lanes[node].recolor(at_us, running_color(node)),
             EventKind::Ends { node, .. } => lanes[node].end(at_us),
             EventKind::Tasks { node, count } => lanes[node].labels.push((at_us, count.to_string())),
             EventKind::HandshakeFailed { node, .. } => lanes[node].marks.push((at_us, HANDSHAKE)),
@@ -366,7 +367,7 @@ fn unanswered(node: usize, requests: &[Request]) -> Vec<Bar> {
         Some(Bar {
             from_us: span.first()?.at_us,
             to_us: span.last()?.at_us,
-            colour: UNANSWERED,
+            color: UNANSWERED,
         })
     });
     spans.collect()
@@ -395,11 +396,7 @@ mod tests {
             event(6, EventKind::Tasks { node: 1, count: 2 }),
         ];
         let lanes = timeline(&run).lanes;
-        let bars: Vec<_> = lanes[1]
-            .bars
-            .iter()
-            .map(|bar| (bar.from_us, bar.colour))
-            .collect();
+        let bars: Vec<_> = lanes[1].bars.iter().map(|bar| (bar.from_us, bar.color)).collect();
         assert_eq!(bars, [(0, TASKS)]);
         assert_eq!(lanes[0], Lane::named("worker-1"));
         assert_eq!(lanes[1].labels, [(6, "2".to_owned())]);
@@ -435,11 +432,11 @@ mod tests {
             .map(|at| sample(at * 10, 1_000 + at.min(100) * 50))
             .collect();
         assert!(
-            slope(&grows).expect("long").abs() < 1.0,
+            slope(&grows).expect("enough samples").abs() < 1.0,
             "memory grew only during the warm-up"
         );
         let leaks: Vec<Sample> = (0..360).map(|at| sample(at * 10, 1_000 + at)).collect();
-        let found = slope(&leaks).expect("long");
+        let found = slope(&leaks).expect("enough samples");
         assert!((359.0..361.0).contains(&found), "{found}");
         assert_eq!(slope(&leaks[..40]), None);
     }

@@ -124,12 +124,12 @@ pub struct Scenario {
     pub(super) length: Time,
     #[serde(default)]
     pub(super) services: Vec<Service>,
-    /// The fault entries from the file, from which `strikes` is computed.
+    /// The fault entries from the file, from which `schedule` is computed.
     #[serde(default)]
     faults: Vec<FaultEntry>,
     /// The fault schedule, sorted by time.
     #[serde(skip)]
-    pub(crate) strikes: Vec<ScheduledFault>,
+    pub(crate) schedule: Vec<ScheduledFault>,
     #[serde(default)]
     pub(super) expect: Expect,
 }
@@ -157,12 +157,12 @@ impl Default for ClusterSize {
 pub(crate) struct Service {
     pub(crate) name: String,
     pub(super) image: Image,
-    #[serde(default = "one")]
+    #[serde(default = "default_replicas")]
     pub(crate) replicas: u32,
     /// The port to publish on each node with a replica. If set, clients send requests to it during the run.
     pub(crate) publish: Option<Port>,
     /// The HTTP path that clients request.
-    #[serde(default = "first_page")]
+    #[serde(default = "default_path")]
     pub(super) path: String,
     /// The upstream services that this service connects to.
     #[serde(default)]
@@ -171,9 +171,9 @@ pub(crate) struct Service {
     #[serde(default)]
     pub(super) allow_from: Vec<String>,
     /// The port on which the application listens.
-    #[serde(default = "http")]
+    #[serde(default = "default_port")]
     pub(super) port: Port,
-    /// NAME=value.
+    /// Environment variables, as `NAME=value`.
     #[serde(default)]
     pub(super) environment: Vec<String>,
     /// Overrides the image's command.
@@ -187,15 +187,15 @@ pub(crate) struct Service {
     pub(crate) pinned: bool,
 }
 
-fn one() -> u32 {
+fn default_replicas() -> u32 {
     1
 }
 
-fn first_page() -> String {
+fn default_path() -> String {
     "/".to_owned()
 }
 
-fn http() -> Port {
+fn default_port() -> Port {
     Port(80)
 }
 
@@ -207,10 +207,10 @@ impl Service {
             image: Image::Probe,
             replicas: 4,
             publish: Some(Port(8080)),
-            path: first_page(),
+            path: default_path(),
             calls: Vec::new(),
             allow_from: Vec::new(),
-            port: http(),
+            port: default_port(),
             environment: Vec::new(),
             command: Vec::new(),
             canary: true,
@@ -221,7 +221,7 @@ impl Service {
 
 /// The source of a service's image.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
-#[serde(try_from = "ImageWords")]
+#[serde(try_from = "ImageSyntax")]
 pub(super) enum Image {
     /// The built-in web server.
     Probe,
@@ -230,28 +230,31 @@ pub(super) enum Image {
     /// An OCI layout, as a directory or tar archive.
     Archive(PathBuf),
     /// A statically linked binary.
-    Program(PathBuf),
+    Binary(PathBuf),
 }
 
+/// The YAML forms of an image: a name, or a map with one source.
 #[derive(Debug, Deserialize)]
 #[serde(untagged)]
-enum ImageWords {
+enum ImageSyntax {
     Name(String),
     From(BTreeMap<String, String>),
 }
 
-impl TryFrom<ImageWords> for Image {
+impl TryFrom<ImageSyntax> for Image {
     type Error = String;
 
-    fn try_from(words: ImageWords) -> Result<Self, Self::Error> {
+    fn try_from(syntax: ImageSyntax) -> Result<Self, Self::Error> {
         const FORMS: &str = "use {stored: NAME} for an image in the cluster, {archive: FILE} for an OCI layout, or {program: FILE} for a static binary";
-        match words {
-            ImageWords::Name(name) if name == "probe" => Ok(Self::Probe),
-            ImageWords::Name(name) => Err(format!("the only built-in image is probe, not '{name}': {FORMS}")),
-            ImageWords::From(from) => match from.into_iter().collect::<Vec<_>>().as_slice() {
+        match syntax {
+            ImageSyntax::Name(name) if name == "probe" => Ok(Self::Probe),
+            ImageSyntax::Name(name) => {
+                Err(format!("the only built-in image is probe, not '{name}': {FORMS}"))
+            }
+            ImageSyntax::From(from) => match from.into_iter().collect::<Vec<_>>().as_slice() {
                 [(kind, what)] if kind == "stored" => Ok(Self::Stored(what.clone())),
                 [(kind, what)] if kind == "archive" => Ok(Self::Archive(what.into())),
-                [(kind, what)] if kind == "program" => Ok(Self::Program(what.into())),
+                [(kind, what)] if kind == "program" => Ok(Self::Binary(what.into())),
                 _ => Err(format!(
                     "an image must be probe or have exactly one source: {FORMS}"
                 )),
@@ -260,6 +263,7 @@ impl TryFrom<ImageWords> for Image {
     }
 }
 
+/// One entry of a scenario file's `faults` list.
 #[derive(Clone, Debug, PartialEq, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct FaultEntry {
@@ -296,7 +300,7 @@ impl Scenario {
             seed,
             length: Time(length),
             services: vec![Service::probe("web"), vault],
-            strikes: plan.schedule(seed, length),
+            schedule: plan.schedule(seed, length),
             ..Self::default()
         }
     }
@@ -325,7 +329,7 @@ impl Scenario {
         );
         let scenario = Self::parse(&std::fs::read_to_string(path).with_context(unreadable)?, path)?;
         let missing = |service: &Service| match &service.image {
-            Image::Archive(image) | Image::Program(image) if !image.exists() => {
+            Image::Archive(image) | Image::Binary(image) if !image.exists() => {
                 let name = &service.name;
                 let image = image.display();
                 Some(format!("services: the image of {name} was not found: {image}"))
@@ -349,11 +353,11 @@ impl Scenario {
         anyhow::ensure!(errors.is_empty(), "{}: {}", path.display(), errors.join("; "));
         let directory = path.parent().unwrap_or(Path::new("."));
         for service in &mut file.services {
-            if let Image::Archive(image) | Image::Program(image) = &mut service.image {
+            if let Image::Archive(image) | Image::Binary(image) = &mut service.image {
                 *image = directory.join(&*image);
             }
         }
-        file.strikes = build_schedule(&file);
+        file.schedule = build_schedule(&file);
         Ok(file)
     }
 }
@@ -447,7 +451,7 @@ fn validate_fault(entry: &FaultEntry, length: Duration) -> Vec<String> {
         (Some(lasts), false) if lasts.0 > length => wrong("`for` is longer than the scenario"),
         _ => {}
     }
-    match (&entry.target, entry.fault.whom) {
+    match (&entry.target, entry.fault.scope) {
         (Some(_), FaultScope::All) => wrong("affects the whole cluster and takes no target"),
         (None, FaultScope::All) => {}
         (None, _) => wrong(&format!("requires a target: {TARGETS}")),
@@ -457,15 +461,15 @@ fn validate_fault(entry: &FaultEntry, length: Duration) -> Vec<String> {
         (Some(Target::AllManagers), _) if entry.fault.is_network_fault() => {
             wrong("a network fault must target a single node");
         }
-        (Some(Target::AllManagers), _) if matches!(entry.fault.does, FaultAction::LoseStore) => {
+        (Some(Target::AllManagers), _) if matches!(entry.fault.action, FaultAction::LoseStore) => {
             wrong("must target a single manager: no cluster recovers from the loss of every store");
         }
         (Some(_), _) => {}
     }
-    let often = |every: Time| length.as_nanos() / every.0.as_nanos().max(1);
+    let occurrences = |every: Time| length.as_nanos() / every.0.as_nanos().max(1);
     if entry
         .every
-        .is_some_and(|every| often(every) > MAX_SCHEDULED_FAULTS as u128)
+        .is_some_and(|every| occurrences(every) > MAX_SCHEDULED_FAULTS as u128)
     {
         wrong("occurs too often");
     }
@@ -495,7 +499,7 @@ fn build_schedule(file: &Scenario) -> Vec<ScheduledFault> {
             }
         }
     }
-    all.sort_by_key(|strike| strike.at);
+    all.sort_by_key(|scheduled| scheduled.at);
     all.truncate(MAX_SCHEDULED_FAULTS);
     all
 }
@@ -510,7 +514,7 @@ mod tests {
         Scenario::parse(text, Path::new("directory/scenario.yml"))
     }
 
-    const WHOLE: &str = "
+    const COMPLETE_SCENARIO: &str = "
 name: a whole one
 cluster: {managers: 5, workers: 3}
 seed: 7
@@ -527,7 +531,7 @@ expect: {answered: 99.5%, recovery: 2s, restarts: 0}
 
     #[test]
     fn complete_scenario_parses() {
-        let scenario = parse(WHOLE).expect("sound");
+        let scenario = parse(COMPLETE_SCENARIO).expect("the scenario is valid");
         assert_eq!((scenario.cluster.managers, scenario.cluster.workers), (5, 3));
         assert_eq!(scenario.length.0, Duration::from_secs(60));
         assert_eq!(
@@ -536,17 +540,19 @@ expect: {answered: 99.5%, recovery: 2s, restarts: 0}
         );
         assert_eq!(scenario.expect.answered.map(Percent::share), Some(0.995));
         let kinds = |name| {
-            let strikes = scenario.strikes.iter();
-            strikes.filter(|strike| strike.fault.to_string() == name).count()
+            let schedule = scenario.schedule.iter();
+            schedule
+                .filter(|scheduled| scheduled.fault.to_string() == name)
+                .count()
         };
         assert_eq!((kinds("kill"), kinds("rotate-root")), (1, 1));
-        assert!((1..6).contains(&kinds("pause")), "{:?}", scenario.strikes);
+        assert!((1..6).contains(&kinds("pause")), "{:?}", scenario.schedule);
         assert_eq!(
             scenario,
-            parse(WHOLE).expect("sound"),
+            parse(COMPLETE_SCENARIO).expect("the scenario is valid"),
             "the schedule depends only on the seed"
         );
-        assert!(scenario.strikes.is_sorted_by_key(|strike| strike.at));
+        assert!(scenario.schedule.is_sorted_by_key(|scheduled| scheduled.at));
     }
 
     #[test]
@@ -568,7 +574,7 @@ faults:
   - {at: 1s, fault: lose-store, target: all-managers, for: 1s}
 ",
         );
-        let text = error.expect_err("wrong").to_string();
+        let text = error.expect_err("the scenario is invalid").to_string();
         for part in [
             "length: must be between 1s",
             "1 to 9 managers",
@@ -598,7 +604,7 @@ faults:
         };
         let error = wanted("{name: a, image: probe}").expect_err("no port is published");
         assert!(error.to_string().contains("expect: answered"), "{error}");
-        wanted("{name: a, image: probe, publish: 80}").expect("sound");
+        wanted("{name: a, image: probe, publish: 80}").expect("the scenario is valid");
     }
 
     #[test]
@@ -640,8 +646,8 @@ faults:
         }
 
         #[test]
-        fn mutated_scenario_does_not_panic(at in 0..WHOLE.len(), byte in any::<u8>()) {
-            let mut bytes = WHOLE.as_bytes().to_vec();
+        fn mutated_scenario_does_not_panic(at in 0..COMPLETE_SCENARIO.len(), byte in any::<u8>()) {
+            let mut bytes = COMPLETE_SCENARIO.as_bytes().to_vec();
             bytes[at] = byte;
             if let Ok(text) = String::from_utf8(bytes) {
                 let _read = parse(&text);

@@ -17,38 +17,38 @@ use crate::settled::{is_running, tasks_of};
 const POLL_INTERVAL: Duration = Duration::from_millis(150);
 /// If no manager responds for this long, either the cluster is down or it no longer trusts the operator's
 /// certificate.
-const SILENT_US: u64 = 2_000_000;
+const REENROLL_AFTER_US: u64 = 2_000_000;
 
 /// Polls a manager until dropped, and keeps the operator's credentials up to date across root rotations.
 pub(super) async fn manager(at: usize, mut managers: ManagerClients, record: Arc<Record>) {
-    let mut led = None;
+    let mut previous_term = None;
     let (operator, endpoint) = (managers.operator().clone(), managers.endpoint(at).to_owned());
     while let Ok(mut control) = managers.control(at) {
-        let mut leads = None;
+        let mut leader_term = None;
         if let Ok(status) = status(&mut control).await {
-            leads = record_status(&status, at, &record);
+            leader_term = record_status(&status, at, &record);
             // A failure is retried at the next poll.
-            let _followed = operator.refresh_credentials(&endpoint, &status).await;
+            let _refreshed = operator.refresh_credentials(&endpoint, &status).await;
         } else if record
             .now_us()
             .saturating_sub(record.observations().last_response_us)
-            > SILENT_US
+            > REENROLL_AFTER_US
         {
             // No manager responds. The operator's certificate may be from a retired root, so re-enroll.
-            let _back = operator.reenroll(&endpoint).await; // retried at the next poll
+            let _reenrolled = operator.reenroll(&endpoint).await; // retried at the next poll
         }
-        if leads != led {
-            record.event(match leads {
+        if leader_term != previous_term {
+            record.event(match leader_term {
                 Some(term) => EventKind::Leads { node: at, term },
                 None => EventKind::Follows { node: at },
             });
             let leader = &mut record.observations().leader;
-            match leads {
+            match leader_term {
                 Some(term) if leader.is_none_or(|(_, known)| known <= term) => *leader = Some((at, term)),
                 None if leader.is_some_and(|(known, _)| known == at) => *leader = None,
                 _ => {}
             }
-            led = leads;
+            previous_term = leader_term;
         }
         sleep(POLL_INTERVAL).await;
     }
@@ -56,15 +56,15 @@ pub(super) async fn manager(at: usize, mut managers: ManagerClients, record: Arc
 
 /// Records a manager's status. Returns its term if it is the leader.
 fn record_status(status: &ClusterStatus, at: usize, record: &Record) -> Option<u64> {
-    let mut seen = record.observations();
+    let mut observed = record.observations();
     let at_us = record.now_us();
-    seen.last_response_us = at_us;
+    observed.last_response_us = at_us;
     if status.leader_member != 0 {
-        let leaders = seen.leaders.entry(status.term).or_default();
+        let leaders = observed.leaders.entry(status.term).or_default();
         leaders.insert(status.leader_member);
     }
     if let Some(head) = &status.audit {
-        let hashes = seen.audit.entry(head.sequence).or_default();
+        let hashes = observed.audit.entry(head.sequence).or_default();
         hashes.insert(head.hash.clone());
     }
     if status.stale {
@@ -73,14 +73,14 @@ fn record_status(status: &ClusterStatus, at: usize, record: &Record) -> Option<u
     let root = HEXLOWER.encode(&status.issuer[..status.issuer.len().min(6)]);
     let what = EventKind::Issuer { root };
     // Record each root only once: a manager that was offline may briefly report the previous root.
-    if !status.issuer.is_empty() && seen.events.iter().all(|event| event.what != what) {
-        seen.events.push(Event { at_us, what });
+    if !status.issuer.is_empty() && observed.events.iter().all(|event| event.what != what) {
+        observed.events.push(Event { at_us, what });
     }
-    let own = status
+    let own_member = status
         .members
         .iter()
         .find(|member| member.node_id == status.node_id)?;
-    (own.leader && own.name == record.nodes[at].name).then_some(status.term)
+    (own_member.leader && own_member.name == record.nodes[at].name).then_some(status.term)
 }
 
 /// Polls the tasks until dropped, rotating through the managers.
@@ -112,7 +112,7 @@ pub(super) async fn tasks(mut managers: ManagerClients, services: Vec<String>, r
 }
 
 /// Records that `tasks` are running and that all other tasks have stopped.
-fn record_running(seen: &mut Observations, tasks: &[ListItem], now: u64) {
+fn record_running(observed: &mut Observations, tasks: &[ListItem], now: u64) {
     for (listed, task) in tasks.iter().filter_map(|item| Some((item, item.of::<Task>()?))) {
         let run = TaskRun {
             service: listed.service_name.clone(),
@@ -120,9 +120,9 @@ fn record_running(seen: &mut Observations, tasks: &[ListItem], now: u64) {
             seen_us: now,
             gone_us: None,
         };
-        seen.runs.insert(task.id.clone(), run);
+        observed.runs.insert(task.id.clone(), run);
     }
-    for run in seen.runs.values_mut().filter(|run| run.seen_us < now) {
+    for run in observed.runs.values_mut().filter(|run| run.seen_us < now) {
         run.gone_us.get_or_insert(now);
     }
 }
@@ -159,13 +159,13 @@ mod tests {
 
     #[test]
     fn task_is_marked_gone_when_no_longer_listed() {
-        let mut seen = Observations::default();
-        record_running(&mut seen, &[summary(1), summary(2)], 10);
-        record_running(&mut seen, &[summary(2)], 20);
-        record_running(&mut seen, &[summary(2)], 30);
-        let one = &seen.runs[&vec![1; 16]];
+        let mut observed = Observations::default();
+        record_running(&mut observed, &[summary(1), summary(2)], 10);
+        record_running(&mut observed, &[summary(2)], 20);
+        record_running(&mut observed, &[summary(2)], 30);
+        let one = &observed.runs[&vec![1; 16]];
         assert_eq!((one.seen_us, one.gone_us), (10, Some(20)));
-        let other = &seen.runs[&vec![2; 16]];
+        let other = &observed.runs[&vec![2; 16]];
         assert_eq!((other.seen_us, other.gone_us), (30, None));
     }
 

@@ -78,14 +78,16 @@ pub(super) async fn deploy(
 
 /// Stores a service's image if necessary, and returns its name.
 async fn image(cluster: &Cluster, service: &Service, created: &mut CreatedObjects) -> anyhow::Result<String> {
-    let (verb, path) = match &service.image {
+    let (subcommand, path) = match &service.image {
         Image::Probe => return Ok(IMAGE.to_owned()),
         Image::Stored(name) => return Ok(name.clone()),
         Image::Archive(path) => ("load", path.to_string_lossy()),
-        Image::Program(path) => ("pack", path.to_string_lossy()),
+        Image::Binary(path) => ("pack", path.to_string_lossy()),
     };
     let tag = format!("bulkhead-chaos:{}", service.name);
-    cluster.bulkhead(&["image", verb, &path, "-t", &tag]).await?;
+    cluster
+        .bulkhead(&["image", subcommand, &path, "-t", &tag])
+        .await?;
     created.push((Kind::Image, tag.clone()));
     Ok(tag)
 }
@@ -107,8 +109,8 @@ fn spec(service: &Service, image_name: String, first_worker: Option<NodeId>) -> 
         ..PublishedPort::default()
     });
     // Allow all ports of each upstream.
-    let calls = service.calls.iter().map(|called| Upstream {
-        service: called.clone(),
+    let calls = service.calls.iter().map(|upstream| Upstream {
+        service: upstream.clone(),
         ..Upstream::default()
     });
     ServiceSpec {
@@ -131,7 +133,7 @@ fn spec(service: &Service, image_name: String, first_worker: Option<NodeId>) -> 
 }
 
 /// Waits until all tasks of the scenario run.
-pub(super) async fn until_running(
+pub(super) async fn wait_until_running(
     cluster: &Cluster,
     scenario: &Scenario,
     stop: &StopFlag,
@@ -154,9 +156,10 @@ pub(super) async fn until_running(
                 .filter_map(message)
                 .filter(|message| !message.is_empty())
                 .collect();
-            let why = match why.is_empty() {
-                true => "the cluster reports no reason".to_owned(),
-                false => Vec::from_iter(why).join("; "),
+            let why = if why.is_empty() {
+                "the cluster reports no reason".to_owned()
+            } else {
+                Vec::from_iter(why).join("; ")
             };
             let seconds = SETUP_TIMEOUT.as_secs();
             anyhow::bail!("{running} of {wanted} tasks are running after {seconds} s: {why}");

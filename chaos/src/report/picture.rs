@@ -40,28 +40,28 @@ impl Picture {
     }
 
     /// Draws a filled rectangle that is at least one pixel wide and high.
-    pub(crate) fn fill(&mut self, (x, y): (u32, u32), (width, height): (u32, u32), colour: Color) {
+    pub(crate) fn fill(&mut self, (x, y): (u32, u32), (width, height): (u32, u32), color: Color) {
         let width = width.max(1);
         let height = height.max(1);
-        let hex = HEXLOWER.encode(&colour);
+        let hex = HEXLOWER.encode(&color);
         self.elements +=
             &format!("<rect x=\"{x}\" y=\"{y}\" width=\"{width}\" height=\"{height}\" fill=\"#{hex}\"/>\n");
         let area = Rectangle::new(point(x, y), Size::new(width, height));
-        let Ok(()) = self.fill_solid(&area, rgb(colour));
+        let Ok(()) = self.fill_solid(&area, rgb(color));
     }
 
     /// Draws text with its upper left corner at `(x, y)`. Non-ASCII characters become question marks.
-    pub(crate) fn text(&mut self, (x, y): (u32, u32), words: &str, colour: Color) {
-        let words = words.replace(|c: char| !c.is_ascii_graphic() && c != ' ', "?");
-        let escaped = words
+    pub(crate) fn text(&mut self, (x, y): (u32, u32), text: &str, color: Color) {
+        let text = text.replace(|c: char| !c.is_ascii_graphic() && c != ' ', "?");
+        let escaped = text
             .replace('&', "&amp;")
             .replace('<', "&lt;")
             .replace('>', "&gt;");
         let baseline = y + GLYPH_SIZE.1 - 3;
-        let hex = HEXLOWER.encode(&colour);
+        let hex = HEXLOWER.encode(&color);
         self.elements += &format!("<text x=\"{x}\" y=\"{baseline}\" fill=\"#{hex}\">{escaped}</text>\n");
-        let style = MonoTextStyle::new(&FONT_7X13, rgb(colour));
-        let Ok(_) = Text::with_baseline(&words, point(x, y), style, Baseline::Top).draw(self);
+        let style = MonoTextStyle::new(&FONT_7X13, rgb(color));
+        let Ok(_) = Text::with_baseline(&text, point(x, y), style, Baseline::Top).draw(self);
     }
 
     /// Renders the image as SVG 1.1.
@@ -110,9 +110,9 @@ impl DrawTarget for Picture {
     fn draw_iter<I: IntoIterator<Item = Pixel<Rgb888>>>(&mut self, pixels: I) -> Result<(), Infallible> {
         let (bounds, width) = (self.bounding_box(), self.size.width as usize);
         // Clip to the image bounds.
-        for Pixel(at, colour) in pixels.into_iter().filter(|pixel| bounds.contains(pixel.0)) {
+        for Pixel(at, color) in pixels.into_iter().filter(|pixel| bounds.contains(pixel.0)) {
             let index = at.y.unsigned_abs() as usize * width + at.x.unsigned_abs() as usize;
-            self.pixels[index] = [colour.r(), colour.g(), colour.b()];
+            self.pixels[index] = [color.r(), color.g(), color.b()];
         }
         Ok(())
     }
@@ -131,19 +131,19 @@ mod tests {
     }
 
     #[test]
-    fn both_drawings_have_the_same_boxes() {
+    fn svg_and_png_have_the_same_rectangles() {
         let svg = example().svg();
         assert!(
             svg.contains("<rect x=\"2\" y=\"3\" width=\"10\" height=\"5\" fill=\"#c80a14\"/>"),
             "{svg}"
         );
         assert!(svg.contains(">a&lt;b &amp; c</text>"), "{svg}");
-        let bytes = example().png().expect("small");
+        let bytes = example().png().expect("the image is small");
         let mut reader = png::Decoder::new(io::Cursor::new(bytes))
             .read_info()
-            .expect("our own");
-        let mut pixels = vec![0; reader.output_buffer_size().expect("small")];
-        reader.next_frame(&mut pixels).expect("our own");
+            .expect("decode the PNG");
+        let mut pixels = vec![0; reader.output_buffer_size().expect("the image is small")];
+        reader.next_frame(&mut pixels).expect("decode the PNG");
         let pixel =
             |x: usize, y: usize| <[u8; 3]>::try_from(&pixels[(y * 40 + x) * 3..][..3]).expect("three");
         assert_eq!(pixel(2, 3), [200, 10, 20]);

@@ -58,13 +58,13 @@ pub(super) fn spans(events: &[Event], elapsed_us: u64) -> Vec<Span> {
 
 /// Returns a description of `event` if it ends the fault.
 fn ends(lasts: FaultDuration, member: Option<u64>, event: &EventKind) -> Option<&'static str> {
-    let of_program = lasts == FaultDuration::UntilRestart;
+    let ends_on_restart = lasts == FaultDuration::UntilRestart;
     match event {
-        EventKind::Runs { member: again } if of_program && Some(*again) == member => Some("a restart"),
-        EventKind::AllIsWell if !of_program => Some("the final heal"),
+        EventKind::Runs { member: again } if ends_on_restart && Some(*again) == member => Some("a restart"),
+        EventKind::AllIsWell if !ends_on_restart => Some("the final heal"),
         EventKind::Strike {
             fault: Fault::Heal, ..
-        } if !of_program => Some("a heal"),
+        } if !ends_on_restart => Some("a heal"),
         EventKind::Strike { fault: next, .. }
             if lasts == FaultDuration::UntilNextPartition && next.kind().duration == lasts =>
         {

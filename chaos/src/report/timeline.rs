@@ -7,21 +7,21 @@ use super::spans::Span;
 use crate::sim::record::EventKind;
 
 const WIDTH: u32 = 1_200;
-const RIGHT: u32 = 10;
-const TOP: u32 = 24;
-const LANE: u32 = 30;
-const BAR: u32 = 14;
+const RIGHT_MARGIN: u32 = 10;
+const TOP_MARGIN: u32 = 24;
+const LANE_HEIGHT: u32 = 30;
+const BAR_HEIGHT: u32 = 14;
 /// The height of the thin bar below a lane's main bar.
-const THIN: u32 = 4;
-const LEGEND_ROW: u32 = 18;
+const THIN_BAR_HEIGHT: u32 = 4;
+const LEGEND_ROW_HEIGHT: u32 = 18;
 /// Fault numbers are staggered over this many rows, so that they do not overlap.
-const ROWS: u32 = 3;
-/// More lanes would be unreadable.
+const FAULT_NUMBER_ROWS: u32 = 3;
+/// Maximum number of lanes to draw; more would be unreadable.
 const MAX_LANES: usize = 64;
 /// The end time of an open bar, which is drawn to the end of the run.
 const OPEN: u64 = u64::MAX;
 
-const INK: Color = [40, 40, 40];
+const TEXT_COLOR: Color = [40, 40, 40];
 pub(crate) const RUNS: Color = [150, 180, 205];
 pub(crate) const LEADS: Color = [25, 90, 160];
 pub(crate) const FAULT: Color = [253, 235, 208];
@@ -35,7 +35,7 @@ const GRID: Color = [225, 225, 225];
 pub(crate) struct Bar {
     pub(crate) from_us: u64,
     pub(crate) to_us: u64,
-    pub(crate) colour: Color,
+    pub(crate) color: Color,
 }
 
 /// One row of the timeline, usually a node.
@@ -61,12 +61,12 @@ impl Lane {
     }
 
     /// Begins a bar, which lasts until the next one or [`Lane::end`].
-    pub(crate) fn begin(&mut self, from_us: u64, colour: Color) {
+    pub(crate) fn begin(&mut self, from_us: u64, color: Color) {
         self.end(from_us);
         self.bars.push(Bar {
             from_us,
             to_us: OPEN,
-            colour,
+            color,
         });
     }
 
@@ -79,9 +79,9 @@ impl Lane {
 
     /// Continues the open bar in another color. Does nothing without one, so that a dead process that loses
     /// leadership is not shown as running.
-    pub(crate) fn recolor(&mut self, at_us: u64, colour: Color) {
+    pub(crate) fn recolor(&mut self, at_us: u64, color: Color) {
         if self.bars.last().is_some_and(|bar| bar.to_us == OPEN) {
-            self.begin(at_us, colour);
+            self.begin(at_us, color);
         }
     }
 }
@@ -118,72 +118,85 @@ impl Timeline {
                 .max()
                 .unwrap_or_default();
         let count = u32::try_from(lanes.len()).unwrap_or(0);
-        let labels = TOP + count * LANE + 4;
+        let labels = TOP_MARGIN + count * LANE_HEIGHT + 4;
         let legend_rows = u32::try_from(self.legend.len().div_ceil(2)).unwrap_or(0);
-        let mut picture = Picture::new(WIDTH, labels + ROWS * 14 + 22 + legend_rows * LEGEND_ROW);
+        let mut picture = Picture::new(
+            WIDTH,
+            labels + FAULT_NUMBER_ROWS * 14 + 22 + legend_rows * LEGEND_ROW_HEIGHT,
+        );
         let length = self.length_us.max(1);
         let x = |at_us: u64| {
-            let along = u64::from(WIDTH - left - RIGHT) * at_us.min(length) / length;
+            let along = u64::from(WIDTH - left - RIGHT_MARGIN) * at_us.min(length) / length;
             left + u32::try_from(along).unwrap_or(0)
         };
-        let y = |lane: usize| TOP + u32::try_from(lane).unwrap_or(0) * LANE;
+        let y = |lane: usize| TOP_MARGIN + u32::try_from(lane).unwrap_or(0) * LANE_HEIGHT;
         // A label starts to the right of its time, unless it would leave the image.
-        let label_x = |at_us: u64, words: &str| (x(at_us) + 2).min(WIDTH.saturating_sub(width(words)));
+        let label_x = |at_us: u64, text: &str| (x(at_us) + 2).min(WIDTH.saturating_sub(width(text)));
         for shade in &self.shades {
             let (from, to) = (x(shade.from_us), x(shade.to_us));
             if shade.lanes.is_empty() {
-                picture.fill((from, TOP), (to - from, count * LANE), FAULT);
+                picture.fill((from, TOP_MARGIN), (to - from, count * LANE_HEIGHT), FAULT);
             }
             for lane in shade.lanes.iter().filter(|lane| **lane < lanes.len()) {
-                picture.fill((from, y(*lane)), (to - from, LANE), FAULT);
+                picture.fill((from, y(*lane)), (to - from, LANE_HEIGHT), FAULT);
             }
         }
         let seconds = self.length_us / 1_000_000;
         for second in (0..=seconds).filter(|second| second % (1 + seconds / 12) == 0) {
             let at_us = second * 1_000_000;
             let label = format!("{second} s");
-            picture.fill((x(at_us), TOP), (1, count * LANE), GRID);
-            picture.text((label_x(at_us, &label), TOP - GLYPH_SIZE.1 - 2), &label, INK);
+            picture.fill((x(at_us), TOP_MARGIN), (1, count * LANE_HEIGHT), GRID);
+            picture.text(
+                (label_x(at_us, &label), TOP_MARGIN - GLYPH_SIZE.1 - 2),
+                &label,
+                TEXT_COLOR,
+            );
         }
         for shade in &self.shades {
             let from = x(shade.from_us);
-            picture.fill((from, TOP), (1, count * LANE + 4), FAULT_EDGE);
-            let row = shade.number % ROWS;
+            picture.fill((from, TOP_MARGIN), (1, count * LANE_HEIGHT + 4), FAULT_EDGE);
+            let row = shade.number % FAULT_NUMBER_ROWS;
             picture.text((from, labels + row * 14), &shade.number.to_string(), FAULT_EDGE);
         }
         for (at, lane) in lanes.iter().enumerate() {
-            let top = y(at) + (LANE - BAR) / 2 - 2;
-            picture.text((8, top), &lane.name, INK);
-            for (bars, top, height) in [(&lane.bars, top, BAR), (&lane.thin, top + BAR + 1, THIN)] {
+            let top = y(at) + (LANE_HEIGHT - BAR_HEIGHT) / 2 - 2;
+            picture.text((8, top), &lane.name, TEXT_COLOR);
+            for (bars, top, height) in [
+                (&lane.bars, top, BAR_HEIGHT),
+                (&lane.thin, top + BAR_HEIGHT + 1, THIN_BAR_HEIGHT),
+            ] {
                 for bar in bars {
                     let (from, to) = (x(bar.from_us), x(bar.to_us));
-                    picture.fill((from, top), (to.saturating_sub(from), height), bar.colour);
+                    picture.fill((from, top), (to.saturating_sub(from), height), bar.color);
                 }
             }
-            for (moment, words) in &lane.labels {
-                picture.text((label_x(*moment, words), top), words, INK);
+            for (moment, text) in &lane.labels {
+                picture.text((label_x(*moment, text), top), text, TEXT_COLOR);
             }
-            for (moment, colour) in &lane.marks {
-                picture.fill((x(*moment).saturating_sub(1), y(at)), (3, LANE), *colour);
+            for (moment, color) in &lane.marks {
+                picture.fill((x(*moment).saturating_sub(1), y(at)), (3, LANE_HEIGHT), *color);
             }
         }
-        for (at_us, colour) in &self.lines {
-            let corner = (x(*at_us).saturating_sub(1), TOP - 6);
-            picture.fill(corner, (3, count * LANE + 10), *colour);
+        for (at_us, color) in &self.lines {
+            let corner = (x(*at_us).saturating_sub(1), TOP_MARGIN - 6);
+            picture.fill(corner, (3, count * LANE_HEIGHT + 10), *color);
         }
-        for (at, (colour, words)) in (0_u32..).zip(&self.legend) {
+        for (at, (color, text)) in (0_u32..).zip(&self.legend) {
             let (column, row) = (at % 2, at / 2);
-            let (x, y) = (left + column * 560, labels + ROWS * 14 + 10 + row * LEGEND_ROW);
-            picture.fill((x, y), (14, 12), *colour);
-            picture.text((x + 20, y), words, INK);
+            let (x, y) = (
+                left + column * 560,
+                labels + FAULT_NUMBER_ROWS * 14 + 10 + row * LEGEND_ROW_HEIGHT,
+            );
+            picture.fill((x, y), (14, 12), *color);
+            picture.text((x + 20, y), text, TEXT_COLOR);
         }
         picture
     }
 }
 
 /// Returns the width of the text in pixels.
-fn width(words: &str) -> u32 {
-    u32::try_from(words.len()).unwrap_or(0) * GLYPH_SIZE.0
+fn width(text: &str) -> u32 {
+    u32::try_from(text.len()).unwrap_or(0) * GLYPH_SIZE.0
 }
 
 /// Builds the timeline of a simulated run.
@@ -209,17 +222,17 @@ pub(super) fn of_simulation(run: &RunDetails) -> Timeline {
         from_us: span.start_us,
         to_us: span.end_us,
     };
-    let well = run
+    let healed = run
         .events
         .iter()
         .filter(|event| event.what == EventKind::AllIsWell);
-    let well = well.map(|event| (event.at_us, HEALED));
+    let healed = healed.map(|event| (event.at_us, HEALED));
     let broken = run.violations.iter().map(|violation| (violation.at_us, BROKEN));
     Timeline {
         length_us: run.elapsed_us,
         lanes: (1..=run.plan.members).map(lane).collect(),
         shades: run.faults.iter().map(shade).collect(),
-        lines: well.chain(broken).collect(),
+        lines: healed.chain(broken).collect(),
         legend: vec![
             (RUNS, "process running"),
             (LEADS, "leader"),
@@ -246,7 +259,7 @@ mod tests {
         let found: Vec<_> = lane
             .bars
             .iter()
-            .map(|bar| (bar.from_us, bar.to_us, bar.colour))
+            .map(|bar| (bar.from_us, bar.to_us, bar.color))
             .collect();
         assert_eq!(found, [(10, 20, RUNS), (20, 30, LEADS), (50, OPEN, RUNS)]);
     }

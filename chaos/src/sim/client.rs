@@ -63,12 +63,12 @@ pub(super) fn value_of(state: &State, id: Id) -> Option<u64> {
 
 /// Runs a request on a process that may be paused. Returns `None` if it is paused at a timeout, in which case
 /// the outcome is unknown.
-async fn call_unless_paused<T>(program: &SimProcess, request: impl Future<Output = T>) -> Option<T> {
-    let mut pending = pin!(program.gate.clone().hold(request));
+async fn call_unless_paused<T>(process: &SimProcess, request: impl Future<Output = T>) -> Option<T> {
+    let mut pending = pin!(process.gate.clone().hold(request));
     loop {
         match timeout(PAUSED_TIMEOUT, &mut pending).await {
             Ok(response) => return Some(response),
-            Err(_) if program.gate.is_closed() => return None,
+            Err(_) if process.gate.is_closed() => return None,
             Err(_) => {}
         }
     }

@@ -46,7 +46,7 @@ pub(super) struct SimProcess {
     pub(super) incarnation: Incarnation,
     pub(super) replica: Replica,
     pub(super) service: RaftService,
-    /// Closed while the process is paused. Incoming messages wait until it opens.
+    /// A gate that is closed while the process is paused. Incoming messages wait until it opens.
     pub(super) gate: Gate,
 }
 
@@ -69,7 +69,7 @@ impl SimProcess {
 #[derive(Clone, Default)]
 pub(super) struct Machine {
     pub(super) disk: SimFileSystem,
-    /// While closed, no disk flush completes.
+    /// A gate that stalls the disk: while it is closed, no flush completes.
     pub(super) stall: Gate,
     incarnations: u64,
     pub(super) process: Option<Arc<SimProcess>>,
@@ -116,8 +116,8 @@ impl Cluster {
     }
 
     async fn make_voters(&self, first: &Replica) -> Result<(), String> {
-        let initialised = first.initialize(member(1)).await;
-        initialised.map_err(|error| format!("could not initialize the cluster: {error}"))?;
+        let initialized = first.initialize(member(1)).await;
+        initialized.map_err(|error| format!("could not initialize the cluster: {error}"))?;
         let desired = BTreeSet::from_iter(self.ids());
         let deadline = Instant::now() + Duration::from_secs(30);
         while first.members().voters != desired {
@@ -170,9 +170,9 @@ impl Cluster {
             .collect()
     }
 
-    pub(super) fn is_running(&self, life: Incarnation) -> bool {
-        self.process(life.member)
-            .is_some_and(|process| process.incarnation == life)
+    pub(super) fn is_running(&self, incarnation: Incarnation) -> bool {
+        self.process(incarnation.member)
+            .is_some_and(|process| process.incarnation == incarnation)
     }
 
     /// Returns the process that may act as the leader in the highest term.
@@ -189,7 +189,7 @@ impl Cluster {
         self.machines().entry(id).or_default().incarnations += 1;
         let machine = self.machines()[&id].clone();
         let plan = &self.record.plan;
-        let life = Incarnation {
+        let incarnation = Incarnation {
             member: id,
             number: machine.incarnations,
         };
@@ -200,7 +200,7 @@ impl Cluster {
             member: id,
         };
         let cluster = self.clone();
-        let witness = RollbackDetector::default();
+        let rollback_detector = RollbackDetector::default();
         let gate = Gate::default();
         let parts = ReplicaConfig {
             store: Store {
@@ -215,14 +215,21 @@ impl Cluster {
                 entropy: Arc::new(SimRng::new(seed, 3)),
                 log: plan.log_options(seed, machine.stall),
             },
-            network: Network::new(SimTransport { cluster, me: life }, binding, witness.clone()),
+            network: Network::new(
+                SimTransport {
+                    cluster,
+                    me: incarnation,
+                },
+                binding,
+                rollback_detector.clone(),
+            ),
             timing: Timing {
                 snapshot_timeout: Duration::from_secs(5),
                 events: plan.events,
                 ..plan.timing()
             },
             blocking: BlockingExecutor::Inline,
-            rollback_detector: witness.clone(),
+            rollback_detector: rollback_detector.clone(),
         };
         // If a simulated power loss removed the directory, it is created again. Acknowledged data was synced.
         let replica = match gate.clone().hold(Replica::start(parts)).await {
@@ -232,22 +239,27 @@ impl Cluster {
                 return self.record.violation(Rule::StartsAgain, why);
             }
         };
-        let program = Arc::new(SimProcess {
-            incarnation: life,
-            service: RaftService::new(replica.raft(), binding, Arc::new(Unauthenticated), witness),
+        let process = Arc::new(SimProcess {
+            incarnation,
+            service: RaftService::new(
+                replica.raft(),
+                binding,
+                Arc::new(Unauthenticated),
+                rollback_detector,
+            ),
             replica,
             gate,
         });
-        self.machines().entry(id).or_default().process = Some(program.clone());
+        self.machines().entry(id).or_default().process = Some(process.clone());
         self.record.note(format_args!("m{id} started"));
         self.record.event(EventKind::Runs { member: id });
-        tokio::spawn(self.clone().observe(program));
+        tokio::spawn(self.clone().observe(process));
     }
 
     /// Checks a replica against the invariants, and stops the process if the replica stops on its own.
-    async fn observe(self: Arc<Self>, program: Arc<SimProcess>) {
-        let id = program.incarnation.member;
-        let replica = &program.replica;
+    async fn observe(self: Arc<Self>, process: Arc<SimProcess>) {
+        let id = process.incarnation.member;
+        let replica = &process.replica;
         let record = &self.record;
         let mut seen = LastObserved::default();
         let mut stopped = pin!(replica.stopped());
@@ -264,7 +276,7 @@ impl Cluster {
             // Poll every simulated millisecond, because the replica's watches wake in a nondeterministic
             // order.
             match timeout(Duration::from_millis(1), &mut stopped).await {
-                _ if !self.is_running(program.incarnation) => return,
+                _ if !self.is_running(process.incarnation) => return,
                 Ok(fatal) => break fatal,
                 Err(_) => {}
             }
@@ -291,11 +303,11 @@ impl Cluster {
             StopMode::PowerLost => machine.disk.crash(&mut |count| self.crashes.below(count)),
         }
         machine.stall.open();
-        if let Some(program) = machine.process {
+        if let Some(process) = machine.process {
             self.record.event(EventKind::Ends { member: id });
             // Unpause the process so that its remaining tasks fail on their dead files and network.
-            program.gate.open();
-            program.replica.shutdown().await;
+            process.gate.open();
+            process.replica.shutdown().await;
         }
     }
 
@@ -324,8 +336,8 @@ impl Cluster {
         self.stop(lost, StopMode::PowerLost).await;
         // Keep counting incarnations, so that a leftover task of the lost machine is not mistaken for the new
         // one.
-        let lives = self.machines().remove(&lost)?.incarnations;
-        self.machines().entry(new).or_default().incarnations = lives;
+        let incarnations = self.machines().remove(&lost)?.incarnations;
+        self.machines().entry(new).or_default().incarnations = incarnations;
         self.boot(new).await;
         Some(new)
     }
@@ -355,7 +367,7 @@ impl Cluster {
                 self.record.violation(Rule::VotersStay, why);
             }
             // A failure is retried in the next iteration, under whichever leader there is.
-            let _tried_again = match wanted.iter().find(|id| !known.nodes.contains_key(*id)) {
+            let _retried = match wanted.iter().find(|id| !known.nodes.contains_key(*id)) {
                 Some(id) => leader.replica.add_learner(*id, member(*id)).await,
                 None => leader.replica.reconcile_voters(&wanted).await.map(drop),
             };

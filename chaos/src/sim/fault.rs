@@ -29,7 +29,7 @@ pub(crate) enum Fault {
     LeaderDeaf,
     /// The leader can receive but not send.
     LeaderMute,
-    /// Links are clogged one by one, and released one by one in another order.
+    /// Blocks links one by one, and then unblocks them in another order.
     Swizzle,
     /// Holds back the messages between two sides and delivers them later.
     Hold,
@@ -109,12 +109,17 @@ pub(crate) struct FaultKind {
     pub(crate) duration: FaultDuration,
 }
 
-const fn kind(fault: Fault, often: (usize, usize), whom: FaultScope, lasts: FaultDuration) -> FaultKind {
+const fn kind(
+    fault: Fault,
+    weights: (usize, usize),
+    scope: FaultScope,
+    duration: FaultDuration,
+) -> FaultKind {
     FaultKind {
         fault,
-        weights: often,
-        scope: whom,
-        duration: lasts,
+        weights,
+        scope,
+        duration,
     }
 }
 
@@ -307,10 +312,10 @@ pub(crate) enum StopMode {
     PowerLost,
 }
 
-/// The first RNG part number for faults.
+/// The base of the RNG stream numbers of faults. Fault N uses stream `FAULT_RNG_BASE + N`.
 const FAULT_RNG_BASE: u64 = 100_000;
-/// The decision to make a member hostile uses separate RNGs, so that it does not change a seed's other
-/// faults.
+/// The base of the RNG streams that decide whether a member turns hostile. They are separate, so that this
+/// decision does not change a seed's other faults.
 const HOSTILE_RNG_BASE: u64 = 400_000;
 /// The share of core-level faults that make a member hostile.
 const HOSTILE_PERCENT: usize = 6;
@@ -333,38 +338,34 @@ impl InjectedFault {
         if plan.without.contains(&number) {
             return None;
         }
-        let dice = SimRng::new(plan.seed, FAULT_RNG_BASE + u64::from(number));
-        let often = |kind: &FaultKind| match plan.level {
+        let rng = SimRng::new(plan.seed, FAULT_RNG_BASE + u64::from(number));
+        let weighted = |kind: &FaultKind| match plan.level {
             Level::Core => repeat_n(kind.fault, kind.weights.0),
             Level::Wire => repeat_n(kind.fault, kind.weights.1),
         };
-        let mut fault = dice.pick(&Vec::from_iter(KINDS.iter().flat_map(often)))?;
+        let mut fault = rng.pick(&Vec::from_iter(KINDS.iter().flat_map(weighted)))?;
         if plan.level == Level::Core
             && SimRng::new(plan.seed, HOSTILE_RNG_BASE + u64::from(number)).percent(HOSTILE_PERCENT)
         {
             fault = Fault::Hostile;
         }
-        let manager = dice.pick(managers);
-        let whom = match fault.kind().scope {
+        let manager = rng.pick(managers);
+        let target = match fault.kind().scope {
             FaultScope::All => None,
             FaultScope::Leader => leader,
             FaultScope::Manager => manager,
-            FaultScope::Worker => dice.pick(&Vec::from_iter(1..=plan.workers)),
+            FaultScope::Worker => rng.pick(&Vec::from_iter(1..=plan.workers)),
         };
-        record.note(format_args!("fault {number}: {fault:?} {whom:?}"));
+        record.note(format_args!("fault {number}: {fault:?} {target:?}"));
         // The timeline has lanes only for managers.
         if fault.kind().scope != FaultScope::Worker {
             record.event(EventKind::Strike {
                 number,
                 fault,
-                member: whom,
+                member: target,
             });
         }
-        Some(InjectedFault {
-            fault,
-            target: whom,
-            rng: dice,
-        })
+        Some(InjectedFault { fault, target, rng })
     }
 }
 

@@ -38,9 +38,9 @@ pub(crate) struct FloodResult {
     pub(crate) took: Duration,
     /// The latency of each acknowledged write, in microseconds, sorted.
     pub(crate) latencies: Vec<u32>,
-    /// Writes that were not acknowledged.
+    /// The number of writes that were not acknowledged.
     pub(crate) failed: u64,
-    /// Terms that had a leader after the first one.
+    /// The number of leader changes after the first election.
     pub(crate) leader_changes: usize,
     /// The number of snapshots that the members took.
     pub(crate) snapshots: usize,
@@ -78,9 +78,9 @@ async fn flood(cluster: Arc<Cluster>, enough: impl Fn(Duration, usize) -> bool) 
     let mut snapshots = BTreeSet::new();
     while !enough(start.elapsed(), snapshots.len()) && !record.violated() {
         sleep(POLL_INTERVAL).await;
-        for program in cluster.processes() {
-            let last = program.replica.raft().metrics().borrow_watched().snapshot;
-            snapshots.extend(last.map(|snapshot| (program.incarnation.member, snapshot.index)));
+        for process in cluster.processes() {
+            let last = process.replica.raft().metrics().borrow_watched().snapshot;
+            snapshots.extend(last.map(|snapshot| (process.incarnation.member, snapshot.index)));
         }
     }
     stop.store(true, Ordering::Relaxed);
@@ -96,9 +96,9 @@ async fn flood(cluster: Arc<Cluster>, enough: impl Fn(Duration, usize) -> bool) 
         record.violation(Rule::StartsAgain, "a replica stopped unexpectedly");
     }
     cluster.wait_for_convergence().await;
-    for program in cluster.processes() {
-        let member = program.incarnation.member;
-        let state = program.replica.state();
+    for process in cluster.processes() {
+        let member = process.incarnation.member;
+        let state = process.replica.state();
         for writer in &writers {
             let number = writer.number;
             let acknowledged = writer.acknowledged;
@@ -152,11 +152,11 @@ async fn write(number: u64, cluster: Arc<Cluster>, stop: Arc<AtomicBool>) -> Wri
         let exists = value_of(&leader.replica.state(), id(number, 0)).is_some();
         let change = if exists { replace(object) } else { create(object) };
         let bytes = transaction(id(number, writer.sent.into()), Vec::new(), change);
-        let begun = Instant::now();
+        let started = Instant::now();
         match leader.replica.propose(bytes).await {
             Ok(outcome) if outcome.rejection.is_none() => {
                 writer.acknowledged = writer.sent;
-                let took = u32::try_from(begun.elapsed().as_micros());
+                let took = u32::try_from(started.elapsed().as_micros());
                 writer.latencies.push(took.unwrap_or(u32::MAX));
             }
             _ => sleep(RETRY_DELAY).await,

@@ -22,7 +22,7 @@ use super::network::SimTransport;
 use super::rng::SimRng;
 use crate::counts::Counter;
 
-/// No log reaches this index, so referring to a higher one truncates nothing.
+/// A log index that no log reaches, so referring to a higher one truncates nothing.
 const UNREACHED_INDEX: u64 = 1 << 30;
 /// The range of member IDs to use, which includes nonexistent members.
 const MEMBERS: usize = 7;
@@ -97,7 +97,7 @@ impl HostileMember {
             },
             committed: self.rng.percent(90) == leads,
         });
-        let (last, yes) = (
+        let (last, granted) = (
             self.rng.percent(50).then(|| self.entry(term)),
             self.rng.percent(50),
         );
@@ -113,7 +113,7 @@ impl HostileMember {
                 VoteMessage {
                     vote,
                     last,
-                    granted: yes,
+                    granted,
                     to,
                 }
                 .encode_to_vec(),
@@ -135,9 +135,9 @@ impl HostileMember {
                 continue;
             };
             let cluster = cluster.clone();
-            let port = SimTransport { cluster, me };
-            let arrived = port.transmit(me, to).await;
-            let Some(receiver) = port.cluster.process(to).filter(|_| arrived) else {
+            let transport = SimTransport { cluster, me };
+            let arrived = transport.transmit(me, to).await;
+            let Some(receiver) = transport.cluster.process(to).filter(|_| arrived) else {
                 continue;
             };
             let (method, payload) = self.request(to);
@@ -151,10 +151,11 @@ impl HostileMember {
             };
             // Only the invariants decide whether the outcome is acceptable.
             let result = timeout(RESPONSE_TIMEOUT, receiver.deliver(method, message)).await;
-            port.cluster
+            transport
+                .cluster
                 .record
                 .trace(|| format!("m{from} sends a forged message to m{to}: {result:?}"));
-            port.cluster.record.count(Counter::Lies);
+            transport.cluster.record.count(Counter::Lies);
         }
     }
 
@@ -162,21 +163,21 @@ impl HostileMember {
     pub(super) fn tamper_with_response(&self, method: Method, honest: RaftMessage) -> RaftMessage {
         let payload = match method {
             Method::RaftVote | Method::RaftPreVote if self.rng.percent(50) => {
-                let refusal = VoteMessage {
+                let rejection = VoteMessage {
                     vote: Some(self.any_vote()),
                     last: self.rng.percent(50).then(|| self.entry(u64::MAX)),
                     ..VoteMessage::default()
                 };
-                refusal.encode_to_vec().into()
+                rejection.encode_to_vec().into()
             }
             Method::RaftAppend if self.rng.percent(10) => {
-                let mut lie = AppendEntriesResult::default();
+                let mut forged = AppendEntriesResult::default();
                 match self.rng.below(3) {
-                    0 => lie.higher = Some(self.any_vote()),
-                    1 => lie.conflict = Some(self.entry(u64::MAX)),
-                    _ => lie.matched = Some(self.entry(u64::MAX)),
+                    0 => forged.higher = Some(self.any_vote()),
+                    1 => forged.conflict = Some(self.entry(u64::MAX)),
+                    _ => forged.matched = Some(self.entry(u64::MAX)),
                 }
-                lie.encode_to_vec().into()
+                forged.encode_to_vec().into()
             }
             _ => return honest,
         };

@@ -38,28 +38,23 @@ impl Nemesis {
             .iter()
             .map(|process| process.incarnation.member)
             .collect();
-        let strike = InjectedFault::draw(
+        let drawn = InjectedFault::draw(
             record,
             leader.as_ref().map(|process| process.incarnation.member),
             &running,
         );
-        let Some(InjectedFault {
-            fault,
-            target: whom,
-            rng: dice,
-        }) = strike
-        else {
+        let Some(InjectedFault { fault, target, rng }) = drawn else {
             return;
         };
         if let Some(shape) = fault.shape() {
-            return partition(&cluster, shape, &dice, whom);
+            return partition(&cluster, shape, &rng, target);
         }
-        match (fault, whom) {
+        match (fault, target) {
             (Fault::Split, _) => {
                 record.count(Counter::Partitions);
-                cluster.links().cut = split(&cluster.ids(), &dice);
+                cluster.links().cut = split(&cluster.ids(), &rng);
             }
-            (Fault::Swizzle, _) => drop(self.ongoing.spawn(swizzle(cluster.clone(), dice))),
+            (Fault::Swizzle, _) => drop(self.ongoing.spawn(swizzle(cluster.clone(), rng))),
             (Fault::Storm, _) => cluster.links().storm = true,
             (Fault::Heal, _) => self.heal(),
             (Fault::Kill | Fault::KillLeader, Some(id)) => self.stop_process(id, StopMode::Killed).await,
@@ -74,20 +69,20 @@ impl Nemesis {
             }
             (Fault::Restart, _) => cluster.restart_all().await,
             (Fault::Pause | Fault::PauseLeader, Some(id)) => {
-                let length = dice.micros(200_000, 3_000_000);
+                let length = rng.micros(200_000, 3_000_000);
                 record.note(format_args!("m{id} is paused for {} ms", length.as_millis()));
                 record.count(Counter::Pauses);
                 let gate = cluster.process(id).map(|process| process.gate.clone());
                 self.close_gate_for(gate.unwrap_or_default(), length);
             }
             (Fault::DiskStall, Some(id)) => {
-                let length = dice.micros(1_000_000, 10_000_000);
+                let length = rng.micros(1_000_000, 10_000_000);
                 record.note(format_args!("m{id}: no flush for {} ms", length.as_millis()));
                 record.count(Counter::Stalls);
                 self.close_gate_for(cluster.machines()[&id].stall.clone(), length);
             }
-            (Fault::DiskError, Some(id)) => self.break_disk(id, DiskFault::WriteError, &dice),
-            (Fault::DiskFull, Some(id)) => self.break_disk(id, DiskFault::Full, &dice),
+            (Fault::DiskError, Some(id)) => self.break_disk(id, DiskFault::WriteError, &rng),
+            (Fault::DiskFull, Some(id)) => self.break_disk(id, DiskFault::Full, &rng),
             (Fault::DiskLost, Some(id)) => {
                 if let Some(new) = cluster.replace(id).await {
                     record.note(format_args!("m{id} is lost with its disk and replaced by m{new}"));
@@ -97,12 +92,12 @@ impl Nemesis {
             // At most one hostile member at a time.
             (Fault::Hostile, Some(member)) if cluster.links().hostile.is_none() => {
                 record.note(format_args!("m{member} is hostile"));
-                let liar = cluster
+                let hostile = cluster
                     .links()
                     .hostile
-                    .insert(HostileMember { member, rng: dice })
+                    .insert(HostileMember { member, rng })
                     .clone();
-                self.ongoing.spawn(liar.run(cluster.clone()));
+                self.ongoing.spawn(hostile.run(cluster.clone()));
             }
             (Fault::HandOver, _) => {
                 if let Some(leader) = leader {
@@ -122,7 +117,7 @@ impl Nemesis {
         for machine in self.cluster.machines().values() {
             machine.disk.set_fault(DiskFault::None);
             machine.stall.open();
-            machine.process.iter().for_each(|program| program.gate.open());
+            machine.process.iter().for_each(|process| process.gate.open());
         }
     }
 
@@ -157,7 +152,7 @@ pub(super) fn partition(cluster: &Cluster, shape: Shape, rng: &SimRng, first: Op
     cluster.links().cut = shape.cuts(&members);
 }
 
-/// Links are clogged one by one, each in both directions, and then released one by one in another order.
+/// Blocks links one by one, each in both directions, and then unblocks them in another order.
 async fn swizzle(cluster: Arc<Cluster>, rng: SimRng) {
     let mut links = pairs(&cluster.ids(), |one, other| one < other);
     rng.shuffle(&mut links);
@@ -169,9 +164,10 @@ async fn swizzle(cluster: Arc<Cluster>, rng: SimRng) {
             cluster
                 .record
                 .note(format_args!("m{one} and m{other} clogged: {clogged}"));
-            match clogged {
-                true => cluster.links().clogged.insert(*link),
-                false => cluster.links().clogged.remove(link),
+            if clogged {
+                cluster.links().clogged.insert(*link)
+            } else {
+                cluster.links().clogged.remove(link)
             };
         }
         rng.shuffle(&mut links);

@@ -61,7 +61,7 @@ impl Links {
     }
 }
 
-/// Accepts every caller as the member that it claims to be, because this network has no certificates.
+/// A peer check that accepts every caller as the member that it claims to be, because this network has no certificates.
 pub(super) struct Unauthenticated;
 
 impl BindPeer for Unauthenticated {
@@ -95,8 +95,8 @@ impl SimTransport {
 
     /// Waits while a member's process is paused.
     async fn wait_until_resumed(&self, member: u64) {
-        if let Some(program) = self.cluster.process(member) {
-            program.gate.clone().wait_until_open().await;
+        if let Some(process) = self.cluster.process(member) {
+            process.gate.clone().wait_until_open().await;
         }
     }
 
@@ -106,11 +106,11 @@ impl SimTransport {
             self.wait_until_resumed(to).await;
             return Ok(request);
         }
-        if let Some(program) = self.cluster.process(to)
+        if let Some(process) = self.cluster.process(to)
             && method == Method::RaftAppend
             && self.cluster.delays.percent(LATE_DELIVERY_PERCENT)
         {
-            tokio::spawn(self.resend(program.incarnation, request));
+            tokio::spawn(self.resend(process.incarnation, request));
         }
         pending().await
     }
@@ -121,14 +121,14 @@ impl SimTransport {
         for _ in 0..MAX_RETRANSMITS {
             sleep(RETRANSMIT_INTERVAL).await;
             if self.cluster.links().is_open(self.me.member, to.member) {
-                if let Some(program) = self
+                if let Some(process) = self
                     .cluster
                     .process(to.member)
                     .filter(|process| process.incarnation == to)
                 {
                     self.cluster.record.count(Counter::Late);
-                    program.gate.clone().wait_until_open().await;
-                    let _ignored = program.deliver(Method::RaftAppend, append).await; // the caller has given up
+                    process.gate.clone().wait_until_open().await;
+                    let _ignored = process.deliver(Method::RaftAppend, append).await; // the caller has given up
                 }
                 return;
             }
@@ -153,7 +153,7 @@ impl SimTransport {
             pending::<()>().await;
         }
         match self.hostile_member(from.member) {
-            Some(liar) => response.map(|response| liar.tamper_with_response(method, response)),
+            Some(hostile) => response.map(|response| hostile.tamper_with_response(method, response)),
             None => response,
         }
     }
@@ -163,7 +163,7 @@ impl SimTransport {
             .links()
             .hostile
             .clone()
-            .filter(|liar| liar.member == member)
+            .filter(|hostile| hostile.member == member)
     }
 }
 
@@ -172,32 +172,32 @@ type RpcResult = Result<RaftMessage, Status>;
 impl RaftTransport for SimTransport {
     fn call(&self, to: u64, _member: &Member, method: Method, requests: Requests) -> PendingCall {
         let sender = self.clone();
-        let port = self.clone();
+        let transport = self.clone();
         Box::pin(async move {
             let requests = requests.then(move |request| sender.clone().send(to, method, request));
             let mut requests = requests.boxed().peekable();
             Pin::new(&mut requests).peek().await; // the first request opens the connection
-            let program = port.cluster.process(to);
-            let program = program.ok_or_else(|| Status::unavailable("connection refused"))?;
-            let responses = program.service.serve(method, Extensions::new(), requests.boxed());
+            let process = transport.cluster.process(to);
+            let process = process.ok_or_else(|| Status::unavailable("connection refused"))?;
+            let responses = process.service.serve(method, Extensions::new(), requests.boxed());
             let responses = responses.await;
             if method == Method::RaftInstallSnapshot && responses.is_ok() {
-                port.cluster.record.count(Counter::SnapshotsSent);
+                transport.cluster.record.count(Counter::SnapshotsSent);
             }
-            let responses = responses.unwrap_or_else(|refusal| stream::iter([Err(refusal)]).boxed());
-            let from = program.incarnation;
+            let responses = responses.unwrap_or_else(|rejection| stream::iter([Err(rejection)]).boxed());
+            let from = process.incarnation;
             Ok(responses
-                .then(move |answer| port.clone().receive(from, method, answer))
+                .then(move |response| transport.clone().receive(from, method, response))
                 .boxed())
         })
     }
 
-    fn on_rejected(&self, from: u64, refused: InvalidMessageError) {
+    fn on_rejected(&self, from: u64, error: InvalidMessageError) {
         let record = &self.cluster.record;
         let me = self.me.member;
-        record.note(format_args!("between m{me} and m{from}: {refused}"));
-        if refused.is_misbehavior() && self.hostile_member(from).is_none() {
-            record.violation(Rule::HonestAreHeard, refused);
+        record.note(format_args!("between m{me} and m{from}: {error}"));
+        if error.is_misbehavior() && self.hostile_member(from).is_none() {
+            record.violation(Rule::HonestAreHeard, error);
         }
     }
 }

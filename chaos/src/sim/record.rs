@@ -110,7 +110,7 @@ struct Inner {
     /// The object IDs and versions that watches received, by log index.
     watch_events: BTreeMap<u64, Vec<(Id, u64)>>,
     swaps: BTreeSet<(usize, u64)>,
-    strikes: u32,
+    faults_drawn: u32,
 }
 
 /// The state of a replica when it was last checked.
@@ -142,8 +142,8 @@ impl Record {
         self.inner.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(crate) fn count(&self, tried: Counter) {
-        self.history.count(tried);
+    pub(crate) fn count(&self, counter: Counter) {
+        self.history.count(counter);
     }
 
     /// Adds a deterministic line to the trace and the digest.
@@ -238,8 +238,8 @@ impl Record {
         for (member, state) in states {
             self.check_state(member, &state);
             let existing = state.secrets().map(|secret| secret.name.clone()).collect();
-            let against = self.history.lock().check_final_state(&existing);
-            for (rule, evidence) in against {
+            let violations = self.history.lock().check_final_state(&existing);
+            for (rule, evidence) in violations {
                 self.violation(rule, format_args!("at m{member} {evidence}"));
             }
         }
@@ -266,8 +266,8 @@ impl Record {
     /// Returns the next fault's sequence number, starting at 1.
     pub(super) fn next_fault_number(&self) -> u32 {
         let mut inner = self.inner();
-        inner.strikes += 1;
-        inner.strikes
+        inner.faults_drawn += 1;
+        inner.faults_drawn
     }
 
     /// Records that a member leads a term, and checks that no other member does.
@@ -331,12 +331,12 @@ impl Record {
     /// Checks that the histories of the contended objects are linearizable.
     pub(crate) fn check_contended(&self) {
         let mut data = self.history.lock();
-        let judged = data.contended.check();
-        data.counts.count(Counter::Checked, judged.checked);
-        data.counts.count(Counter::Unclear, judged.inconclusive);
+        let summary = data.contended.check();
+        data.counts.count(Counter::Checked, summary.checked);
+        data.counts.count(Counter::Unclear, summary.inconclusive);
         drop(data);
-        for broken in judged.violations {
-            self.violation(broken.rule, broken.evidence);
+        for violation in summary.violations {
+            self.violation(violation.rule, violation.evidence);
         }
     }
 
@@ -350,7 +350,7 @@ impl Record {
             counts: data.counts.clone(),
             lines: std::mem::take(&mut inner.lines),
             events: std::mem::take(&mut inner.events),
-            faults_drawn: inner.strikes,
+            faults_drawn: inner.faults_drawn,
             elapsed_us: self.history.now_us(), // does not lock the history
         }
     }

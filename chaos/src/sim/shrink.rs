@@ -10,7 +10,7 @@ use super::Plan;
 /// runs.
 pub(crate) fn shrink(
     mut best: Plan,
-    strikes: u32,
+    faults_drawn: u32,
     limit: usize,
     mut fails: impl FnMut(&Plan) -> bool,
 ) -> (Plan, usize) {
@@ -26,7 +26,8 @@ pub(crate) fn shrink(
         }
         accepted
     };
-    let left = |best: &Plan| Vec::from_iter((1..=strikes).filter(|number| !best.without.contains(number)));
+    let left =
+        |best: &Plan| Vec::from_iter((1..=faults_drawn).filter(|number| !best.without.contains(number)));
     let mut size = left(&best).len();
     while size > 0 {
         for piece in left(&best).chunks(size) {
@@ -56,13 +57,13 @@ mod tests {
         /// A failure that depends only on certain faults shrinks to exactly those.
         #[test]
         fn shrinking_keeps_only_the_required_faults(
-            strikes in 1..40_u32,
+            faults_drawn in 1..40_u32,
             needed in prop::collection::btree_set(1..40_u32, 0..4),
         ) {
-            let needed: BTreeSet<u32> = needed.into_iter().filter(|number| *number <= strikes).collect();
+            let needed: BTreeSet<u32> = needed.into_iter().filter(|number| *number <= faults_drawn).collect();
             let plan = Plan::for_core(1);
-            let (smallest, _) = shrink(plan, strikes, 10_000, |plan| needed.is_disjoint(&plan.without));
-            let left: BTreeSet<u32> = (1..=strikes).filter(|number| !smallest.without.contains(number)).collect();
+            let (smallest, _) = shrink(plan, faults_drawn, 10_000, |plan| needed.is_disjoint(&plan.without));
+            let left: BTreeSet<u32> = (1..=faults_drawn).filter(|number| !smallest.without.contains(number)).collect();
             prop_assert_eq!(left, needed);
             prop_assert_eq!(smallest.clients, 1);
         }

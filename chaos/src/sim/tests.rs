@@ -73,8 +73,8 @@ fn same_seed_gives_same_run() {
 #[test]
 fn cluster_recovers_quickly_from_every_partition_shape() {
     for shape in Shape::ALL {
-        let course = partition::run(*shape, 1);
-        assert!(course.is_acceptable(), "{shape:?}: {course:?}");
+        let result = partition::run(*shape, 1);
+        assert!(result.is_acceptable(), "{shape:?}: {result:?}");
     }
 }
 
@@ -98,13 +98,13 @@ fn purging_under_load_never_overtakes_applying() {
     }
 }
 
-/// Far longer than the flood's snapshots take.
+/// Timeout for the write flood; far longer than its snapshots take.
 const FLOOD_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[test]
 fn cluster_survives_write_flood_with_snapshots_and_purges() {
-    let course = flood::run(100, |elapsed, snapshots| snapshots > 3 || elapsed > FLOOD_TIMEOUT);
-    assert_eq!(course.violations, Vec::<String>::new());
-    assert!(!course.latencies.is_empty(), "no write was acknowledged");
-    assert!(course.snapshots > 3, "{} snapshots", course.snapshots);
+    let result = flood::run(100, |elapsed, snapshots| snapshots > 3 || elapsed > FLOOD_TIMEOUT);
+    assert_eq!(result.violations, Vec::<String>::new());
+    assert!(!result.latencies.is_empty(), "no write was acknowledged");
+    assert!(result.snapshots > 3, "{} snapshots", result.snapshots);
 }

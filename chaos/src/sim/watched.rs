@@ -29,19 +29,19 @@ pub(super) async fn watch(cluster: Arc<Cluster>, rng: SimRng) {
         let same = member
             .and_then(|id| cluster.process(id))
             .filter(|_| !rng.percent(10));
-        let program = same.or_else(|| rng.pick(&cluster.processes()));
-        member = program.as_ref().map(|process| process.incarnation.member);
-        let Some(program) = program.filter(|process| !process.gate.is_closed()) else {
+        let process = same.or_else(|| rng.pick(&cluster.processes()));
+        member = process.as_ref().map(|process| process.incarnation.member);
+        let Some(process) = process.filter(|process| !process.gate.is_closed()) else {
             continue;
         };
-        let state = program.replica.state();
+        let state = process.replica.state();
         if known.as_ref().is_some_and(|known| known.index() >= state.index()) {
             continue;
         }
         if let Some(before) = known.replace(state.clone())
-            && let Err(why) = check_events(&program.replica, &before, &state, &cluster.record)
+            && let Err(why) = check_events(&process.replica, &before, &state, &cluster.record)
         {
-            let why = format!("m{}: {why}", program.incarnation.member);
+            let why = format!("m{}: {why}", process.incarnation.member);
             cluster.record.violation(Rule::WatchesTellAll, why);
         }
     }

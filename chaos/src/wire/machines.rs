@@ -64,12 +64,12 @@ pub(super) struct Machine {
 }
 
 impl Machine {
-    pub(super) fn new(role: Role, id: u64, below: &Path) -> std::io::Result<Self> {
+    pub(super) fn new(role: Role, id: u64, parent_dir: &Path) -> std::io::Result<Self> {
         let name = format!("{}{id}", if role == Role::Manager { 'm' } else { 'w' });
         let machine = Self {
             role,
             id,
-            directory: below.join(&name),
+            directory: parent_dir.join(&name),
             name,
             ..Self::default()
         };
@@ -112,7 +112,7 @@ impl Machine {
     }
 
     async fn run_manager(&self, plan: &Plan, seed: u64, managers: &[String]) -> Result<(), String> {
-        let own = usize::try_from(self.id - 1).map_or("", |at| &managers[at]);
+        let own_address = usize::try_from(self.id - 1).map_or("", |at| &managers[at]);
         let config = ManagerConfig {
             data: self.directory.clone(),
             socket: self.socket(),
@@ -121,7 +121,7 @@ impl Machine {
                 request: JoinRequest {
                     addresses: managers[..1].to_vec(),
                     listen: format!("0.0.0.0:{PORT}"),
-                    advertise: own.to_owned(),
+                    advertise: own_address.to_owned(),
                     name: self.name.clone(),
                     ..Default::default()
                 },
@@ -142,8 +142,8 @@ impl Machine {
                 drop(slot.send_replace(Some(replica)))
             }))),
         };
-        let ran = manager::run_on(machine, config, CancellationToken::new()).await;
-        ran.map_err(|error| format_error_chain(&error))
+        let result = manager::run_on(machine, config, CancellationToken::new()).await;
+        result.map_err(|error| format_error_chain(&error))
     }
 
     async fn run_worker(&self, seed: u64, managers: &[String]) -> Result<(), String> {
@@ -164,7 +164,7 @@ impl Machine {
             send_logs: None,
             send_logs_ca: None,
         };
-        let ran = worker::run(machine, config, std::future::pending()).await;
-        ran.map_err(|error| format!("{error:#}"))
+        let result = worker::run(machine, config, std::future::pending()).await;
+        result.map_err(|error| format!("{error:#}"))
     }
 }

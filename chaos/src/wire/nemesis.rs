@@ -26,30 +26,28 @@ impl Run<'_> {
             .max()
             .map(|(_, id)| id);
         let managers = Vec::from_iter(1..=record.plan.members);
-        let Some(InjectedFault {
-            fault,
-            target: whom,
-            rng: dice,
-        }) = InjectedFault::draw(record, leader, &managers)
+        let Some(InjectedFault { fault, target, rng }) = InjectedFault::draw(record, leader, &managers)
         else {
             return;
         };
-        let of_manager = fault.kind().scope != FaultScope::Worker;
-        let hit = machines
+        let targets_manager = fault.kind().scope != FaultScope::Worker;
+        let victim = machines
             .iter()
-            .find(|machine| machine.is_manager() == of_manager && Some(machine.id) == whom);
+            .find(|machine| machine.is_manager() == targets_manager && Some(machine.id) == target);
         let mut all = Vec::from_iter(machines.iter().map(|machine| machine.name.as_str()));
-        if let (Some(shape), Some(first)) = (fault.shape(), hit) {
+        if let (Some(shape), Some(first)) = (fault.shape(), victim) {
             all.sort_by_key(|name| *name != first.name);
             return self.cut(fault, shape.cuts(&all));
         }
-        match (fault, hit) {
-            (Fault::Split | Fault::Hold, _) => self.cut(fault, split(&all, &dice)),
+        match (fault, victim) {
+            (Fault::Split | Fault::Hold, _) => self.cut(fault, split(&all, &rng)),
             (Fault::Heal, _) => self.heal(),
-            (Fault::Kill | Fault::KillLeader | Fault::KillWorker, Some(hit)) => {
-                self.stop(hit, StopMode::Killed)
+            (Fault::Kill | Fault::KillLeader | Fault::KillWorker, Some(victim)) => {
+                self.stop(victim, StopMode::Killed)
             }
-            (Fault::PowerLoss | Fault::PowerLossOfWorker, Some(hit)) => self.stop(hit, StopMode::PowerLost),
+            (Fault::PowerLoss | Fault::PowerLossOfWorker, Some(victim)) => {
+                self.stop(victim, StopMode::PowerLost)
+            }
             (Fault::PowerLossOfAll, _) => {
                 for manager in machines.iter().filter(|machine| machine.is_manager()) {
                     self.stop(manager, StopMode::PowerLost);
@@ -58,12 +56,12 @@ impl Run<'_> {
             }
             (Fault::Restart, _) => self.restart(|_| true),
             (Fault::Storm, _) => self.sim.set_max_message_latency(STORM_LATENCY),
-            (Fault::DiskError, Some(hit)) => break_disk(hit, DiskFault::WriteError),
-            (Fault::DiskFull, Some(hit)) => break_disk(hit, DiskFault::Full),
-            (Fault::TaskEnds, Some(hit)) => {
-                if let Some(task) = dice.pick(&hit.sandbox.running()) {
+            (Fault::DiskError, Some(victim)) => break_disk(victim, DiskFault::WriteError),
+            (Fault::DiskFull, Some(victim)) => break_disk(victim, DiskFault::Full),
+            (Fault::TaskEnds, Some(victim)) => {
+                if let Some(task) = rng.pick(&victim.sandbox.running()) {
                     record.count(Counter::WorkerFaults);
-                    hit.sandbox.end(&task, ExitCause::Code(1));
+                    victim.sandbox.end(&task, ExitCause::Code(1));
                 }
             }
             // There is no target, or the fault applies only at the core level.

@@ -67,12 +67,12 @@ pub(super) struct RunContext {
     pub(super) record: Record,
     /// The managers' addresses.
     pub(super) addresses: Rc<[String]>,
-    /// Managers first.
+    /// All machines, with the managers first.
     pub(super) machines: Vec<Rc<Machine>>,
     pub(super) phase: Cell<Phase>,
     /// The issuing root at the end of startup.
     pub(super) first_root: RefCell<Vec<u8>>,
-    /// When the guest's revocation was acknowledged.
+    /// The time at which the revocation of the operator [`GUEST`] was acknowledged.
     pub(super) revoked: Cell<Option<Instant>>,
 }
 
@@ -116,15 +116,16 @@ async fn operate(context: &Rc<RunContext>, operator: &Operator, guest: &Operator
     context.record.note("the cluster is up");
     context.phase.set(Phase::Faults);
     let client = |number| context.client(number, operator);
-    let users = (1..=context.record.plan.clients).map(|number| run_workload(context.clone(), client(number)));
-    let mut clients: Vec<_> = users.map(spawn_local).collect();
+    let workloads =
+        (1..=context.record.plan.clients).map(|number| run_workload(context.clone(), client(number)));
+    let mut clients: Vec<_> = workloads.map(spawn_local).collect();
     clients.push(spawn_local(revoke(context.clone(), client(2_000))));
     clients.push(spawn_local(rotate(context.clone(), client(2_002))));
     clients.push(spawn_local(probe_as_guest(
         context.clone(),
         context.client(2_001, guest),
     )));
-    let following = spawn_local(refresh_credentials(client(2_003)));
+    let refresher = spawn_local(refresh_credentials(client(2_003)));
     while context.phase.get() == Phase::Faults {
         sleep(Duration::from_millis(20)).await;
     }
@@ -135,8 +136,8 @@ async fn operate(context: &Rc<RunContext>, operator: &Operator, guest: &Operator
         let _cancelled = client.await;
     }
     check_convergence(context, &mut client).await;
-    following.abort();
-    let _cancelled = following.await;
+    refresher.abort();
+    let _cancelled = refresher.await;
 }
 
 /// Creates the cluster: `init` on the first manager, and join tokens for the other nodes. Then creates an
@@ -178,7 +179,7 @@ async fn bootstrap_cluster(context: &RunContext) -> anyhow::Result<(Operator, Op
         };
         machine.give_join_token(&control.create_join_token(request).await?.into_inner().join_token)?;
     }
-    until(async || {
+    wait_until(async || {
         let status = control.get_cluster_status(GetClusterStatusRequest {}).await;
         status.is_ok_and(|status| {
             let voters = status.get_ref().members.iter().filter(|member| member.voter);
@@ -190,7 +191,7 @@ async fn bootstrap_cluster(context: &RunContext) -> anyhow::Result<(Operator, Op
     context.first_root.replace(status(&mut control).await?.issuer);
     create_workload(&mut control, context).await?;
     let (services, replicas) = ([SERVICE, PINNED].map(str::to_owned), context.workers().count());
-    until(async || {
+    wait_until(async || {
         let tasks = tasks_of(&mut control, &services).await.unwrap_or_default();
         tasks.iter().filter(|task| is_running(task)).count() > replicas
     })
@@ -245,7 +246,7 @@ async fn create_workload(control: &mut Control, context: &RunContext) -> anyhow:
         manifest_size: manifest.len() as u64,
     };
     // A manager that has just joined may not accept blob replicas yet.
-    until(async || control.create_image(request.clone()).await.is_ok()).await;
+    wait_until(async || control.create_image(request.clone()).await.is_ok()).await;
     let request = CreateSecretRequest {
         request_id: new_id()?,
         secret_id: new_id()?,
@@ -270,20 +271,20 @@ async fn create_workload(control: &mut Control, context: &RunContext) -> anyhow:
         ..ServiceSpec::default()
     };
     let mut first = None;
-    until(async || {
+    wait_until(async || {
         let listed = nodes(control).await.unwrap_or_default();
         first = listed.into_iter().find(|node| node.name == "w1");
         first.is_some()
     })
     .await;
-    let here = Constraint {
+    let on_first_worker = Constraint {
         key: "node.id".into(),
         equal: true,
         value: NodeId::try_from(first.unwrap_or_default().id.as_slice())?.to_string(),
         ..Constraint::default()
     };
     let pinned = ServiceSpec {
-        constraints: vec![here],
+        constraints: vec![on_first_worker],
         ..spec(PINNED, 1)
     };
     let replicas = u32::try_from(context.workers().count())?;
@@ -298,7 +299,8 @@ async fn create_workload(control: &mut Control, context: &RunContext) -> anyhow:
     Ok(())
 }
 
-async fn until(mut holds: impl AsyncFnMut() -> bool) {
+/// Polls until the condition holds. Only the caller's timeout limits the wait.
+async fn wait_until(mut holds: impl AsyncFnMut() -> bool) {
     while !holds().await {
         sleep(Duration::from_millis(100)).await;
     }
@@ -369,7 +371,7 @@ async fn refresh_credentials(mut client: Client) {
         let operator = client.managers.operator();
         let endpoint = client.managers.endpoint(at);
         // A failure is retried in the next iteration.
-        let _followed = match timeout(RPC_TIMEOUT, status(&mut control)).await {
+        let _refreshed = match timeout(RPC_TIMEOUT, status(&mut control)).await {
             Ok(Ok(status)) => {
                 failures = 0;
                 operator.refresh_credentials(endpoint, &status).await
@@ -385,7 +387,7 @@ async fn refresh_credentials(mut client: Client) {
     }
 }
 
-/// Revokes the guest at a random time.
+/// Revokes the second operator, [`GUEST`], at a random time.
 async fn revoke(context: Rc<RunContext>, mut client: Client) {
     context.random_delay(&client).await;
     let Ok(request_id) = new_id() else { return };
@@ -405,27 +407,27 @@ async fn revoke(context: Rc<RunContext>, mut client: Client) {
     context.revoked.set(Some(Instant::now()));
 }
 
-/// Repeatedly sends requests as the guest, and checks that they are denied after the revocation.
+/// Repeatedly sends requests as the operator [`GUEST`], and checks that they are denied after the revocation.
 async fn probe_as_guest(context: Rc<RunContext>, mut client: Client) {
-    let mut refused = false;
+    let mut denied = false;
     loop {
         sleep(client.rng.micros(20_000, 200_000)).await;
         let at = client.random_manager();
         let Ok(mut control) = client.managers.control(at) else {
             return;
         };
-        let out = context
+        let is_revoked = context
             .revoked
             .get()
             .is_some_and(|since| since.elapsed() > REVOCATION_GRACE);
         let served = timeout(RPC_TIMEOUT, control.list_objects(ListRequest::of(Kind::Secret))).await;
-        match (out, served) {
+        match (is_revoked, served) {
             (true, Ok(Ok(_))) => context.record.violation(
                 Rule::NobodyRevokedIsServed,
                 format_args!("m{} served a revoked operator", at + 1),
             ),
-            (true, Ok(Err(_))) if !refused => {
-                refused = true;
+            (true, Ok(Err(_))) if !denied => {
+                denied = true;
                 context.record.note("the guest is denied");
             }
             _ => {}
@@ -458,7 +460,7 @@ async fn check_convergence(context: &RunContext, client: &mut Client) {
         for worker in context.workers() {
             while !client.set_availability(&worker.name, Availability::Active).await {}
         }
-        until(async || {
+        wait_until(async || {
             last = check_desired_state(context, client).await;
             last.is_ok()
         })

@@ -52,8 +52,8 @@ impl Sandbox {
     ) -> io::Result<()> {
         self.inner().events = Some(events);
         while let Some(call) = calls.recv().await {
-            let answer = self.handle_request(call.request, call.descriptors).await;
-            let _gone = call.respond_to.send(answer); // the caller may have given up
+            let response = self.handle_request(call.request, call.descriptors).await;
+            let _gone = call.respond_to.send(response); // the caller may have given up
         }
         Ok(())
     }
@@ -64,7 +64,7 @@ impl Sandbox {
         descriptors: Vec<OwnedFd>,
     ) -> Result<LauncherResponse, LauncherError> {
         let reply = match request {
-            Request::Probe => Reply::Node(facts()),
+            Request::Probe => Reply::Node(host_info()),
             Request::UnpackLayer(layer) => Reply::Layer(self.inner().unpack(layer.diff_id)),
             Request::RemoveLayer { diff_id } => {
                 self.inner().layers.remove(&diff_id);
@@ -234,7 +234,7 @@ async fn read(descriptor: OwnedFd) -> io::Result<Vec<u8>> {
     Ok(values)
 }
 
-fn facts() -> HostInfo {
+fn host_info() -> HostInfo {
     HostInfo {
         kernel: "simulated".into(),
         cgroup: "v2".into(),
