@@ -5,6 +5,7 @@
 
 mod connection;
 pub mod dial;
+mod resolver;
 
 pub use connection::Connection;
 

@@ -2,16 +2,13 @@
 //! timeout and error.
 
 use std::io;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::net::{IpAddr, SocketAddr};
 use std::num::NonZeroU16;
 use std::time::Duration;
 
-use domain::base::name::UncertainName;
-use domain::resolv::StubResolver;
-use domain::resolv::stub::conf::ResolvConf;
 use tokio::time::timeout;
 
-use crate::net::{self, Stream};
+use crate::net::{self, Stream, resolver};
 
 /// Longest `host:port`: a DNS name has at most 253 characters (RFC 1035 §2.3.4).
 const MAX_ADDRESS_CHARS: usize = 253 + 6;
@@ -19,8 +16,6 @@ const MAX_ADDRESS_CHARS: usize = 253 + 6;
 const MAX_ADDRESSES: usize = 8;
 /// Timeout for resolving a name, across all search domains and DNS servers.
 const RESOLVE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Timeouts of the first and second query to a DNS server. A slow server continues its lookup in between.
-const DNS_QUERY_TIMEOUTS: [Duration; 2] = [Duration::from_secs(1), Duration::from_secs(3)];
 /// Timeout of a TCP connection attempt.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -138,7 +133,7 @@ pub async fn resolve(address: &str) -> Result<Vec<SocketAddr>, DialError> {
         host: host.to_owned(),
         source,
     };
-    let found = with_timeout(RESOLVE_TIMEOUT, look_up(host))
+    let found = with_timeout(RESOLVE_TIMEOUT, resolver::look_up(host))
         .await
         .map_err(name_error)?;
     if found.is_empty() {
@@ -152,81 +147,6 @@ pub async fn resolve(address: &str) -> Result<Vec<SocketAddr>, DialError> {
 pub async fn with_timeout<T>(limit: Duration, work: impl Future<Output = io::Result<T>>) -> io::Result<T> {
     let done = timeout(limit, work).await;
     done.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
-}
-
-/// Looks up `host` in `/etc/hosts`, then at the DNS servers in `/etc/resolv.conf`. Both files are read each
-/// time, because a daemon runs for months.
-async fn look_up(host: &str) -> io::Result<Vec<IpAddr>> {
-    // `localhost` always resolves to loopback (RFC 6761, section 6.3).
-    if host.trim_end_matches('.').eq_ignore_ascii_case("localhost") {
-        return Ok(vec![Ipv4Addr::LOCALHOST.into(), Ipv6Addr::LOCALHOST.into()]);
-    }
-    let hosts = std::fs::read_to_string("/etc/hosts").unwrap_or_default();
-    let known = in_hosts_file(&hosts, host);
-    match known.is_empty() {
-        true => query_servers(read_resolv_conf(), host, DNS_QUERY_TIMEOUTS).await,
-        false => Ok(known),
-    }
-}
-
-/// Resolves `host` through DNS. Each server is queried separately, and twice, because the resolver treats the
-/// first server's failure as final and retransmits a lost query only after five seconds.
-async fn query_servers(conf: ResolvConf, host: &str, waits: [Duration; 2]) -> io::Result<Vec<IpAddr>> {
-    let mut last = Ok(Vec::new());
-    for limit in waits {
-        for server in &conf.servers {
-            let servers = vec![server.clone()];
-            let options = conf.options.clone();
-            last = with_timeout(limit, query_server(ResolvConf { servers, options }, host)).await;
-            if last.as_ref().is_ok_and(|found| !found.is_empty()) {
-                return last;
-            }
-        }
-    }
-    last
-}
-
-async fn query_server(servers: ResolvConf, host: &str) -> io::Result<Vec<IpAddr>> {
-    let name: UncertainName<Vec<u8>> = host.parse().map_err(io::Error::other)?;
-    let resolver = StubResolver::from_conf(servers);
-    // As in resolv.conf(5), a name with enough dots is tried as absolute before the search list.
-    let is_whole = host.matches('.').count() >= resolver.options().ndots;
-    let name = match name {
-        UncertainName::Absolute(name) => {
-            return Ok(resolver.lookup_host(name.for_ref()).await?.iter().collect());
-        }
-        UncertainName::Relative(name) => name,
-    };
-    if is_whole {
-        let found = resolver.lookup_host(name.clone().chain_root()).await?;
-        if !found.is_empty() {
-            return Ok(found.iter().collect());
-        }
-    }
-    Ok(resolver.search_host(name).await?.iter().collect())
-}
-
-/// Returns the addresses of `host` in a hosts file; see hosts(5).
-fn in_hosts_file(text: &str, host: &str) -> Vec<IpAddr> {
-    let address = |line: &str| {
-        let mut words = line.split('#').next()?.split_whitespace();
-        let address = words.next()?.parse().ok()?;
-        words
-            .any(|name| name.eq_ignore_ascii_case(host))
-            .then_some(address)
-    };
-    text.lines().filter_map(address).collect()
-}
-
-/// Parses `/etc/resolv.conf` line by line, so that an unsupported line does not invalidate the others.
-fn read_resolv_conf() -> ResolvConf {
-    let text = std::fs::read_to_string("/etc/resolv.conf").unwrap_or_default();
-    let mut conf = ResolvConf::new();
-    for line in text.lines() {
-        let _unknown = conf.parse(&mut line.as_bytes());
-    }
-    conf.finalize();
-    conf
 }
 
 /// Connects to the first address in `found` that accepts.
@@ -255,74 +175,7 @@ pub async fn connect_tcp(address: &str) -> Result<Stream, DialError> {
 
 #[cfg(test)]
 mod tests {
-    use domain::base::iana::Rcode;
-    use domain::base::{Message, MessageBuilder, Rtype};
-    use domain::rdata::A;
-    use domain::resolv::stub::conf::{ServerConf, Transport};
-
     use super::*;
-
-    /// Starts a DNS server that resolves one name and returns NXDOMAIN for all others.
-    async fn name_server(known: &'static str) -> SocketAddr {
-        let socket = tokio::net::UdpSocket::bind("127.0.0.1:0").await.expect("a port");
-        let address = socket.local_addr().expect("an address");
-        tokio::spawn(async move {
-            let mut bytes = [0; 512];
-            while let Ok((length, from)) = socket.recv_from(&mut bytes).await {
-                let question = Message::from_slice(&bytes[..length]).expect("a question");
-                let asked = question.sole_question().expect("one");
-                let is_known = asked.qname().to_string() == known;
-                let code = if is_known { Rcode::NOERROR } else { Rcode::NXDOMAIN };
-                let answer = MessageBuilder::new_vec().start_answer(question, code);
-                let mut answer = answer.expect("enough buffer space");
-                if is_known && asked.qtype() == Rtype::A {
-                    let record = (asked.qname(), 60, A::from_octets(192, 0, 2, 7));
-                    answer.push(record).expect("enough buffer space");
-                }
-                socket.send_to(&answer.finish(), from).await.expect("sent");
-            }
-        });
-        address
-    }
-
-    #[tokio::test]
-    async fn dns_servers_are_tried_in_order_with_search_list() {
-        let server = name_server("db.corp.example").await;
-        let nobody: SocketAddr = "127.0.0.1:1".parse().expect("an address");
-        for (host, is_found) in [
-            ("db", true),
-            ("db.corp.example", true),
-            ("db.corp.example.", true),
-            ("web", false),
-            ("web.corp.example", false),
-        ] {
-            let mut conf = ResolvConf::new();
-            conf.parse(&mut "search corp.example".as_bytes()).expect("a list");
-            for address in [nobody, server] {
-                conf.servers.push(ServerConf::new(address, Transport::UdpTcp));
-            }
-            conf.finalize();
-            // The first timeout skips the dead server quickly; the second allows for a loaded machine.
-            let waits = [Duration::from_millis(50), Duration::from_millis(400)];
-            let found = query_servers(conf, host, waits).await.expect(host);
-            let wanted: Vec<IpAddr> = is_found.then(|| [192, 0, 2, 7].into()).into_iter().collect();
-            assert_eq!(found, wanted, "{host}");
-        }
-    }
-
-    #[test]
-    fn hosts_file_is_parsed() {
-        let text = "# 10.0.0.1 db\n10.0.0.2 db.corp db # the database\nfd00::2\tDB\nnonsense db\n";
-        let found = in_hosts_file(text, "db");
-        assert_eq!(
-            found,
-            [
-                "10.0.0.2".parse::<IpAddr>().expect("one"),
-                "fd00::2".parse().expect("one")
-            ]
-        );
-        assert!(in_hosts_file(text, "web").is_empty());
-    }
 
     #[test]
     fn address_is_split_or_rejected() {
