@@ -7,7 +7,6 @@ pub mod context;
 pub mod controllers;
 pub mod daemon;
 pub mod dispatcher;
-mod http_client;
 pub mod images;
 pub mod keys;
 pub mod plan;

@@ -8,6 +8,7 @@ pub mod external_tls;
 pub mod fs;
 pub mod grpc;
 pub mod hardening;
+pub mod http_client;
 pub mod locked_memory;
 pub mod logging;
 pub mod net;

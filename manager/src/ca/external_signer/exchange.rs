@@ -4,6 +4,7 @@ use bulkhead_identity::Identity;
 use bulkhead_identity::x509::bundle::Root;
 use bulkhead_identity::x509::template::{CertificateKind, CertificateTemplate};
 use bulkhead_platform::external_tls::{self, TrustAnchor, Url};
+use bulkhead_platform::http_client;
 use bulkhead_proto::limits;
 use bulkhead_proto::text::printable;
 use bulkhead_proto::wire::ExternalSigner;
@@ -16,7 +17,6 @@ use hyper::body::Incoming;
 use serde::{Deserialize, Serialize};
 
 use super::SignerError;
-use crate::http_client;
 
 /// The only version of the protocol.
 const VERSION: u32 = 1;
@@ -112,7 +112,7 @@ pub(super) async fn exchange(
         .map_err(|_| SignerError::Format("the address is invalid"))?;
     let own = bulkhead_identity::tls::presented(&identity.current(), bulkhead_identity::tls::ALPN_H2);
     let stream = external_tls::open(own, &url, &anchor).await?;
-    let (response, _connection) = http_client::exchange(stream, request, MAX_HEADER_BYTES).await?;
+    let (response, _connection) = http_client::send_request(stream, request, MAX_HEADER_BYTES).await?;
     let status = response.status();
     let body = read(response).await?;
     match status {

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bulkhead_platform::external_tls::{self, TrustAnchor};
+use bulkhead_platform::http_client;
 use bulkhead_proto::Digest;
 use bytes::Bytes;
 use futures::TryStreamExt as _;
@@ -20,7 +21,6 @@ use tokio_util::either::Either;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::{MIN_BYTES_PER_SECOND, RemoteError, TransferProgress};
-use crate::http_client::exchange;
 use crate::images::{BlobError, BlobStore};
 
 /// Maximum size of the response headers. A redirect to a storage service carries a long signature.
@@ -192,7 +192,7 @@ pub(super) async fn send_request(
             true => Either::Left(external_tls::connect_anonymously(&url.address, anchor).await?),
             false => Either::Right(external_tls::reach_plain(&url.address).await?),
         };
-        Ok::<_, RemoteError>(exchange(stream, request, MAX_HEADER_BYTES).await?)
+        Ok::<_, RemoteError>(http_client::send_request(stream, request, MAX_HEADER_BYTES).await?)
     };
     let sent = timeout(
         IDLE_TIMEOUT + Duration::from_secs(size / MIN_BYTES_PER_SECOND),

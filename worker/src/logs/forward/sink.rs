@@ -4,6 +4,7 @@ use super::format::{self, LogEntry};
 use anyhow::{Context as _, ensure};
 use bulkhead_identity::x509::pem;
 use bulkhead_platform::external_tls::{self, TrustAnchor};
+use bulkhead_platform::http_client;
 use bulkhead_platform::net::Duplex;
 use bytes::Bytes;
 use futures::FutureExt as _;
@@ -11,8 +12,6 @@ use http::header::{CONNECTION, CONTENT_TYPE, HOST};
 use http::uri::Authority;
 use http::{Request, StatusCode, Uri};
 use http_body_util::Full;
-use hyper::client::conn::http1;
-use hyper_util::rt::TokioIo;
 use std::io::{self, Write as _};
 use std::net::IpAddr;
 use std::path::Path;
@@ -20,10 +19,11 @@ use std::str::FromStr;
 use std::time::Duration;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::time::timeout;
-use tokio_util::task::AbortOnDropHandle;
 
 /// Maximum time to wait for the sink to accept data or respond.
 const IO_TIMEOUT: Duration = Duration::from_secs(30);
+/// Maximum size of the response headers. This is the default of hyper.
+const MAX_HEADER_BYTES: usize = 408 << 10;
 
 /// The destination of forwarded logs.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -138,13 +138,11 @@ impl LogSink {
             .header(CONTENT_TYPE, "application/json")
             .body(Full::new(Bytes::from(text)))
             .expect("the path was parsed from a valid URI");
-        let (mut sender, connection) = http1::handshake(TokioIo::new(self.connect(anchor).await?)).await?;
-        // Drive the connection in a separate task, because it may finish before the response is consumed.
-        let _driver = AbortOnDropHandle::new(tokio::spawn(connection));
-        let response = sender.send_request(request).await;
-        Ok(response
-            .context("the HTTP request to the log sink failed")?
-            .status())
+        let stream = self.connect(anchor).await?;
+        let (response, _connection) = http_client::send_request(stream, request, MAX_HEADER_BYTES)
+            .await
+            .context("the HTTP request to the log sink failed")?;
+        Ok(response.status())
     }
 }
 
