@@ -2,6 +2,7 @@
 //!
 //! This crate knows nothing about node certificates or roles; `bulkhead-identity` builds those on top of it.
 
+pub mod backoff;
 pub mod environment;
 pub mod error;
 pub mod external_tls;

@@ -16,6 +16,7 @@ use bulkhead_identity::enrollment::join::{self, JoinAttempts, JoinOptions};
 use bulkhead_identity::enrollment::join_token::{JoinToken, TokenFile};
 use bulkhead_launcher_client::{Launcher, LauncherClient};
 use bulkhead_launcher_protocol::message::{Event, Request, TaskSignal};
+use bulkhead_platform::backoff::BackoffPolicy;
 use bulkhead_platform::environment::{Clock, Entropy};
 use bulkhead_proto::status_error::error_status;
 use bulkhead_proto::{Code, Role, wire};
@@ -26,10 +27,13 @@ use std::time::Duration;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::timeout;
 
-/// Poll interval for the join token file, and the initial backoff after a failed automatic join.
+/// Poll interval for the join token file.
 const TOKEN_POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// Maximum backoff after a failed automatic join.
-const MAX_JOIN_BACKOFF: Duration = Duration::from_secs(15);
+/// Backoff after a failed automatic join.
+const JOIN_BACKOFF: BackoffPolicy = BackoffPolicy {
+    initial: TOKEN_POLL_INTERVAL,
+    max: Duration::from_secs(15),
+};
 /// Maximum time to finish in-flight responses on the local socket at shutdown.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum time to remove the tasks of a previous membership.
@@ -298,7 +302,8 @@ impl Joiner<'_> {
     /// from the command line, retrying with backoff. Never returns if there is neither.
     async fn join_automatically(&self) -> anyhow::Result<KeyStore> {
         let config = &self.node.config;
-        let mut wait = TOKEN_POLL_INTERVAL;
+        let mut backoff = JOIN_BACKOFF.start();
+        let mut wait = backoff.next_delay();
         let mut token_file = TokenFile::default();
         loop {
             let request = match (self.attempts.pending(), &config.token_file) {
@@ -314,7 +319,7 @@ impl Joiner<'_> {
                 if let Some(key_store) = Box::pin(self.enroll(request, None)).await? {
                     return Ok(key_store);
                 }
-                wait = (wait * 2).min(MAX_JOIN_BACKOFF);
+                wait = backoff.next_delay();
             }
             tokio::time::sleep(wait).await;
         }

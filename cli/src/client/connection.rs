@@ -8,6 +8,7 @@ use std::error::Error;
 use std::path::Path;
 use std::time::Duration;
 
+use bulkhead_platform::backoff::BackoffPolicy;
 use bulkhead_proto::object::{IntoObject as _, KindInfo, OPERATOR, Stored, kind_info, plural};
 use bulkhead_proto::wire::control_client::ControlClient;
 use bulkhead_proto::wire::local_client::LocalClient;
@@ -33,8 +34,10 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout across all attempts: much longer than an election, but short enough for an interactive user.
 const TOTAL_TIMEOUT: Duration = Duration::from_secs(10);
-const INITIAL_BACKOFF: Duration = Duration::from_millis(50);
-const MAX_BACKOFF: Duration = Duration::from_millis(800);
+const RETRY_BACKOFF: BackoffPolicy = BackoffPolicy {
+    initial: Duration::from_millis(50),
+    max: Duration::from_millis(800),
+};
 /// No retry starts with less time left than this, because an attempt that is cut short has an unknown
 /// outcome.
 const MIN_ATTEMPT_TIME: Duration = Duration::from_secs(1);
@@ -258,7 +261,7 @@ impl Connection {
         call: impl AsyncFn(Control) -> Result<Response<R>, Status>,
     ) -> Result<R, CliError> {
         let deadline = Instant::now() + timeouts.total;
-        let mut backoff = INITIAL_BACKOFF;
+        let mut backoff = RETRY_BACKOFF.start();
         let mut sent = false;
         loop {
             let failure = match self.choose().await {
@@ -282,11 +285,11 @@ impl Connection {
                     error
                 }
             };
-            if Instant::now() + backoff + MIN_ATTEMPT_TIME >= deadline || (sent && effect == Effect::Once) {
+            let delay = backoff.next_delay();
+            if Instant::now() + delay + MIN_ATTEMPT_TIME >= deadline || (sent && effect == Effect::Once) {
                 return Err(give_up(effect, sent, subject, failure));
             }
-            sleep(backoff).await;
-            backoff = MAX_BACKOFF.min(backoff * 2);
+            sleep(delay).await;
         }
     }
 

@@ -6,6 +6,7 @@ mod role;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use bulkhead_platform::backoff::BackoffPolicy;
 use bulkhead_platform::environment::millis;
 use bulkhead_proto::limits;
 use bulkhead_proto::wire::Role;
@@ -406,7 +407,11 @@ async fn drain(app: &mut App<'_>, NodesAndWait { which, waiting }: NodesAndWait)
     let mut connection = app.connect()?;
     let mut progress = app.progress();
     let poll = async {
-        let mut pause = wait::POLL_INTERVAL / 8; // most tasks stop quickly
+        let mut backoff = BackoffPolicy {
+            initial: wait::POLL_INTERVAL / 8,
+            max: wait::POLL_INTERVAL,
+        }
+        .start(); // most tasks stop quickly
         loop {
             let mut left = 0;
             for node in nodes {
@@ -426,8 +431,7 @@ async fn drain(app: &mut App<'_>, NodesAndWait { which, waiting }: NodesAndWait)
             if left == 0 {
                 return Ok(());
             }
-            tokio::time::sleep(pause).await;
-            pause = wait::POLL_INTERVAL.min(pause * 2);
+            tokio::time::sleep(backoff.next_delay()).await;
         }
     };
     let help = "the drain continues; 'bulkhead node ls' and 'bulkhead task ls' show its progress";

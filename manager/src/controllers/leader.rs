@@ -13,6 +13,7 @@ mod work_queue;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bulkhead_platform::backoff::BackoffPolicy;
 use bulkhead_platform::environment::blocking;
 use bulkhead_proto::wire::{NodeStatus, RejectionCode};
 use bulkhead_proto::{NodeId, limits};
@@ -43,8 +44,11 @@ const PASS_DELAY: Duration = Duration::from_millis(5);
 /// Maximum number of a plan's transactions in flight. Pipelining lets replicas write one while they apply
 /// another, but client writes queue behind them.
 const MAX_IN_FLIGHT: usize = 4;
-/// Initial and maximum delay of the exponential backoff after a rejected or failed proposal.
-const RETRY_BACKOFF: (Duration, Duration) = (Duration::from_millis(20), Duration::from_secs(1));
+/// Backoff after a rejected or failed proposal.
+const RETRY_BACKOFF: BackoffPolicy = BackoffPolicy {
+    initial: Duration::from_millis(20),
+    max: Duration::from_secs(1),
+};
 
 /// Runs until `stop` is canceled. Acts only while this manager is the leader.
 pub async fn run(context: Arc<Context>, stop: CancellationToken) {
@@ -134,17 +138,16 @@ impl Leader<'_> {
         let Ok(mut queue) = blocking(move || WorkQueue::new(&state)).await else {
             return; // the process is shutting down
         };
-        let mut retry = RETRY_BACKOFF.0;
+        let mut backoff = RETRY_BACKOFF.start();
         loop {
             match self.pass(&mut queue).await {
                 Ok(()) => {
-                    retry = RETRY_BACKOFF.0;
+                    backoff.reset();
                     sleep(PASS_DELAY).await;
                 }
                 Err(RetryLater) => {
                     queue.requeue();
-                    sleep(retry).await;
-                    retry = (retry * 2).min(RETRY_BACKOFF.1);
+                    sleep(backoff.next_delay()).await;
                 }
             }
             if queue.is_done() {

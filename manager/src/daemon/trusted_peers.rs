@@ -12,6 +12,7 @@ use std::time::Duration;
 use bulkhead_identity::peers::manager_discovery::{DiscoveryError, Quorum, query_managers, select_trusted};
 use bulkhead_identity::tls::pinned_keys::has_any_key;
 use bulkhead_identity::{ConnectInfo, Identity, Peer, PinnedKeys};
+use bulkhead_platform::backoff::BackoffPolicy;
 use bulkhead_platform::environment::Clock;
 use bulkhead_proto::mutants::{Bug, is_injected};
 use bulkhead_proto::wire::ManagerAddress;
@@ -32,9 +33,11 @@ use crate::replication::freshness::FreshnessMonitor;
 const TRUST_TTL: Duration = Duration::from_secs(30);
 /// Interval at which the list is discovered again while there is no quorum.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(10);
-/// Initial and maximum delay between failed discovery attempts.
-const INITIAL_RETRY_DELAY: Duration = Duration::from_millis(250);
-const MAX_RETRY_DELAY: Duration = Duration::from_secs(2);
+/// Backoff between failed discovery attempts.
+const RETRY_BACKOFF: BackoffPolicy = BackoffPolicy {
+    initial: Duration::from_millis(250),
+    max: Duration::from_secs(1),
+};
 /// Interval between checks for contact with a quorum.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -87,13 +90,14 @@ impl TrustedPeers {
 
     /// Discovers the current managers whenever contact with the quorum is lost, until `stop` is canceled.
     pub(super) async fn follow(self: Arc<Self>, stop: CancellationToken) {
-        let (mut last_error, mut retry) = (None, INITIAL_RETRY_DELAY);
+        let (mut last_error, mut backoff) = (None, RETRY_BACKOFF.start());
         loop {
             let wait = match self.running.get().map(|(_, fresh)| fresh.time_since_fresh()) {
                 Some(Duration::ZERO) | None => CHECK_INTERVAL,
                 Some(_) => match self.discover().await {
                     Ok(()) => {
-                        (last_error, retry) = (None, INITIAL_RETRY_DELAY);
+                        last_error = None;
+                        backoff.reset();
                         REFRESH_INTERVAL
                     }
                     Err(error) => {
@@ -107,8 +111,7 @@ impl TrustedPeers {
                             );
                         }
                         last_error = Some(error);
-                        retry = (retry * 2).min(MAX_RETRY_DELAY);
-                        retry / 2
+                        backoff.next_delay()
                     }
                 },
             };
@@ -117,8 +120,9 @@ impl TrustedPeers {
                 () = stop.cancelled() => return,
                 // An unknown peer wakes the loop early, but not more often than the initial retry delay.
                 () = async {
-                    sleep(wait.min(INITIAL_RETRY_DELAY)).await;
-                    let _called = timeout(wait.saturating_sub(INITIAL_RETRY_DELAY), self.unknown_peer.notified()).await;
+                    sleep(wait.min(RETRY_BACKOFF.initial)).await;
+                    let remaining = wait.saturating_sub(RETRY_BACKOFF.initial);
+                    let _called = timeout(remaining, self.unknown_peer.notified()).await;
                 } => {}
             }
         }

@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use ::http::header::{LOCATION, RETRY_AFTER, WWW_AUTHENTICATE};
 use ::http::{HeaderValue, StatusCode};
+use bulkhead_platform::backoff::BackoffPolicy;
 use bulkhead_platform::external_tls::{TrustAnchor, TrustAnchorError};
 use bulkhead_platform::net::dial::DialError;
 use bulkhead_proto::Digest;
@@ -30,8 +31,11 @@ pub(crate) use exchange::{ImageTransfer, TransferProgress};
 const MAX_REDIRECTS: usize = 5;
 /// Maximum number of consecutive attempts without progress.
 const MAX_ATTEMPTS: u32 = 5;
-/// Base delay between attempts, which doubles each time.
-const INITIAL_BACKOFF: Duration = Duration::from_millis(250);
+/// Backoff between attempts, before jitter.
+const RETRY_BACKOFF: BackoffPolicy = BackoffPolicy {
+    initial: Duration::from_millis(250),
+    max: Duration::from_secs(4),
+};
 /// Longest `Retry-After` to wait for. A longer one is reported to the operator.
 const MAX_RETRY_AFTER: Duration = Duration::from_secs(60);
 /// Minimum transfer rate of a blob, after its first minute.
@@ -108,7 +112,7 @@ impl RemoteError {
             | Self::Http(_)
             | Self::Timeout
             | Self::Truncated
-            | Self::HttpStatus { status: 500.., .. } => INITIAL_BACKOFF * (1 << tries) * spread / 256,
+            | Self::HttpStatus { status: 500.., .. } => RETRY_BACKOFF.delay(tries) * spread / 256,
             _ => return Err(self),
         };
         sleep(pause).await;

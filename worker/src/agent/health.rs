@@ -6,6 +6,7 @@
 
 pub(super) mod probe;
 
+use bulkhead_platform::backoff::BackoffPolicy;
 use bulkhead_proto::limits;
 use bulkhead_proto::wire::{HealthCheck, HttpCheck, ImageConfig, ServiceSpec};
 use std::time::Duration;
@@ -69,8 +70,11 @@ impl HealthCheckConfig {
             (true, _) => self.interval,
             (false, 0) => Duration::ZERO,
             (false, failures) => {
-                let doubled = INITIAL_RETRY_DELAY.saturating_mul(1 << (failures - 1).min(16));
-                doubled.min(self.start_interval)
+                let backoff = BackoffPolicy {
+                    initial: INITIAL_RETRY_DELAY,
+                    max: self.start_interval,
+                };
+                backoff.delay(failures - 1)
             }
         }
     }

@@ -10,6 +10,7 @@ mod sink;
 mod tailer;
 
 use crate::daemon::member::Member;
+use bulkhead_platform::backoff::BackoffPolicy;
 use bulkhead_proto::TaskId;
 use checkpoint::Checkpoints;
 use format::LogEntry;
@@ -28,8 +29,11 @@ const BATCH_BYTES: usize = 512 << 10;
 /// Maximum number of lines and bytes in one delivery.
 const MAX_CHUNK_LINES: usize = 4_096;
 const MAX_CHUNK_BYTES: usize = 256 << 10;
-/// Initial and maximum backoff after a failed delivery.
-const RETRY_BACKOFF: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(30));
+/// Backoff after a failed delivery.
+const RETRY_BACKOFF: BackoffPolicy = BackoffPolicy {
+    initial: Duration::from_millis(500),
+    max: Duration::from_secs(30),
+};
 
 /// A task whose log is forwarded.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -102,14 +106,13 @@ fn split_batch(batch: &[LogEntry]) -> impl Iterator<Item = &[LogEntry]> {
 /// Retries until the sink accepts or permanently rejects the entries. Newer lines stay in the log files
 /// meanwhile.
 async fn deliver(sender: &mut SinkClient, node: &str, batch: &[LogEntry]) {
-    let mut wait = RETRY_BACKOFF.0;
+    let mut backoff = RETRY_BACKOFF.start();
     loop {
         let Err(error) = sender.send(node, batch).await else {
             return;
         };
         tracing::warn!(error = %bulkhead_platform::error::error_chain(&*error), "could not forward logs; will retry");
-        sleep(wait).await;
-        wait = (wait * 2).min(RETRY_BACKOFF.1);
+        sleep(backoff.next_delay()).await;
     }
 }
 

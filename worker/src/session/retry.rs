@@ -1,14 +1,17 @@
 //! Chooses the next manager to try and the backoff. Does no I/O.
 
+use bulkhead_platform::backoff::BackoffPolicy;
 use bulkhead_proto::limits;
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 use std::time::Duration;
 
-/// Maximum initial backoff. A worker whose manager died reconnects to another long before it is marked down.
-const INITIAL_BACKOFF: Duration = Duration::from_millis(150);
-/// Maximum backoff between two rounds.
-const MAX_BACKOFF: Duration = limits::MAX_WORKER_RETRY_DELAY;
+/// Backoff between two rounds, before jitter. A worker whose manager died reconnects to another long before it is
+/// marked down.
+const RECONNECT_BACKOFF: BackoffPolicy = BackoffPolicy {
+    initial: Duration::from_millis(150),
+    max: limits::MAX_WORKER_RETRY_DELAY,
+};
 /// Minimum timeout for opening a session once every manager has failed.
 const MIN_LATER_OPEN_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -64,11 +67,9 @@ impl ReconnectPolicy {
         let longest = match self.failures % managers {
             0 => {
                 let rounds = u32::try_from(self.failures / managers).unwrap_or(u32::MAX);
-                INITIAL_BACKOFF
-                    .saturating_mul(2u32.saturating_pow(rounds))
-                    .min(MAX_BACKOFF)
+                RECONNECT_BACKOFF.delay(rounds)
             }
-            _ => INITIAL_BACKOFF,
+            _ => RECONNECT_BACKOFF.initial,
         };
         longest.mul_f64(self.random.random_range(0.5..=1.0))
     }
@@ -127,16 +128,19 @@ mod tests {
         for seed in 0..50 {
             let mut retry = ReconnectPolicy::new(seed);
             let first: Vec<_> = (0..2).map(|_| retry.next_delay(false, 3)).collect();
-            assert!(first.iter().all(|wait| *wait <= INITIAL_BACKOFF), "{first:?}");
-            let many: Vec<_> = (0..61).map(|_| retry.next_delay(false, 3)).collect();
-            assert!(many.iter().all(|wait| *wait <= MAX_BACKOFF), "{many:?}");
-            // The delay at the end of a round is long, and those within a round are short.
-            assert!(many[60] >= MAX_BACKOFF / 2, "{many:?}");
             assert!(
-                many[58..60].iter().all(|wait| *wait <= INITIAL_BACKOFF),
+                first.iter().all(|wait| *wait <= RECONNECT_BACKOFF.initial),
+                "{first:?}"
+            );
+            let many: Vec<_> = (0..61).map(|_| retry.next_delay(false, 3)).collect();
+            assert!(many.iter().all(|wait| *wait <= RECONNECT_BACKOFF.max), "{many:?}");
+            // The delay at the end of a round is long, and those within a round are short.
+            assert!(many[60] >= RECONNECT_BACKOFF.max / 2, "{many:?}");
+            assert!(
+                many[58..60].iter().all(|wait| *wait <= RECONNECT_BACKOFF.initial),
                 "{many:?}"
             );
-            assert!(retry.next_delay(true, 3) <= INITIAL_BACKOFF);
+            assert!(retry.next_delay(true, 3) <= RECONNECT_BACKOFF.initial);
         }
     }
 }

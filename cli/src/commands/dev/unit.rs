@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::process::ExitStatus;
 use std::time::Duration;
 
+use bulkhead_platform::backoff::{Backoff, BackoffPolicy};
 use bulkhead_proto::mutants;
 use nix::sys::wait::{Id, WaitPidFlag, waitid};
 use tokio::process::{Child, Command};
@@ -13,8 +14,11 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 use super::layout::{Cluster, ClusterDir, Kind, Node, READY_FILE, TOKENS_FILE, io_error, path_error};
 use crate::error::{CliError, Code, Exit};
 
-/// Initial and maximum delay before a daemon is restarted.
-const RESTART_DELAYS: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(5));
+/// Backoff before a daemon is restarted.
+const RESTART_BACKOFF: BackoffPolicy = BackoffPolicy {
+    initial: Duration::from_millis(100),
+    max: Duration::from_secs(5),
+};
 /// Uptime after which the restart delay is reset.
 const STABLE_UPTIME: Duration = Duration::from_secs(10);
 /// Exit codes of a manager that a restart cannot fix: a corrupt store and an invalid configuration.
@@ -89,7 +93,7 @@ pub(super) async fn run(directory: &ClusterDir, name: &str) -> Result<Exit, CliE
     directory.group_of(&cluster, node).enter().map_err(failed)?;
     let mut terminate = signal(SignalKind::terminate()).map_err(failed)?;
     let mut children = signal(SignalKind::child()).map_err(failed)?;
-    let mut wait = RESTART_DELAYS.0;
+    let mut backoff = RESTART_BACKOFF.start();
     loop {
         let started = tokio::time::Instant::now();
         let mut child = command(directory, &cluster, node)?.spawn().map_err(failed)?;
@@ -103,10 +107,9 @@ pub(super) async fn run(directory: &ClusterDir, name: &str) -> Result<Exit, CliE
             ended = wait_for_exit(&mut child, &mut children) => ended.map_err(failed)?,
         };
         eprintln!("{EXIT_LOG_PREFIX}{} exited: {ended}", node.kind.program());
-        let Some(after) = restart_delay(ended, started.elapsed(), wait) else {
+        let Some(after) = restart_delay(ended, started.elapsed(), &mut backoff) else {
             break;
         };
-        wait = (after * 2).min(RESTART_DELAYS.1);
         tokio::select! {
             biased;
             _ = terminate.recv() => break,
@@ -147,12 +150,15 @@ fn reap(own: Option<u32>) -> bool {
 }
 
 /// Returns the delay before the next start, or `None` if a restart would not help.
-fn restart_delay(ended: ExitStatus, ran: Duration, wait: Duration) -> Option<Duration> {
+fn restart_delay(ended: ExitStatus, ran: Duration, backoff: &mut Backoff) -> Option<Duration> {
     match ended.code() {
         Some(0) => None,
         Some(code) if FATAL_EXIT_CODES.contains(&code) => None,
-        _ if ran >= STABLE_UPTIME => Some(RESTART_DELAYS.0),
-        _ => Some(wait),
+        _ if ran >= STABLE_UPTIME => {
+            backoff.reset();
+            Some(backoff.next_delay())
+        }
+        _ => Some(backoff.next_delay()),
     }
 }
 
@@ -205,17 +211,19 @@ mod tests {
         let (short, long, wait) = (
             Duration::from_millis(5),
             Duration::from_secs(60),
-            Duration::from_secs(1),
+            RESTART_BACKOFF.delay(1),
         );
         for (ended, ran, want) in [
             (exited(0), long, None),
             (exited(65), long, None),
             (exited(78), short, None),
             (exited(70), short, Some(wait)),
-            (exited(74), long, Some(RESTART_DELAYS.0)),
+            (exited(74), long, Some(RESTART_BACKOFF.initial)),
             (ExitStatus::from_raw(9), short, Some(wait)),
         ] {
-            assert_eq!(restart_delay(ended, ran, wait), want, "{ended}");
+            let mut backoff = RESTART_BACKOFF.start();
+            backoff.next_delay();
+            assert_eq!(restart_delay(ended, ran, &mut backoff), want, "{ended}");
         }
     }
 }
