@@ -9,7 +9,6 @@ pub(crate) mod bootstrap;
 pub mod clone_detection;
 pub mod external_signer;
 pub mod import;
-mod limiter;
 pub(crate) mod names;
 mod proof;
 pub mod renewal;
@@ -37,7 +36,6 @@ use crate::keys::key_ring::{KeyRing, KeyRingError, cluster_object_key};
 use crate::queries;
 use crate::status_error::{error_status, format_error_chain, internal};
 
-pub(crate) use limiter::Limiter;
 pub(crate) use service::{EnrollmentService, enrollment_response, request_id};
 pub use trust::roots;
 

@@ -13,6 +13,7 @@ pub mod http_client;
 pub mod locked_memory;
 pub mod logging;
 pub mod net;
+pub mod rate_limit;
 #[cfg(feature = "simulated")]
 pub mod simulated;
 pub mod sync;

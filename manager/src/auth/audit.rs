@@ -12,10 +12,10 @@ use std::net::IpAddr;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use bulkhead_platform::rate_limit::{Rate, TokenBucket};
 use bulkhead_proto::wire::{AuditAction, AuditNote, Change, change::Change as Step};
 use tokio_util::sync::CancellationToken;
 
-use crate::ca::Limiter;
 use crate::ca::clone_detection::{CloneAlarms, CloneReport};
 use crate::context::Context;
 use crate::ticker::Ticker;
@@ -30,7 +30,8 @@ const SUPPRESSION_PERIOD: Duration = Duration::from_secs(600);
 const MAX_DISTINCT_NOTES: usize = 64;
 /// Burst size and refill interval of each table's records on one manager. This allows 288 records a day, so
 /// unauthenticated clients attacking three managers need more than a week to fill the log.
-const RATE_LIMIT: (u32, Duration) = (32, Duration::from_secs(300));
+const RATE_LIMIT: Rate = Rate::events(32, REFILL_INTERVAL);
+const REFILL_INTERVAL: Duration = Duration::from_secs(300);
 /// The actor recorded for unauthenticated clients.
 const ANONYMOUS_ACTOR: &str = "anonymous";
 /// The actor recorded for a summary of several authenticated clients.
@@ -110,7 +111,7 @@ struct NoteTable {
     kinds: VecDeque<AggregatedNote>,
     /// The counter for denials that do not fit into the table.
     overflow: AggregatedNote,
-    budget: Limiter<()>,
+    budget: TokenBucket,
 }
 
 impl NoteTable {
@@ -124,7 +125,7 @@ impl NoteTable {
         Self {
             kinds: VecDeque::new(),
             overflow: AggregatedNote::new(others),
-            budget: Limiter::new(RATE_LIMIT.0, RATE_LIMIT.1),
+            budget: TokenBucket::new(RATE_LIMIT),
         }
     }
 
@@ -141,9 +142,9 @@ impl NoteTable {
     fn take(&mut self, now: Duration) -> Vec<AuditNote> {
         self.kinds.retain(|kind| kind.note.count > 0 || now < kind.due);
         let mut notes = Vec::new();
-        while self.budget.allows((), now) {
+        while self.budget.allows(now) {
             let Some(note) = self.next(now) else { break };
-            self.budget.spend((), now);
+            self.budget.spend(1, now);
             notes.push(note);
         }
         notes
@@ -348,7 +349,7 @@ mod tests {
             (AuditAction::Unlock, "operator/x")
         );
         for n in 1..100 {
-            notes.extend(gathered.take(RATE_LIMIT.1 * n));
+            notes.extend(gathered.take(REFILL_INTERVAL * n));
         }
         let unlocks = notes.iter().filter(|note| note.action() == AuditAction::Unlock);
         assert_eq!(unlocks.count(), 1);

@@ -9,6 +9,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use bulkhead_platform::rate_limit::{KeyedRateLimiter, Rate};
 use bulkhead_proto::NodeId;
 use bulkhead_proto::mutants::{Bug, is_injected};
 use bulkhead_proto::wire::TaskObserved;
@@ -17,16 +18,26 @@ use prost::Message as _;
 /// Burst size per worker. A report has about 200 bytes, or up to 17 KiB when a task starts.
 const BURST_BYTES: u64 = 16 << 20;
 /// Sustained rate per worker. Doubling it fills a disk twice as fast.
-const BYTES_PER_SECOND: u64 = 128 << 10;
+const BYTES_PER_SECOND: u32 = 128 << 10;
 /// Overhead charged per report, in addition to its encoded size.
 const REPORT_OVERHEAD_BYTES: usize = 256;
 /// Overhead charged per commit, because the disk writes whole blocks of the log and of its companion files.
 /// Measured: 128 KiB/s of single reports causes 2 MiB/s of writes.
 const COMMIT_OVERHEAD_BYTES: usize = 32 << 10;
 
-/// Per-worker rate limiter. Stores the monotonic time until which each worker has used up its budget.
-#[derive(Debug, Default)]
-pub(super) struct ReportRateLimiter(BTreeMap<NodeId, Duration>);
+/// The rate limiter for the reports of each worker.
+#[derive(Debug)]
+pub(super) struct ReportRateLimiter(KeyedRateLimiter<NodeId>);
+
+impl Default for ReportRateLimiter {
+    fn default() -> Self {
+        // Workers never share a bucket. Only members of the cluster have sessions, which bounds the keys.
+        Self(KeyedRateLimiter::new(
+            Rate::bytes(BURST_BYTES, BYTES_PER_SECOND),
+            usize::MAX,
+        ))
+    }
+}
 
 impl ReportRateLimiter {
     /// Returns how long a worker must wait before it may commit more reports. Usually zero.
@@ -34,15 +45,12 @@ impl ReportRateLimiter {
         if is_injected(Bug::SkipsReportRateLimit) {
             return Duration::ZERO;
         }
-        let used = self.0.get(&worker).copied().unwrap_or_default();
-        used.saturating_sub(refill_time(BURST_BYTES)).saturating_sub(now)
+        self.0.wait_time(worker, now)
     }
 
     /// Charges `bytes` to a worker's budget. Overspending lengthens the next wait.
     pub(super) fn spend(&mut self, worker: NodeId, bytes: usize, now: Duration) {
-        self.0.retain(|_, used| *used > now);
-        let used = self.0.entry(worker).or_insert(now);
-        *used += refill_time(bytes as u64);
+        self.0.spend(worker, bytes as u64, now);
     }
 
     /// Charges one commit to a worker's budget. Returns `false`, and charges nothing, if the worker must wait.
@@ -53,11 +61,6 @@ impl ReportRateLimiter {
         }
         is_allowed
     }
-}
-
-/// Returns the time needed to refill a budget of `bytes`.
-fn refill_time(bytes: u64) -> Duration {
-    Duration::from_secs(bytes) / u32::try_from(BYTES_PER_SECOND).expect("a small constant")
 }
 
 /// A worker's reports that have not been proposed yet.
@@ -135,7 +138,7 @@ mod tests {
 
     #[test]
     fn flooding_worker_is_limited_without_delaying_others() {
-        let most = usize::try_from(BURST_BYTES + 60 * BYTES_PER_SECOND).expect("it fits");
+        let most = usize::try_from(BURST_BYTES + 60 * u64::from(BYTES_PER_SECOND)).expect("it fits");
         for each in [1_000, 100_000, 4 << 20] {
             let bytes = bytes_per_minute(each);
             assert!((most - each..=most + each).contains(&bytes), "{each}: {bytes}");
@@ -147,7 +150,7 @@ mod tests {
         // Workers whose budget has refilled are removed from the map.
         allowances.spend(OTHER, 1, SECOND);
         allowances.spend(WORKER, 1, SECOND * 10);
-        assert_eq!(allowances.0.len(), 1);
+        assert_eq!(allowances.0.bucket_count(), 1);
     }
 
     #[test]

@@ -1,0 +1,178 @@
+//! Token bucket rate limiting, for one source or for many.
+//!
+//! A bucket stores only the time at which it is full again (the generic cell rate algorithm). Nothing here reads a
+//! clock: every `now` is a reading of the caller's monotonic clock, so that a simulation can control it.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+/// A sustained rate and a burst size.
+#[derive(Debug, Clone, Copy)]
+pub struct Rate {
+    /// Number of tokens that are refilled in each `period`.
+    tokens: u32,
+    period: Duration,
+    /// Number of tokens that may be missing from a bucket before requests have to wait.
+    tolerance: u64,
+}
+
+impl Rate {
+    /// Returns a rate that allows `burst` events at once, and then one per `interval`. An event costs one token.
+    pub const fn events(burst: u32, interval: Duration) -> Self {
+        assert!(burst > 0, "the burst must allow an event");
+        Self {
+            tokens: 1,
+            period: interval,
+            tolerance: burst as u64 - 1,
+        }
+    }
+
+    /// Returns a rate at which a byte costs one token. A request of any size is allowed until more than
+    /// `burst_bytes` are spent; the excess delays the next request.
+    pub const fn bytes(burst_bytes: u64, bytes_per_second: u32) -> Self {
+        assert!(bytes_per_second > 0, "the rate must be positive");
+        Self {
+            tokens: bytes_per_second,
+            period: Duration::from_secs(1),
+            tolerance: burst_bytes,
+        }
+    }
+
+    fn refill_time(self, tokens: u64) -> Duration {
+        let nanos = self.period.as_nanos().saturating_mul(tokens.into()) / u128::from(self.tokens);
+        Duration::from_nanos(u64::try_from(nanos).unwrap_or(u64::MAX))
+    }
+}
+
+/// The rate limiter for one source.
+#[derive(Debug, Clone)]
+pub struct TokenBucket {
+    rate: Rate,
+    full_at: Duration,
+}
+
+impl TokenBucket {
+    /// Creates a full bucket.
+    pub fn new(rate: Rate) -> Self {
+        Self {
+            rate,
+            full_at: Duration::ZERO,
+        }
+    }
+
+    /// Returns the time until the next request is allowed.
+    pub fn wait_time(&self, now: Duration) -> Duration {
+        let tolerance = self.rate.refill_time(self.rate.tolerance);
+        self.full_at.saturating_sub(tolerance).saturating_sub(now)
+    }
+
+    /// Returns whether a request is allowed now, without spending a token.
+    pub fn allows(&self, now: Duration) -> bool {
+        self.wait_time(now).is_zero()
+    }
+
+    /// Spends tokens, even if the bucket has too few. Overspending lengthens the next wait.
+    pub fn spend(&mut self, tokens: u64, now: Duration) {
+        self.full_at = self
+            .full_at
+            .max(now)
+            .saturating_add(self.rate.refill_time(tokens));
+    }
+}
+
+/// A rate limiter with one [`TokenBucket`] per key and bounded memory.
+#[derive(Debug)]
+pub struct KeyedRateLimiter<K> {
+    rate: Rate,
+    max_keys: usize,
+    /// The buckets that are not full. `None` is the key of the overflow bucket.
+    buckets: BTreeMap<Option<K>, TokenBucket>,
+}
+
+impl<K: Ord + Copy> KeyedRateLimiter<K> {
+    /// Creates a limiter. While `max_keys` buckets are in use, all other keys share one overflow bucket.
+    pub fn new(rate: Rate, max_keys: usize) -> Self {
+        Self {
+            rate,
+            max_keys,
+            buckets: BTreeMap::new(),
+        }
+    }
+
+    /// Returns the time until the next request for `key` is allowed.
+    pub fn wait_time(&self, key: K, now: Duration) -> Duration {
+        let bucket = self.buckets.get(&self.bucket_key(key));
+        bucket.map_or(Duration::ZERO, |bucket| bucket.wait_time(now))
+    }
+
+    /// Returns whether a request for `key` is allowed now, without spending a token.
+    pub fn allows(&self, key: K, now: Duration) -> bool {
+        self.wait_time(key, now).is_zero()
+    }
+
+    /// Spends tokens of `key`, as [`TokenBucket::spend`] does, and evicts the buckets that are full again.
+    pub fn spend(&mut self, key: K, tokens: u64, now: Duration) {
+        self.buckets.retain(|_, bucket| bucket.full_at > now);
+        let (key, rate) = (self.bucket_key(key), self.rate);
+        self.buckets
+            .entry(key)
+            .or_insert_with(|| TokenBucket::new(rate))
+            .spend(tokens, now);
+    }
+
+    /// Spends tokens of `key` only if a request is allowed now, and returns whether it was.
+    pub fn try_spend(&mut self, key: K, tokens: u64, now: Duration) -> bool {
+        let is_allowed = self.allows(key, now);
+        if is_allowed {
+            self.spend(key, tokens, now);
+        }
+        is_allowed
+    }
+
+    /// Returns the number of buckets in memory.
+    pub fn bucket_count(&self) -> usize {
+        self.buckets.len()
+    }
+
+    fn bucket_key(&self, key: K) -> Option<K> {
+        (self.buckets.len() < self.max_keys || self.buckets.contains_key(&Some(key))).then_some(key)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const SECOND: Duration = Duration::from_secs(1);
+    const MAX_KEYS: usize = 16;
+
+    #[test]
+    fn spent_burst_is_refilled_over_time() {
+        let mut limiter = KeyedRateLimiter::new(Rate::events(2, SECOND), MAX_KEYS);
+        assert!(limiter.try_spend(1, 1, SECOND));
+        assert!(limiter.try_spend(1, 1, SECOND));
+        assert!(!limiter.try_spend(1, 1, SECOND));
+        assert!(limiter.allows(2, SECOND));
+        assert!(limiter.allows(1, SECOND * 2));
+    }
+
+    #[test]
+    fn overspending_delays_the_next_request() {
+        let mut bucket = TokenBucket::new(Rate::bytes(100, 100));
+        bucket.spend(100, SECOND);
+        assert!(bucket.allows(SECOND));
+        bucket.spend(300, SECOND);
+        assert_eq!(bucket.wait_time(SECOND), SECOND * 3);
+    }
+
+    #[test]
+    fn keys_are_bounded_and_the_rest_share_one_bucket() {
+        let mut limiter = KeyedRateLimiter::new(Rate::events(1, SECOND), MAX_KEYS);
+        (0..MAX_KEYS).for_each(|key| limiter.spend(key, 1, Duration::ZERO));
+        limiter.spend(usize::MAX, 1, Duration::ZERO);
+        assert!(!limiter.allows(usize::MAX - 1, Duration::ZERO));
+        assert_eq!(limiter.bucket_count(), MAX_KEYS + 1);
+        limiter.spend(usize::MAX - 2, 1, SECOND);
+        assert_eq!(limiter.bucket_count(), 1);
+    }
+}
