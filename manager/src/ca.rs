@@ -25,6 +25,7 @@ use bulkhead_identity::x509::csr::PublicKey;
 use bulkhead_identity::x509::template::{CertificateTemplate, TemplateMismatchError};
 use bulkhead_identity::{Certificate, Key, Subject};
 use bulkhead_platform::environment::{SystemEntropy, millis, random};
+use bulkhead_platform::error::error_chain;
 use bulkhead_proto::wire::{Cluster, ExternalSigner, ManagerAddress, Node, NodeKey};
 use bulkhead_proto::{ClusterId, Code, KeyId, NodeId, Role, limits};
 use bulkhead_raft::state::State;
@@ -34,7 +35,7 @@ use self::external_signer::{SignerClient, SignerError};
 use self::trust::SigningRoot;
 use crate::keys::key_ring::{KeyRing, KeyRingError, cluster_object_key};
 use crate::queries;
-use crate::status_error::{error_status, format_error_chain, internal};
+use crate::status_error::{error_status, internal};
 
 pub(crate) use service::{EnrollmentService, enrollment_response, request_id};
 pub use trust::roots;
@@ -284,7 +285,7 @@ pub(crate) fn signing_error_status(what: &'static str, error: &CaError) -> Statu
         CaError::Signer { source, .. } => error_status(
             Code::SignerFailed,
             tonic::Code::Unavailable,
-            format_error_chain(error),
+            error_chain(error),
             source.hint(),
         ),
         other => internal(what, other),

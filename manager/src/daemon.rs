@@ -30,6 +30,7 @@ use bulkhead_identity::enrollment::join::JoinAttempts;
 use bulkhead_identity::key_file::{KeyFile, StoreError};
 use bulkhead_identity::{LocalConnection, listen_local};
 use bulkhead_identity::{UnlockKey, UnlockKeyError};
+use bulkhead_platform::error::error_chain;
 use bulkhead_platform::grpc::SingleMessageLayer;
 use bulkhead_platform::hardening;
 use bulkhead_proto::Role;
@@ -48,7 +49,6 @@ use self::member::Member;
 use self::stage::Stage;
 use self::standby::Standby;
 use self::task_group::TaskGroup;
-use crate::status_error::format_error_chain;
 
 pub use self::environment::{ManagerEnvironment, ReplicaObserver};
 pub use self::error::DaemonError;
@@ -251,7 +251,7 @@ impl ManagerDaemon {
         let member = match self.start(keys).await {
             Err(DaemonError::Replica(lost)) if lost.is_data_loss() => {
                 let keys = KeyFile::open(&self.machine.key_file_path(), lock.as_ref())?;
-                let keys = readmit::readmit(&self.machine, keys, format_error_chain(&lost)).await?;
+                let keys = readmit::readmit(&self.machine, keys, error_chain(&lost)).await?;
                 self.start(keys).await?
             }
             started => started?,
@@ -341,7 +341,7 @@ impl ManagerDaemon {
             StopReason::Recover(order) => {
                 if let Err(error) = recover::rebuild(machine, &order, keys()?).await {
                     tracing::error!(
-                        error = format_error_chain(&error),
+                        error = error_chain(&error),
                         "the recovery failed; this manager keeps its state"
                     );
                 }
@@ -388,7 +388,7 @@ async fn serve_local(
         );
     daemon.work.spawn(async move {
         if let Err(error) = server.await {
-            tracing::error!(error = format_error_chain(&error), "the local server failed");
+            tracing::error!(error = error_chain(&error), "the local server failed");
         }
     });
     while let Some(Some(Ok(connection))) = daemon.stop.run_until_cancelled(incoming.next()).await {

@@ -12,9 +12,10 @@ mod transfer;
 
 use std::collections::BTreeMap;
 use std::path::Path;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
+use bulkhead_platform::sync::lock;
 use bulkhead_proto::wire::peer_client::PeerClient;
 use bulkhead_proto::wire::{Image, ReplicateBlobRequest, ReplicateBlobResponse};
 use bulkhead_proto::{Code, Digest, MemberId};
@@ -194,10 +195,6 @@ async fn copy(blobs: &[Digest], channel: Channel) -> Result<(), Status> {
             .map_err(|_| Status::deadline_exceeded("the copy took too long"))??;
     }
     Ok(())
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Runs blocking work on the blocking thread pool.

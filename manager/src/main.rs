@@ -6,7 +6,7 @@ use std::process::ExitCode;
 use anyhow::Context as _;
 use bulkhead_identity::key_file::ensure_private_dir;
 use bulkhead_manager::daemon::{self, Config, UnattendedJoin};
-use bulkhead_manager::status_error::format_error_chain;
+use bulkhead_platform::error::error_chain;
 use bulkhead_platform::hardening::{self, DaemonKind};
 use bulkhead_platform::logging;
 use bulkhead_proto::Role;
@@ -72,7 +72,7 @@ fn main() -> ExitCode {
         Err(error) => {
             eprintln!(
                 "bulkhead-manager: cannot start: {}",
-                printable(&format_error_chain(&*error))
+                printable(&error_chain(&*error))
             );
             return ExitCode::FAILURE;
         }
@@ -83,7 +83,7 @@ fn main() -> ExitCode {
     match runtime.block_on(daemon::run(config(arguments), stop)) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            eprintln!("bulkhead-manager: {}", printable(&format_error_chain(&error)));
+            eprintln!("bulkhead-manager: {}", printable(&error_chain(&error)));
             ExitCode::from(error.exit_code())
         }
     }

@@ -1,14 +1,9 @@
 //! Helpers that convert errors to the gRPC statuses that a manager returns.
 
+use bulkhead_platform::error::error_chain;
 use bulkhead_proto::Code;
 pub use bulkhead_proto::status_error::{code, error_status};
 use tonic::Status;
-
-/// Formats an error with its chain of causes for the local log. Responses contain less detail.
-pub fn format_error_chain(error: &dyn std::error::Error) -> String {
-    let causes = std::iter::successors(error.source(), |cause| cause.source());
-    causes.fold(error.to_string(), |text, cause| format!("{text}: {cause}"))
-}
 
 /// Returns a `FailedPrecondition` status: the operation is not possible in the current state.
 pub fn failed_precondition(code: Code, message: impl AsRef<str>, hint: impl AsRef<str>) -> Status {
@@ -47,7 +42,7 @@ pub(crate) fn contention_error() -> Status {
 
 /// Logs an internal error, and returns a status without the details, which are of no use to the caller.
 pub fn internal(what: &'static str, error: &dyn std::error::Error) -> Status {
-    tracing::error!(error = format_error_chain(error), "{what}");
+    tracing::error!(error = error_chain(error), "{what}");
     Code::Internal.to_status(
         format!("this manager {what}"),
         "see this manager's log, and try another manager",

@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 use std::fmt::{self, Write as _};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use tokio::time::sleep;
@@ -20,6 +20,7 @@ use tracing_subscriber::util::SubscriberInitExt as _;
 use tracing_subscriber::{EnvFilter, Layer, Registry};
 
 use crate::environment::{Clock, SystemClock};
+use crate::sync::lock;
 
 /// Maximum length of a field. An error with its causes has a few hundred characters.
 const MAX_FIELD_CHARS: usize = 1_024;
@@ -152,7 +153,7 @@ impl LogRateLimiter {
     }
 
     fn kinds(&self) -> MutexGuard<'_, BTreeMap<&'static str, CallSiteCounter>> {
-        self.kinds.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.kinds)
     }
 }
 

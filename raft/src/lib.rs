@@ -21,8 +21,6 @@ mod timing;
 pub mod transport;
 mod type_config;
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
-
 pub use membership::Members;
 pub use replica::{
     FatalError, Leadership, MembershipError, ProposeError, ReadError, ReconcileProgress, Replica,
@@ -34,8 +32,3 @@ pub use type_config::{
     ApplyResponse, Command, Entry, LogId, Member, Membership, SnapshotMeta, StoredMembership, TypeConfig,
     Vote, log_id,
 };
-
-/// Locks a mutex and ignores poisoning, so that one panic does not cause more in readers or cleanup code.
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}

@@ -20,12 +20,12 @@ use std::ops::{Bound, RangeBounds};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 
+use bulkhead_platform::sync::lock;
 use bulkhead_proto::wire::{LogRecord, Watermark};
 use futures::{Stream, StreamExt as _, TryStreamExt as _, future, stream};
 use openraft::storage::{IOFlushed, LogState, RaftLogStorage};
 use openraft::{OptionalSend, RaftLogReader};
 
-use crate::lock;
 use crate::store_config::Store;
 pub use crate::store_config::{Delay, FlushMode, Options};
 use crate::type_config::{Entry, LogId, TypeConfig, Vote};

@@ -13,6 +13,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use bulkhead_platform::sync::lock;
 use bulkhead_proto::limits;
 use bulkhead_proto::timeouts::Timeouts;
 use bulkhead_proto::wire::Outcome;
@@ -33,7 +34,7 @@ use crate::runtime::{Runtime, seeded};
 use crate::state::{CompactedError, Event, State};
 use crate::state_machine::{Raft, SnapshotStore, StateMachine, View};
 use crate::transport::RollbackDetector;
-use crate::{Command, LogId, Member, TypeConfig, lock};
+use crate::{Command, LogId, Member, TypeConfig};
 use bulkhead_platform::environment::random;
 use bulkhead_proto::mutants::{Bug, is_injected};
 

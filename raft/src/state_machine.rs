@@ -8,6 +8,7 @@ use std::io;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 
+use bulkhead_platform::sync::lock;
 use bulkhead_proto::wire::Outcome;
 use futures::{Stream, StreamExt as _};
 use openraft::storage::{ApplyResponder, EntryResponder};
@@ -18,7 +19,7 @@ use crate::runtime::watch::Sender;
 use crate::state::{ApplyResult, Event, EventRing, State};
 use crate::store_config::Store;
 use crate::type_config::SnapshotMeta;
-use crate::{ApplyResponse, Command, LogId, StoredMembership, Timing, TypeConfig, lock};
+use crate::{ApplyResponse, Command, LogId, StoredMembership, Timing, TypeConfig};
 use bulkhead_proto::mutants::{Bug, is_injected};
 
 /// A snapshot: its metadata and the state.

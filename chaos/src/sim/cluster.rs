@@ -5,7 +5,7 @@ use std::pin::pin;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use bulkhead_manager::status_error::format_error_chain;
+use bulkhead_platform::error::error_chain;
 use bulkhead_proto::mutants::{Bug, is_injected};
 use bulkhead_proto::wire::RaftMessage;
 use bulkhead_proto::{ClusterId, Method, NodeId};
@@ -235,7 +235,7 @@ impl Cluster {
         let replica = match gate.clone().hold(Replica::start(parts)).await {
             Ok(replica) => replica,
             Err(error) => {
-                let why = format!("m{id} failed to start: {}", format_error_chain(&error));
+                let why = format!("m{id} failed to start: {}", error_chain(&error));
                 return self.record.violation(Rule::StartsAgain, why);
             }
         };

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use bulkhead_launcher_client::Launcher;
 use bulkhead_manager::daemon::{self as manager, Config as ManagerConfig, ReplicaObserver, UnattendedJoin};
-use bulkhead_manager::status_error::format_error_chain;
+use bulkhead_platform::error::error_chain;
 use bulkhead_proto::limits;
 use bulkhead_proto::wire::{JoinRequest, Role};
 use bulkhead_raft::Replica;
@@ -143,7 +143,7 @@ impl Machine {
             }))),
         };
         let result = manager::run_on(machine, config, CancellationToken::new()).await;
-        result.map_err(|error| format_error_chain(&error))
+        result.map_err(|error| error_chain(&error))
     }
 
     async fn run_worker(&self, seed: u64, managers: &[String]) -> Result<(), String> {

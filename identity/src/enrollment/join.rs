@@ -12,6 +12,7 @@ mod attempts;
 
 use std::time::Duration;
 
+use bulkhead_platform::error::error_chain;
 use bulkhead_proto::code::{Code, HINT_KEY};
 use bulkhead_proto::limits::MAX_CLOCK_SKEW;
 use bulkhead_proto::text::printable;
@@ -433,7 +434,7 @@ impl ProgressReporter {
     async fn report_end(&self, step: &str, detail: &str, error: Option<&JoinError>) {
         let (state, detail) = match error {
             None => (StepState::Done, detail.to_owned()),
-            Some(error) => (StepState::Failed, format_error_chain(error)),
+            Some(error) => (StepState::Failed, error_chain(error)),
         };
         self.report(step, state, detail, error).await;
     }
@@ -450,12 +451,6 @@ impl ProgressReporter {
         };
         let _ = listener.send(progress).await; // the listener may be gone
     }
-}
-
-/// Formats an error with its chain of causes.
-fn format_error_chain(error: &dyn std::error::Error) -> String {
-    let causes = std::iter::successors(error.source(), |cause| cause.source());
-    causes.fold(error.to_string(), |text, cause| format!("{text}: {cause}"))
 }
 
 #[cfg(test)]

@@ -4,9 +4,10 @@
 //! majority of the managers that it knew ([`crate::peers::manager_discovery`]), because one of them may have been removed in the
 //! meantime.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 
+use bulkhead_platform::sync::lock;
 use bulkhead_proto::wire::ManagerAddress;
 use tokio::time::Instant;
 
@@ -115,6 +116,6 @@ impl ManagerDirectory {
     }
 
     fn state(&self) -> MutexGuard<'_, ContactState> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.0)
     }
 }

@@ -9,10 +9,11 @@
 use std::collections::VecDeque;
 use std::fmt;
 use std::net::IpAddr;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bulkhead_platform::rate_limit::{Rate, TokenBucket};
+use bulkhead_platform::sync::lock;
 use bulkhead_proto::wire::{AuditAction, AuditNote, Change, change::Change as Step};
 use tokio_util::sync::CancellationToken;
 
@@ -198,7 +199,7 @@ impl AuditBuffer {
     }
 
     fn lock(&self) -> std::sync::MutexGuard<'_, PendingNotes> {
-        self.pending.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.pending)
     }
 }
 

@@ -14,10 +14,11 @@
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use bulkhead_platform::environment::millis;
+use bulkhead_platform::sync::lock;
 use bulkhead_proto::wire::{CloneAlarm, Node, NodeKey, Role as WireRole, SupersededKey};
 use bulkhead_proto::{Code, KeyId, NodeId, Role, limits};
 use bulkhead_raft::state::{State, replace, unchanged};
@@ -164,7 +165,7 @@ impl CloneAlarms {
     }
 
     fn waiting(&self) -> MutexGuard<'_, BTreeMap<NodeId, CloneReport>> {
-        self.waiting.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.waiting)
     }
 }
 

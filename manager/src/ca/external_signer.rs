@@ -10,21 +10,21 @@ mod tests;
 mod watch;
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use bulkhead_identity::Identity;
 use bulkhead_identity::x509::bundle::{Root, RootError};
 use bulkhead_identity::x509::template::{CertificateTemplate, TemplateMismatchError};
 use bulkhead_platform::environment::{Clock, millis};
+use bulkhead_platform::error::error_chain;
 use bulkhead_platform::external_tls::{TrustAnchor, TrustAnchorError, Url, UrlError};
 use bulkhead_platform::net::dial::DialError;
+use bulkhead_platform::sync::lock;
 use bulkhead_proto::wire::{ExternalSigner, SignerStatus};
 use bulkhead_proto::{KeyId, limits};
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
-
-use crate::status_error::format_error_chain;
 
 pub(crate) use watch::{external_signers, watch};
 
@@ -201,18 +201,15 @@ impl SignerClient {
     fn record_result(&self, root: KeyId, result: &Result<Vec<u8>, SignerError>) {
         match result {
             Err(SignerError::Mismatch(difference)) => {
-                let reason = format_error_chain(difference);
+                let reason = error_chain(difference);
                 tracing::error!(target: "audit", %root, reason, "the external signer returned a certificate that does not match the request");
             }
             Err(error) => {
-                tracing::warn!(%root, error = format_error_chain(error), "the external signer failed to sign")
+                tracing::warn!(%root, error = error_chain(error), "the external signer failed to sign")
             }
             Ok(_) => {}
         }
-        let outcome = result
-            .as_ref()
-            .map(drop)
-            .map_err(|error| format_error_chain(error));
+        let outcome = result.as_ref().map(drop).map_err(|error| error_chain(error));
         self.health()
             .entry(root)
             .or_default()
@@ -225,7 +222,7 @@ impl SignerClient {
 
     /// Locks the health of all signers that have been called.
     fn health(&self) -> MutexGuard<'_, BTreeMap<KeyId, Health>> {
-        self.health.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.health)
     }
 
     /// Returns whether the last request to this root's signer succeeded.

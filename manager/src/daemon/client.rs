@@ -9,6 +9,7 @@ use bulkhead_identity::peers::manager_directory::TrustedManagers;
 use bulkhead_identity::tls::{self, ExpectedServer};
 use bulkhead_identity::{Credentials, Identity, PinnedKeys};
 use bulkhead_platform::environment::Entropy;
+use bulkhead_platform::error::error_chain;
 use bulkhead_proto::NodeId;
 use bulkhead_proto::wire::ManagerAddress;
 use bulkhead_raft::Members;
@@ -17,7 +18,6 @@ use tonic::transport::Channel;
 
 use super::error::MaintenanceError;
 use super::key_store::KeyStore;
-use crate::status_error::format_error_chain;
 
 /// Timeout for a certificate renewal at one manager.
 pub(super) const RENEWAL_TIMEOUT: Duration = Duration::from_secs(15);
@@ -115,10 +115,7 @@ pub(super) async fn reenroll_and_store(
     let _turn = key_store.renewal_lock.lock().await;
     match key_store.renew(request_credentials(&key_store.identity.current(), managers, entropy).await?) {
         Ok(()) => tracing::info!(target: "audit", "this node re-enrolled with its committed key"),
-        Err(error) => tracing::error!(
-            error = format_error_chain(&error),
-            "failed to store the new credentials"
-        ),
+        Err(error) => tracing::error!(error = error_chain(&error), "failed to store the new credentials"),
     }
     Ok(())
 }
@@ -138,7 +135,7 @@ pub(super) async fn request_credentials(
         };
         let message = match &error {
             RenewError::Rpc(status) => status.message().to_owned(),
-            error => format_error_chain(error),
+            error => error_chain(error),
         };
         tracing::debug!(
             manager,

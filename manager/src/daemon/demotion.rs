@@ -12,6 +12,7 @@ use bulkhead_identity::enrollment::reenroll::RenewError;
 use bulkhead_identity::enrollment::renewal::Renewal;
 use bulkhead_identity::key_file::{KeyFile, StoreError};
 use bulkhead_identity::peers::manager_directory::TrustedManagers;
+use bulkhead_platform::error::error_chain;
 use bulkhead_proto::wire::{Availability, Node, Role as WireRole, StandbyHeartbeatRequest};
 
 use super::client::{RENEWAL_TIMEOUT, channels, trusted_targets, try_each};
@@ -19,7 +20,6 @@ use super::error::MaintenanceError;
 use super::member::Member;
 use super::{StopReason, standby, voting};
 use crate::ca;
-use crate::status_error::format_error_chain;
 use crate::ticker::Ticker;
 
 /// Interval between checks for a pending demotion.
@@ -47,7 +47,7 @@ pub(super) async fn follow(member: Arc<Member>) {
         };
         if let Err(error) = done {
             tracing::warn!(
-                error = format_error_chain(&error),
+                error = error_chain(&error),
                 "this manager is being demoted to a standby, but cannot complete that yet"
             );
         }

@@ -7,6 +7,7 @@ use std::time::Duration;
 use bulkhead_identity::enrollment::join::{self, Enrolled, JoinOptions};
 use bulkhead_identity::enrollment::join_token::{JoinToken, TokenFile};
 use bulkhead_identity::key_file::{KeyFile, StandbyRecord};
+use bulkhead_platform::error::error_chain;
 use bulkhead_proto::wire::{JoinProgress, JoinRequest, StepState};
 use bulkhead_proto::{Code, NodeId};
 use tokio::sync::mpsc;
@@ -18,7 +19,7 @@ use super::error::DaemonError;
 use super::local::parse_addresses;
 use super::stage::{Stage, StageGuard};
 use super::{ManagerDaemon, election_timeout, voting};
-use crate::status_error::{format_error_chain, malformed};
+use crate::status_error::malformed;
 
 /// Options for an unattended join.
 #[derive(Debug, Clone)]
@@ -128,7 +129,7 @@ pub(super) async fn join_cluster(
     {
         Some(Ok(enrolled)) => enrolled,
         Some(Err(error)) => {
-            tracing::warn!(error = format_error_chain(&error), "failed to join");
+            tracing::warn!(error = error_chain(&error), "failed to join");
             return false; // dropping `entering` restores the previous stage
         }
         None => return false,
@@ -160,7 +161,7 @@ pub(super) async fn join_cluster(
     match started.await {
         Ok(stage) => entering.done(stage),
         Err(error) => {
-            let mut failed = step("raft", StepState::Failed, &format_error_chain(&error), None);
+            let mut failed = step("raft", StepState::Failed, &error_chain(&error), None);
             tracing::error!(error = failed.detail, "failed to join");
             failed.hint =
                 "fix the error, empty the data directory, and join with a new join token".to_owned();

@@ -1,11 +1,12 @@
 //! The key file and the TLS identity derived from it. Every change is written to disk before it is used.
 
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 
 use bulkhead_identity::enrollment::renewal;
 use bulkhead_identity::key_file::KeyFile;
 use bulkhead_identity::{Bundle, Credentials, CredentialsError, Identity};
+use bulkhead_platform::sync::lock;
 use bulkhead_proto::wire::ManagerAddress;
 
 use super::error::DaemonError;
@@ -85,6 +86,6 @@ impl KeyStore {
     }
 
     fn lock(&self) -> MutexGuard<'_, Arc<KeyFile>> {
-        self.file.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.file)
     }
 }

@@ -6,6 +6,7 @@ use bulkhead_identity::key_file::{KeyFile, StandbyRecord, StoreError};
 use bulkhead_identity::keys::recovery_key::RecoveryKey;
 use bulkhead_identity::x509::csr;
 use bulkhead_identity::{ConnectInfo, Peer, UnlockKey};
+use bulkhead_platform::error::error_chain;
 use bulkhead_proto::timeouts::Timeouts;
 use bulkhead_proto::wire::local_server::{self, LocalServer};
 use bulkhead_proto::wire::{self, JoinProgress, LocalStatus, Phase};
@@ -24,9 +25,7 @@ use super::key_store::KeyStore;
 use super::stage::Stage;
 use super::{ManagerDaemon, StopReason, recover, voting};
 use crate::ca::bootstrap::{FirstOperator, InitOptions};
-use crate::status_error::{
-    denied, error_status, failed_precondition, format_error_chain, internal, invalid, malformed,
-};
+use crate::status_error::{denied, error_status, failed_precondition, internal, invalid, malformed};
 
 /// The local service. The kernel admits only root and the daemon's own user to the socket.
 pub(super) struct LocalService(Arc<ManagerDaemon>);
@@ -106,10 +105,10 @@ impl local_server::Local for LocalService {
             timeouts: Some(timeouts),
         };
         let failed = |error: StartClusterError| {
-            tracing::error!(error = format_error_chain(&error), "failed to create the cluster");
+            tracing::error!(error = error_chain(&error), "failed to create the cluster");
             failed_precondition(
                 Code::CannotListen,
-                format!("failed to create the cluster: {}", format_error_chain(&error)),
+                format!("failed to create the cluster: {}", error_chain(&error)),
                 "fix the error and try again; the failed attempt was cleaned up",
             )
         };
@@ -243,7 +242,7 @@ impl local_server::Local for LocalService {
             return Err(failed_precondition(Code::Invalid, why, "no action is needed"));
         };
         let keys = KeyFile::open(&self.0.machine.key_file_path(), Some(&key)).map_err(|error| {
-            tracing::warn!(target: "audit", actor, reason = format_error_chain(&error), "unlock denied");
+            tracing::warn!(target: "audit", actor, reason = error_chain(&error), "unlock denied");
             unlock_error(&error, key.generation())
         })?;
         let entering = self.0.enter_from(locked)?;
@@ -254,7 +253,7 @@ impl local_server::Local for LocalService {
                 // As with an unlocked start, the daemon exits, and its exit code gives the reason.
                 let why = format!(
                     "the manager was unlocked but failed to start: {}",
-                    format_error_chain(&error)
+                    error_chain(&error)
                 );
                 program.fail(error);
                 error_status(

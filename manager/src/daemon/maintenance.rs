@@ -12,6 +12,7 @@ use bulkhead_identity::UnlockKey;
 use bulkhead_identity::enrollment::renewal::Renewal;
 use bulkhead_identity::key_file::ManagerPart;
 use bulkhead_identity::root_rotation::{RotationAction, next_action};
+use bulkhead_platform::error::error_chain;
 use bulkhead_proto::wire::Cluster;
 use bulkhead_raft::state::Stored;
 use tokio::time::{Instant, timeout};
@@ -21,7 +22,6 @@ use super::error::{DaemonError, MaintenanceError};
 use super::member::Member;
 use crate::ca::{self, trust};
 use crate::keys::autolock;
-use crate::status_error::format_error_chain;
 use crate::ticker::Ticker;
 
 /// Interval for checking certificate expiry and retrying a failed renewal. Polled because the clock may jump.
@@ -77,10 +77,7 @@ async fn renew(member: &Member) -> bool {
     let renewed = renewed.await;
     match &renewed {
         Ok(()) => tracing::info!(target: "audit", node = %member.node, "certificate renewed"),
-        Err(error) => tracing::warn!(
-            error = format_error_chain(error),
-            "failed to renew the certificate"
-        ),
+        Err(error) => tracing::warn!(error = error_chain(error), "failed to renew the certificate"),
     }
     renewed.is_ok()
 }
@@ -108,7 +105,7 @@ pub(super) async fn follow_trust(member: Arc<Member>) {
             member.reenroll_error.send_replace(None);
             if let Err(error) = member.key_store.save_managers(&ca::manager_addresses(&state)) {
                 tracing::warn!(
-                    error = format_error_chain(&error),
+                    error = error_chain(&error),
                     "failed to save the managers' addresses"
                 );
             }
@@ -116,7 +113,7 @@ pub(super) async fn follow_trust(member: Arc<Member>) {
                 match sync_trust(&member, cluster).await {
                     Ok(left) => behind = left,
                     Err(error) => tracing::warn!(
-                        error = format_error_chain(&error),
+                        error = error_chain(&error),
                         "failed to update the roots, certificate or unlock key"
                     ),
                 }
@@ -212,10 +209,9 @@ pub(super) async fn reseal_on_request(member: Arc<Member>) {
                 tracing::info!(target: "audit", requested, "the store was re-encrypted, and all older data was removed");
                 member.update_own_record(|node| node.resealed = requested).await;
             }
-            Some(Ok(Err(error))) => tracing::warn!(
-                error = format_error_chain(&error),
-                "failed to re-encrypt the store"
-            ),
+            Some(Ok(Err(error))) => {
+                tracing::warn!(error = error_chain(&error), "failed to re-encrypt the store")
+            }
             Some(Err(_)) => tracing::info!("the store is not re-encrypted yet"),
         }
     }

@@ -9,6 +9,7 @@ use bulkhead_identity::LocalConnection;
 use bulkhead_identity::key_file::{KeyFile, ManagerPart, StandbyRecord};
 use bulkhead_identity::tls::{self, ExpectedServer};
 use bulkhead_identity::{Certificate, PinnedKeys};
+use bulkhead_platform::error::error_chain;
 use bulkhead_platform::grpc::SingleMessageLayer;
 use bulkhead_platform::net::Listener;
 use bulkhead_proto::wire::Node;
@@ -39,7 +40,6 @@ use crate::auth::authz::{AuthzLayer, KeyState};
 use crate::images::Registry;
 use crate::plan::Step;
 use crate::replication::peers::{Dialer, Peers};
-use crate::status_error::format_error_chain;
 
 /// Time to wait for the log lock. A stopping member holds it briefly, because the log's readers outlive
 /// consensus.
@@ -240,7 +240,7 @@ async fn serve<T>(
         .add_routes(routes);
     let served = server.serve_with_incoming_shutdown(incoming, stop.cancelled_owned());
     if let Err(error) = served.await {
-        tracing::error!(error = format_error_chain(&error), "a server failed");
+        tracing::error!(error = error_chain(&error), "a server failed");
     }
 }
 

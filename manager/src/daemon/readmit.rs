@@ -8,6 +8,7 @@ use bulkhead_identity::key_file::{KeyFile, ManagerPart};
 use bulkhead_identity::peers::manager_discovery::{self, Quorum, select_trusted};
 use bulkhead_identity::{Identity, PinnedKeys, tls};
 use bulkhead_platform::environment::random;
+use bulkhead_platform::error::error_chain;
 use bulkhead_proto::wire::{ReadmitRequest, ReadmitResponse};
 use bulkhead_proto::{Code, Exit, MemberId};
 use bulkhead_raft::Members;
@@ -19,7 +20,7 @@ use super::client::{self, ISOLATION_TIMEOUT, ManagerTarget};
 use super::environment::{ManagerEnvironment, disk_error};
 use super::error::DaemonError;
 use crate::replication::peers;
-use crate::status_error::{self, format_error_chain};
+use crate::status_error::{self};
 
 /// Readmission fails after this long without responses from a majority, so that an operator is alerted.
 /// Responding managers extend the wait, because they may be electing a leader or still consider the old
@@ -158,7 +159,7 @@ async fn send_readmit_request(
     request: &ReadmitRequest,
 ) -> Result<ReadmitResponse, Status> {
     let channel = tls::channel(identity, address, expect.clone());
-    let mut client = peers::client(channel.map_err(|error| Status::unavailable(format_error_chain(&error)))?);
+    let mut client = peers::client(channel.map_err(|error| Status::unavailable(error_chain(&error)))?);
     let response = timeout(RPC_TIMEOUT, client.readmit(request.clone())).await;
     Ok(response
         .map_err(|_| Status::unavailable("no response"))??

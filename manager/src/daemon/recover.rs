@@ -8,6 +8,7 @@
 use std::time::Duration;
 
 use bulkhead_identity::key_file::KeyFile;
+use bulkhead_platform::error::error_chain;
 use bulkhead_proto::Code;
 use bulkhead_proto::wire::RecoverySummary;
 use bulkhead_raft::log_store::OpenError;
@@ -21,7 +22,7 @@ use super::error::StartClusterError;
 use super::member::{LOG_LOCK_RETRY_INTERVAL, LOG_LOCK_TIMEOUT, Member};
 use crate::keys::key_ring::KeyRing;
 use crate::recovery::new_epoch::{self, ForgetNodeError, NewEpochError};
-use crate::status_error::{failed_precondition, format_error_chain};
+use crate::status_error::failed_precondition;
 
 /// Minimum time without a quorum before recovery is allowed. A live quorum is reached within two seconds,
 /// including elections.
@@ -67,8 +68,8 @@ pub(super) fn recovery_error(error: StartClusterError) -> Status {
         }
         _ => (Code::Internal, "see this manager's log"),
     };
-    tracing::error!(error = format_error_chain(&error), "failed to start a new epoch");
-    failed_precondition(code, format_error_chain(&error), hint)
+    tracing::error!(error = error_chain(&error), "failed to start a new epoch");
+    failed_precondition(code, error_chain(&error), hint)
 }
 
 fn plan_recovery(

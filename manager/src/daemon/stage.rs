@@ -2,9 +2,10 @@
 //! standby.
 
 use std::mem::discriminant;
-use std::sync::{Arc, MutexGuard, PoisonError};
+use std::sync::{Arc, MutexGuard};
 
 use bulkhead_identity::key_file::LockedKeyFile;
+use bulkhead_platform::sync::lock;
 use bulkhead_proto::Code;
 use tonic::Status;
 
@@ -55,7 +56,7 @@ impl ManagerDaemon {
     }
 
     pub(super) fn stage_mut(&self) -> MutexGuard<'_, Stage> {
-        self.stage.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.stage)
     }
 
     /// Starts entering a cluster from the empty stage.

@@ -13,6 +13,7 @@ use bulkhead_identity::key_file::{KeyFile, StandbyRecord};
 use bulkhead_identity::peers::manager_directory::ManagerDirectory;
 use bulkhead_identity::root_rotation::{AnnouncedRoots, RotationAction, next_action};
 use bulkhead_identity::{Bundle, UnlockKey};
+use bulkhead_platform::error::error_chain;
 use bulkhead_proto::wire::dispatcher_client::DispatcherClient;
 use bulkhead_proto::wire::{DeregisterRequest, Role, StandbyHeartbeatRequest, StandbyHeartbeatResponse};
 use bulkhead_proto::{KeyId, MemberId, limits};
@@ -25,7 +26,6 @@ use super::client::{self, ISOLATION_TIMEOUT, ManagerTarget, RENEWAL_TIMEOUT, try
 use super::environment::{ManagerEnvironment, disk_error};
 use super::error::{DaemonError, MaintenanceError};
 use super::key_store::KeyStore;
-use crate::status_error::format_error_chain;
 
 /// Timeout for one RPC, after which the next manager is tried.
 const RPC_TIMEOUT: Duration = Duration::from_secs(3);
@@ -86,7 +86,7 @@ impl Standby {
                         Err(error) => {
                             tries_from = now + RETRY_DELAY;
                             tracing::warn!(
-                                error = format_error_chain(&error),
+                                error = error_chain(&error),
                                 "this standby failed to update its roots, renew its certificate, or complete its promotion"
                             );
                         }

@@ -6,7 +6,7 @@
 //! asks the other managers for the current list, and accepts no peer until enough of them have responded. A
 //! new member with an empty state uses the list that it received at admission.
 
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use std::time::Duration;
 
 use bulkhead_identity::peers::manager_discovery::{DiscoveryError, Quorum, query_managers, select_trusted};
@@ -14,6 +14,7 @@ use bulkhead_identity::tls::pinned_keys::has_any_key;
 use bulkhead_identity::{ConnectInfo, Identity, Peer, PinnedKeys};
 use bulkhead_platform::backoff::BackoffPolicy;
 use bulkhead_platform::environment::Clock;
+use bulkhead_platform::sync::lock;
 use bulkhead_proto::mutants::{Bug, is_injected};
 use bulkhead_proto::wire::ManagerAddress;
 use bulkhead_proto::{KeyId, NodeId};
@@ -180,7 +181,7 @@ impl TrustedPeers {
     }
 
     fn lock_discovered(&self) -> MutexGuard<'_, Option<DiscoveredList>> {
-        self.discovered.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.discovered)
     }
 }
 

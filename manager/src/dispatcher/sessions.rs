@@ -3,9 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use std::time::Duration;
 
+use bulkhead_platform::sync::lock;
 use bulkhead_proto::wire::{
     Cluster, HasSessionRequest, LogRequest, LogUp, Managers, Node, Published, Task, Volume,
     session_down::Message as Down,
@@ -89,7 +90,7 @@ pub(super) struct SessionEntry {
 impl SessionEntry {
     /// Records that a message was received from the worker.
     pub(super) fn record_activity(&self) {
-        *locked(&self.link.last_received) = Instant::now();
+        *lock(&self.link.last_received) = Instant::now();
     }
 }
 
@@ -103,7 +104,7 @@ impl Drop for SessionEntry {
             open.remove(&self.node);
             drop(open);
             // The worker can no longer serve these log streams.
-            locked(&self.sessions.0.logs).retain(|_, log| log.node != self.node);
+            lock(&self.sessions.0.logs).retain(|_, log| log.node != self.node);
         }
     }
 }
@@ -140,7 +141,7 @@ impl Sessions {
     pub async fn is_active(&self, node: NodeId) -> bool {
         let started = Instant::now();
         loop {
-            let last_received = self.open().get(&node).map(|link| *locked(&link.last_received));
+            let last_received = self.open().get(&node).map(|link| *lock(&link.last_received));
             let Some(last_received) = last_received else {
                 return false;
             };
@@ -181,7 +182,7 @@ impl Sessions {
         let task = TaskId::try_from(request.task_id.as_slice()).ok()?;
         let (stream, guard) = self.allocate_stream();
         let (parts, receiver) = mpsc::channel(LOG_QUEUE_CAPACITY);
-        match locked(&self.0.logs) {
+        match lock(&self.0.logs) {
             logs if logs.len() >= MAX_LOG_STREAMS => return None,
             mut logs => logs.insert(stream, LogStream { node, task, parts }),
         };
@@ -205,30 +206,30 @@ impl Sessions {
 
     /// Locks the table of execs whose workers have not opened their stream yet.
     pub(super) fn pending_execs(&self) -> MutexGuard<'_, BTreeMap<u64, PendingExec>> {
-        locked(&self.0.execs)
+        lock(&self.0.execs)
     }
 
     /// Returns the task and the reader's channel, if this log stream was requested from this worker.
     pub(super) fn requested_log(&self, node: NodeId, stream: u64) -> Option<(TaskId, mpsc::Sender<LogUp>)> {
-        let logs = locked(&self.0.logs);
+        let logs = lock(&self.0.logs);
         let log = logs.get(&stream).filter(|log| log.node == node)?;
         Some((log.task, log.parts.clone()))
     }
 
     /// Closes a log stream, which signals the end to the reader.
     pub(super) fn close_log(&self, stream: u64) {
-        locked(&self.0.logs).remove(&stream);
+        lock(&self.0.logs).remove(&stream);
     }
 
     /// Returns the manager list and root certificates for workers, or `None` if there are no managers yet.
     pub(super) fn managers(&self) -> Option<Arc<Managers>> {
-        locked(&self.0.managers).clone()
+        lock(&self.0.managers).clone()
     }
 
     /// Returns the published ports list for workers.
     pub(super) fn published(&self, state: &State) -> Arc<Published> {
         let workers = self.open().len();
-        locked(&self.0.published_cache).list(state, workers)
+        lock(&self.0.published_cache).list(state, workers)
     }
 
     /// Follows commits, wakes the affected sessions, and updates the data that all workers receive.
@@ -238,12 +239,12 @@ impl Sessions {
 
     fn follow(&self, state: &State, seen: &State) {
         if state.since(seen).any(|difference| affects_managers(&difference)) {
-            *locked(&self.0.managers) = managers(state).map(Arc::new);
+            *lock(&self.0.managers) = managers(state).map(Arc::new);
         }
         let open = self.open();
         let wake = |node: &NodeId| open.get(node).into_iter().for_each(|link| link.wake.notify_one());
         let mut affected = BTreeSet::new();
-        let mut publishing = locked(&self.0.published_cache);
+        let mut publishing = lock(&self.0.published_cache);
         for difference in state.since(seen) {
             let own = affected_workers(&difference).into_iter();
             own.filter_map(|node| NodeId::try_from(node).ok())
@@ -256,16 +257,12 @@ impl Sessions {
 
     /// Locks the report rate limiter. It outlives sessions, so reconnecting does not reset a worker's budget.
     pub(super) fn rate_limiter(&self) -> MutexGuard<'_, ReportRateLimiter> {
-        locked(&self.0.rate_limiter)
+        lock(&self.0.rate_limiter)
     }
 
     fn open(&self) -> MutexGuard<'_, BTreeMap<NodeId, Arc<SessionLink>>> {
-        locked(&self.0.open)
+        lock(&self.0.open)
     }
-}
-
-fn locked<T>(shared: &Mutex<T>) -> MutexGuard<'_, T> {
-    shared.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 fn managers(state: &State) -> Option<Managers> {

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bulkhead_platform::environment::millis;
+use bulkhead_platform::error::error_chain;
 use bulkhead_proto::wire::Image;
 use bulkhead_proto::{Digest, limits};
 use bulkhead_raft::state::State;
@@ -12,7 +13,6 @@ use tokio_util::sync::CancellationToken;
 
 use super::{Registry, blobs, blocking};
 use crate::context::Context;
-use crate::status_error::format_error_chain;
 use crate::ticker::Ticker;
 
 /// Interval between collections. Short relative to the grace period, and long enough not to keep an idle
@@ -39,10 +39,7 @@ pub(crate) async fn collect_garbage(registry: Registry, context: Arc<Context>, s
         match blocking(move || store.collect(&referenced, before)).await {
             Ok(0) => {}
             Ok(removed) => tracing::info!(removed, "removed blobs that no image refers to"),
-            Err(error) => tracing::warn!(
-                error = format_error_chain(&error),
-                "could not remove unused blobs"
-            ),
+            Err(error) => tracing::warn!(error = error_chain(&error), "could not remove unused blobs"),
         }
     }
 }

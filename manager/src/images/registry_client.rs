@@ -15,6 +15,7 @@ use ::http::{HeaderValue, StatusCode};
 use bulkhead_platform::backoff::BackoffPolicy;
 use bulkhead_platform::external_tls::{TrustAnchor, TrustAnchorError};
 use bulkhead_platform::net::dial::DialError;
+use bulkhead_platform::sync::lock;
 use bulkhead_proto::Digest;
 use bulkhead_proto::text::printable;
 use data_encoding::BASE64;
@@ -23,7 +24,7 @@ use tokio::time::sleep;
 use zeroize::Zeroizing;
 
 use self::http::{HttpUrl, RegistryResponse, RequestOptions};
-use super::{BlobError, ImageError, lock};
+use super::{BlobError, ImageError};
 
 pub(crate) use exchange::{ImageTransfer, TransferProgress};
 

@@ -12,6 +12,7 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
+use bulkhead_platform::sync::lock;
 use bulkhead_proto::{Digest, limits};
 use futures::StreamExt as _;
 use futures::stream::{BoxStream, try_unfold};
@@ -21,7 +22,7 @@ use nix::sys::{stat::futimens, statvfs::statvfs, time::TimeSpec};
 use sha2::{Digest as _, Sha256};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use super::{blocking, lock};
+use super::blocking;
 
 /// Maximum number of blobs received concurrently. Each holds one chunk in memory and loads the disk.
 const MAX_CONCURRENT_RECEIVES: usize = 8;

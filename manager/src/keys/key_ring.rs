@@ -8,11 +8,12 @@
 mod renewal;
 
 use std::collections::btree_map::{BTreeMap, Entry};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use bulkhead_identity::x509::workload::Issuer;
 use bulkhead_platform::environment::{Entropy, EntropyError, random};
 use bulkhead_platform::locked_memory::LockedMemory;
+use bulkhead_platform::sync::lock;
 use bulkhead_proto::wire::{Cluster, Envelope, KeyRingEpoch, Sealed};
 use bulkhead_proto::{ClusterId, NodeId};
 use bulkhead_raft::state::{Key, Stored as _};
@@ -248,7 +249,7 @@ impl KeyRing {
         epoch: u32,
         work: impl FnOnce(&EpochKey) -> T,
     ) -> Result<T, KeyRingError> {
-        let mut opened = self.epoch_keys.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut opened = lock(&self.epoch_keys);
         Ok(work(match opened.entry(epoch) {
             Entry::Occupied(known) => known.into_mut(),
             Entry::Vacant(unknown) => unknown.insert(self.open_envelope(cluster, epoch)?),

@@ -1,10 +1,11 @@
 //! Connections to the other managers: one mTLS connection each, shared by all manager-to-manager RPCs.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use bulkhead_identity::tls::{self, ExpectedServer};
 use bulkhead_identity::{Identity, PinnedKeys};
+use bulkhead_platform::sync::lock;
 use bulkhead_proto::wire::peer_client::PeerClient;
 use bulkhead_proto::{MemberId, limits};
 use bulkhead_raft::transport::{Dial, DialError};
@@ -38,7 +39,7 @@ impl Dialer {
 impl Dial for Dialer {
     /// Returns the channel to a member, creating it on first use.
     fn channel(&self, id: u64, member: &Member) -> Result<Channel, DialError> {
-        let mut channels = self.channels.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut channels = lock(&self.channels);
         let credentials = *self.identity.changed().borrow();
         if let Some((known, of, channel)) = channels.get(&id)
             && (known, *of) == (member, credentials)

@@ -10,8 +10,9 @@ use std::fmt;
 use std::io;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Mutex, MutexGuard, Weak};
 
+use bulkhead_platform::sync::lock;
 use rustix::io::Errno;
 
 use super::{File, FileSystem, Lock, OpenMode};
@@ -149,7 +150,7 @@ impl SimFileSystem {
     }
 
     fn disk(&self) -> MutexGuard<'_, Disk> {
-        self.disk.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.disk)
     }
 
     /// Returns the disk, or an error if this handle's process is dead.

@@ -15,8 +15,8 @@ use super::OpenError;
 use super::disk::OpenSegment;
 use crate::encryption::{Frame, FramePosition, HEADER_BYTES, StorePart};
 use crate::file_system::{File, OpenMode, read_file, replace_file};
-use crate::lock;
 use crate::store_config::Store;
+use bulkhead_platform::sync::lock;
 use bulkhead_proto::mutants::{Bug, is_injected};
 
 pub(super) const STORE: &str = "store";

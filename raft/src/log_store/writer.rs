@@ -11,6 +11,7 @@ use std::sync::mpsc::{SyncSender, sync_channel};
 use std::sync::{Arc, Mutex, MutexGuard, Weak};
 use std::thread::JoinHandle;
 
+use bulkhead_platform::sync::lock;
 use bulkhead_proto::wire::LogRecord;
 use futures::executor::block_on;
 use openraft::storage::IOFlushed;
@@ -24,7 +25,6 @@ use super::view::{Checkpoint, FrameRef, LogView, ReadBudget, entry_size, index_a
 use super::{Delay, DurableWatermark, FlushMode, LogStore, WriteError};
 use crate::encoding::{MalformedError, from_entry, from_id, from_vote, to_entry};
 use crate::encryption::{Frame, StorePart};
-use crate::lock;
 use crate::type_config::{Entry, LogId, TypeConfig};
 use bulkhead_proto::mutants::{Bug, is_injected};
 

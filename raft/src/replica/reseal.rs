@@ -6,11 +6,11 @@ use std::io;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use bulkhead_platform::sync::lock;
 use openraft::async_runtime::WatchReceiver as _;
 use tokio::time::sleep;
 
 use super::{FatalError, Replica};
-use crate::lock;
 use crate::log_store::LogStore;
 
 /// Interval between repeated snapshot and purge triggers, which openraft handles asynchronously.

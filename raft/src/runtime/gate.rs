@@ -3,9 +3,10 @@
 
 use std::future::{Future, poll_fn, ready};
 use std::pin::pin;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::task::{Context, Poll, Waker};
 
+use bulkhead_platform::sync::lock;
 use tokio::task::JoinHandle;
 
 tokio::task_local! {
@@ -25,7 +26,7 @@ struct Inner {
 
 impl Gate {
     fn inner(&self) -> MutexGuard<'_, Inner> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.0)
     }
 
     /// Pauses all tasks behind the gate.

@@ -12,9 +12,10 @@
 //! leader after the removal.
 
 use std::collections::BTreeSet;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use bulkhead_platform::environment::{Clock as _, SystemClock};
+use bulkhead_platform::sync::lock;
 use openraft::raft::{AppendEntriesRequest, TransferLeaderRequest, VoteRequest, VoteResponse};
 use tonic::{Code, Status};
 
@@ -235,7 +236,7 @@ pub(super) struct LogThrottle(Arc<Mutex<BTreeSet<u64>>>);
 impl LogThrottle {
     /// Logs a member's misbehavior, once per member, and returns the error.
     pub(super) fn warn_once(&self, member: u64, reason: InvalidMessageError) -> InvalidMessageError {
-        let mut logged = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut logged = lock(&self.0);
         if reason.is_misbehavior() && logged.len() < MAX_LOGGED_MEMBERS && logged.insert(member) {
             tracing::warn!(
                 target: "audit",

@@ -14,9 +14,10 @@
 //! member that loses its store rejoins with a new id.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::task::{Poll, Waker};
 
+use bulkhead_platform::sync::lock;
 use futures::{Stream, StreamExt as _, stream};
 use openraft::raft::{AppendEntriesRequest, StreamAppendError, StreamAppendResult};
 use tokio::sync::Notify;
@@ -45,7 +46,7 @@ pub(super) struct AcknowledgedEntries(Arc<Mutex<BTreeMap<u64, (Vote, LogId)>>>);
 
 impl AcknowledgedEntries {
     fn newest(&self) -> MutexGuard<'_, BTreeMap<u64, (Vote, LogId)>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.0)
     }
 
     /// Records that a member has `entry` and all earlier entries.
@@ -96,7 +97,7 @@ impl InFlight {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.state)
     }
 
     /// Wraps openraft's stream of appends, and records each one as it is taken.

@@ -14,8 +14,9 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::path::Path;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 
+use bulkhead_platform::sync::lock;
 use bulkhead_proto::wire::{PeerWatermarks, RaftMessage, Watermark, Watermarks};
 use prost::Message as _;
 use ring::hmac;
@@ -334,7 +335,7 @@ impl RollbackDetector {
     }
 
     fn memory(&self) -> MutexGuard<'_, WatermarkTable> {
-        self.0.memory.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.0.memory)
     }
 }
 

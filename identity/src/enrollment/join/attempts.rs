@@ -2,8 +2,9 @@
 //! the same node.
 
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 
+use bulkhead_platform::sync::lock;
 use bulkhead_proto::wire::JoinRequest;
 use bulkhead_proto::{RequestId, Role};
 use prost::Message;
@@ -102,7 +103,7 @@ impl JoinAttempts {
     }
 
     fn last(&self) -> MutexGuard<'_, Option<Attempt>> {
-        self.last.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.last)
     }
 }
 

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use bulkhead_platform::error::error_chain;
 use bulkhead_proto::timeouts::Timeouts;
 use bulkhead_proto::wire::{
     Autolock, Cluster, ExternalSigner, GetUnlockKeyResponse, KeyRingEpoch, RotateRootRequest,
@@ -19,7 +20,7 @@ use crate::ca::rotation::{self, CancelRotationError, NextRoot, RotationOptions};
 use crate::ca::{external_signer, signing_error_status};
 use crate::keys::autolock::{self, AutolockError};
 use crate::keys::key_ring::{KeyRing, KeyRingError};
-use crate::status_error::{failed_precondition, format_error_chain, internal};
+use crate::status_error::{failed_precondition, internal};
 
 /// Returns whether this request was recently applied to the cluster object, whatever has changed it since.
 pub(super) fn is_retry(cluster: &Cluster, request: &[u8]) -> bool {
@@ -225,7 +226,7 @@ pub(super) fn next_root(
 ) -> Result<NextRoot, Status> {
     let rejected = |error: ImportRootError| {
         Code::BadRoot.to_status(
-            format!("the supplied root is rejected: {}", format_error_chain(&error)),
+            format!("the supplied root is rejected: {}", error_chain(&error)),
             error.hint(),
         )
     };
@@ -255,7 +256,7 @@ pub(super) fn next_root(
 
 fn check_signer(signer: &ExternalSigner) -> Result<(), Status> {
     external_signer::check(signer)
-        .map_err(|error| Code::BadField.to_status(format_error_chain(&error), error.hint()))
+        .map_err(|error| Code::BadField.to_status(error_chain(&error), error.hint()))
 }
 
 /// Returns the error for a failure to generate or cross-certify the new root.
@@ -270,7 +271,7 @@ pub(super) fn cross_signing_error(cluster: &Cluster, error: &CaError) -> Status 
         (CaError::Signer { source, .. }, Some(_)) => Code::SignerFailed.to_status(
             format!(
                 "the current root's signer failed to cross-certify the new root: {}",
-                format_error_chain(&**source)
+                error_chain(&**source)
             ),
             "allow it to sign a cross-certificate (docs/reference/external-signer.md); if it is \
              permanently lost, rotate with --compromised: nodes that are down at that time must rejoin",

@@ -1,10 +1,11 @@
 //! Looks up a caller's key in the replicated state, and wakes open streams when the result may have changed.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 
 use bulkhead_identity::x509::bundle::Root;
 use bulkhead_identity::{Certificate, Subject};
+use bulkhead_platform::sync::lock;
 use bulkhead_proto::wire::Node;
 use bulkhead_proto::{KeyId, NodeId};
 use bulkhead_raft::Replica;
@@ -74,7 +75,7 @@ impl KeyRegistry {
             return false;
         };
         let version = cluster.version();
-        let mut known = self.dropped.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut known = lock(&self.dropped);
         if known.0 != version {
             *known = (version, trust::retired_roots(cluster));
         }
@@ -96,7 +97,7 @@ impl KeyRegistry {
     }
 
     fn streams(&self) -> MutexGuard<'_, Streams> {
-        self.streams.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.streams)
     }
 }
 

@@ -1,9 +1,10 @@
 //! Tracks worker heartbeats, both those received by this manager and those reported by other managers.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
+use bulkhead_platform::sync::lock;
 use bulkhead_proto::NodeId;
 
 use crate::controllers::orchestrator::liveness::FailureDetector;
@@ -87,7 +88,7 @@ impl WorkerHeartbeats {
     }
 
     fn inner(&self) -> MutexGuard<'_, Inner> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.0)
     }
 }
 

@@ -4,13 +4,13 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use bulkhead_platform::error::error_chain;
 use tokio_util::sync::CancellationToken;
 
 use crate::ca::Ca;
 use crate::ca::rotation::{self, SignerReadiness};
 use crate::context::Context;
 use crate::keys::{autolock, key_ring};
-use crate::status_error::format_error_chain;
 use crate::ticker::Ticker;
 
 /// Poll interval while idle. Steps that are due run back to back.
@@ -41,7 +41,7 @@ async fn step(context: &Context, ca: &Ca) -> bool {
         Ok(None) => return false,
         Err(error) => {
             tracing::warn!(
-                error = format_error_chain(&error),
+                error = error_chain(&error),
                 "cannot rotate the key ring on this manager"
             );
             return false;

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use ::http::{Method, StatusCode};
 use bulkhead_oci::{Reference, media_type};
+use bulkhead_platform::sync::lock;
 use bulkhead_proto::wire::{Image, PulledBlob};
 use bulkhead_proto::{Digest, limits};
 use futures::{StreamExt as _, TryFutureExt as _, TryStreamExt as _};
@@ -17,7 +18,7 @@ use tokio::time::timeout;
 use super::http::{HttpUrl, RegistryResponse, RequestBody, RequestOptions};
 use super::{MIN_BYTES_PER_SECOND, RemoteError, RemoteRegistry};
 use crate::images::store::IncomingBlob;
-use crate::images::{BlobError, Registry, image, lock};
+use crate::images::{BlobError, Registry, image};
 
 /// The media types in the `Accept` header of a manifest request.
 const ACCEPTED_MANIFEST_TYPES: [&str; 4] = [

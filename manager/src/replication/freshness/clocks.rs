@@ -11,9 +11,10 @@
 //! display.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 
+use bulkhead_platform::sync::lock;
 use bulkhead_proto::{NodeId, limits};
 
 /// Age at which a clock's samples expire. Requests arrive at least once a second.
@@ -156,7 +157,7 @@ impl ClockMonitor {
     }
 
     fn lock(&self) -> MutexGuard<'_, Inner> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.0)
     }
 }
 

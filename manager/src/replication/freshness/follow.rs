@@ -1,9 +1,10 @@
 //! The loop that keeps a replica fresh, and the handle through which other modules check that it is.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use bulkhead_platform::environment::Clock;
+use bulkhead_platform::sync::lock;
 use bulkhead_proto::Code;
 use bulkhead_proto::wire::{ReadIndexRequest, ReadIndexResponse};
 use bulkhead_raft::Replica;
@@ -166,7 +167,7 @@ impl FreshnessMonitor {
 
     /// Locks the freshness state and updates it with the replica's applied index.
     fn state(&self) -> MutexGuard<'_, Freshness> {
-        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut state = lock(&self.state);
         state.record_applied(self.replica.index());
         state
     }
