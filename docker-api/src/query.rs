@@ -1,9 +1,11 @@
-//! The query string of a request: Docker's `filters`, and plain options.
+//! Parses the query string of a request, and applies its `filters` parameter to objects.
 
 use std::collections::BTreeMap;
 
 use bulkhead_proto::policy::unescape;
 use serde_json::Value;
+
+use crate::object::Object;
 
 /// A parsed query string.
 #[derive(Debug, Clone, Default)]
@@ -23,8 +25,10 @@ impl Query {
         let requested = options.get("filters").map_or("", String::as_str);
         let requested: BTreeMap<String, Value> = serde_json::from_str(requested).unwrap_or_default();
         let values = |value: Value| match value {
-            Value::Object(all) => all.keys().cloned().collect(), // {"name": {"web": true}}
-            Value::Array(all) => all.iter().filter_map(Value::as_str).map(String::from).collect(),
+            // The current format: {"name": {"web": true}}
+            Value::Object(set) => set.keys().cloned().collect(),
+            // The legacy format: {"name": ["web"]}
+            Value::Array(list) => list.iter().filter_map(Value::as_str).map(String::from).collect(),
             _ => Vec::new(),
         };
         let filters = requested
@@ -40,12 +44,15 @@ impl Query {
     }
 
     /// Returns whether a boolean option is set to true.
-    pub fn is_on(&self, name: &str) -> bool {
+    pub fn is_enabled(&self, name: &str) -> bool {
         matches!(self.option(name), "1" | "true" | "True")
     }
 
     /// Parses an option as fractional seconds since the Unix epoch, and returns milliseconds.
-    #[allow(clippy::cast_possible_truncation, reason = "a time")]
+    #[allow(
+        clippy::cast_possible_truncation,
+        reason = "the cast saturates, and fractions of a millisecond do not matter"
+    )]
     pub fn time_ms(&self, name: &str) -> Option<i64> {
         Some((self.option(name).parse::<f64>().ok()? * 1_000.0) as i64)
     }
@@ -62,71 +69,56 @@ impl Query {
 
     /// Returns whether `object` matches all filters. An unknown or inapplicable filter matches nothing, so
     /// that no object is listed by mistake.
-    pub fn matches(&self, object: &Value) -> bool {
-        let holds = |(key, values): (&String, &Vec<String>)| {
+    pub fn matches(&self, object: &Object) -> bool {
+        let passes = |(key, values): (&String, &Vec<String>)| {
             values.is_empty() || values.iter().any(|value| matches_filter(object, key, value))
         };
-        self.filters.iter().all(holds)
+        self.filters.iter().all(passes)
     }
 }
 
-fn matches_filter(object: &Value, key: &str, value: &str) -> bool {
-    let starts = |key: &str| object[key].as_str().unwrap_or_default().starts_with(value);
-    let is = |found: &Value| found.as_str().unwrap_or_default() == value;
+fn matches_filter(object: &Object, key: &str, value: &str) -> bool {
+    // A field that this kind of object does not have counts as an empty string.
+    let equals = |field: Option<&str>| field.unwrap_or_default() == value;
+    let has_prefix = |field: Option<&str>| field.unwrap_or_default().starts_with(value);
+    let (task, network, volume) = (object.as_task(), object.as_network(), object.as_volume());
     match key {
-        "id" => id(object).starts_with(value),
-        "name" => name(object).starts_with(value),
-        "label" => {
-            let mut parts = value.splitn(2, '=');
-            let key = parts.next().unwrap_or_default();
-            let found = object["Spec"]["Labels"][key]
-                .as_str()
-                .or(object["Labels"][key].as_str());
-            found.is_some_and(|found| parts.all(|wanted| wanted == found))
+        "id" => object.id().starts_with(value),
+        "name" => object.name().starts_with(value),
+        "label" => match value.split_once('=') {
+            Some((key, expected)) => object.labels().get(key).is_some_and(|actual| actual == expected),
+            None => object.labels().contains_key(value),
+        },
+        "service" => {
+            has_prefix(task.map(|task| &*task.service_id)) || equals(task.map(|task| &*task.service_name))
         }
-        "service" => starts("ServiceID") || is(&object["ServiceName"]),
-        "node" => starts("NodeID"),
-        "desired-state" => is(&object["DesiredState"]),
-        "mode" => object["Spec"]["Mode"].get(capitalize(value)).is_some(),
-        "role" => is(&object["Spec"]["Role"]),
+        "node" => has_prefix(task.map(|task| &*task.node_id)),
+        "desired-state" => equals(task.map(|task| task.desired_state)),
+        "mode" => object.as_service().is_some_and(|service| match value {
+            "replicated" | "Replicated" => service.spec.mode.replicated.is_some(),
+            "global" | "Global" => service.spec.mode.global.is_some(),
+            _ => false,
+        }),
+        "role" => equals(object.as_node().map(|node| node.spec.role)),
         "membership" => value == "accepted",
-        "scope" => is(&object["Scope"]),
-        "driver" => is(&object["Driver"]),
+        "scope" => equals(
+            network
+                .map(|network| network.scope)
+                .or(volume.map(|volume| volume.scope)),
+        ),
+        "driver" => equals(
+            network
+                .map(|network| network.driver)
+                .or(volume.map(|volume| volume.driver)),
+        ),
         "type" => value == "custom",
         "runtime" => value == "container",
-        "reference" => object["RepoTags"]
-            .as_array()
-            .is_some_and(|tags| tags.iter().any(is)),
-        "_up-to-date" => true, // already applied by the caller
+        "reference" => object
+            .as_image()
+            .is_some_and(|image| image.repo_tags.iter().any(|tag| tag == value)),
+        "_up-to-date" => true, // the caller applies this filter, because it needs the list of services
         _ => false,
     }
-}
-
-fn capitalize(word: &str) -> String {
-    let mut letters = word.chars();
-    let first = letters.next().into_iter().flat_map(char::to_uppercase);
-    first.chain(letters).collect()
-}
-
-fn id(object: &Value) -> &str {
-    let id = object.get("ID").or(object.get("Id"));
-    id.and_then(Value::as_str).unwrap_or_default()
-}
-
-fn name(object: &Value) -> &str {
-    let names = ["/Spec/Name", "/Description/Hostname", "/Name"];
-    let name = names.iter().find_map(|at| object.pointer(at)?.as_str());
-    name.unwrap_or_default()
-}
-
-/// Finds an object by id, name or unique id prefix.
-pub fn find_by_selector(all: Vec<Value>, selector: &str) -> Option<Value> {
-    let selector = url_decode(selector);
-    let is_exact = |object: &Value| id(object) == selector || name(object) == selector;
-    let exact = all.iter().position(is_exact);
-    let mut near = (0..all.len()).filter(|at| id(&all[*at]).starts_with(&selector));
-    let at = exact.or_else(|| near.next().filter(|_| near.next().is_none()))?;
-    all.into_iter().nth(at)
 }
 
 /// Decodes percent escapes and `+` in a URL component.
@@ -140,14 +132,23 @@ pub fn url_decode(text: &str) -> String {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
-
     use super::*;
+    use crate::object::find_by_selector;
+    use crate::response::{ReplicatedService, Service};
+
+    fn replicated_service(id: &str, name: &str) -> Object {
+        let mut service = Service::default();
+        service.meta.id = id.into();
+        service.spec.name = name.into();
+        service.spec.labels.insert("a".into(), "b".into());
+        service.spec.mode.replicated = Some(ReplicatedService::default());
+        Object::Service(Box::new(service))
+    }
 
     #[test]
     fn filters_parse_in_current_and_legacy_format() {
-        let web = json!({ "ID": "abcd", "Spec": { "Name": "shop_web", "Labels": { "a": "b" }, "Mode": { "Replicated": {} } } });
-        for (query, wanted) in [
+        let web = replicated_service("abcd", "shop_web");
+        for (query, expected) in [
             ("", true),
             ("filters=%7B%22name%22%3A%7B%22shop%22%3Atrue%7D%7D", true),
             ("filters={\"name\":[\"other\",\"shop_web\"]}&status=true", true),
@@ -160,17 +161,19 @@ mod tests {
             ("filters={\"id\":{\"ab\":true}}", true),
             ("filters={\"colour\":{\"red\":true}}", false),
         ] {
-            assert_eq!(Query::parse(query).matches(&web), wanted, "{query}");
+            assert_eq!(Query::parse(query).matches(&web), expected, "{query}");
         }
-        assert!(Query::parse("status=true").is_on("status"));
-        let all = vec![web, json!({ "ID": "abff" })];
-        assert_eq!(
-            find_by_selector(all.clone(), "ab"),
-            None,
-            "the prefix is ambiguous"
-        );
-        assert!(
-            find_by_selector(all.clone(), "abc").is_some() && find_by_selector(all, "shop_web").is_some()
-        );
+        assert!(Query::parse("status=true").is_enabled("status"));
+    }
+
+    #[test]
+    fn selector_matches_name_or_unique_id_prefix() {
+        let services = [
+            replicated_service("abcd", "shop_web"),
+            replicated_service("abff", "shop_db"),
+        ];
+        assert_eq!(find_by_selector(&services, "ab"), None, "the prefix is ambiguous");
+        assert_eq!(find_by_selector(&services, "abc"), Some(&services[0]));
+        assert_eq!(find_by_selector(&services, "shop_web"), Some(&services[0]));
     }
 }

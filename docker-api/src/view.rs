@@ -1,4 +1,6 @@
-//! Converts cluster objects to the JSON format of the Docker Engine API.
+//! Converts cluster objects to the [response types](crate::response) of the Docker Engine API.
+
+mod spec;
 
 use std::net::Ipv4Addr;
 
@@ -6,30 +8,39 @@ use base64::Engine as _;
 use bulkhead_proto::ids::base32_lower;
 use bulkhead_proto::object::{Stored, current_spec, task_template};
 use bulkhead_proto::wire::{
-    Availability, ClusterStatus, Config, DesiredState, FailureAction, FileOwner, GenericResource,
-    HealthCheck, Image, Label, ListItem, Network, Node, NodeStatus, PublishedPort, Resources,
-    RestartCondition, Secret, Service, ServiceSpec, Task, TaskState, Ulimit, UpdatePolicy, UpdateState,
-    Volume, object::Object as Any,
+    self, Availability, ClusterStatus, DesiredState, Label, ListItem, TaskState, UpdateState,
+    object::Object as StoredObject,
 };
 use prost::Message as _;
-use serde_json::{Value, json};
 
-use crate::VERSION;
+use crate::object::Object;
+use crate::response::{
+    AttachedNetwork, ClusterInfo, ComponentVersion, Config, ConfigSpec, ContainerStatus,
+    DiscreteResourceSpec, DistributionInspect, EmptyObject, Endpoint, EndpointVirtualIp, EngineDescription,
+    GenericResource, ImageSummary, Ipam, Labels, ManagerStatus, Meta, Named, Network, NetworkAttachment,
+    Node, NodeDescription, NodeSpec, NodeStatus, ObjectVersion, OciDescriptor, Platform, Resources, Secret,
+    SecretSpec, Service, ServiceStatus, SwarmInfo, SystemInfo, SystemVersion, Task, TaskStatus, Timestamp,
+    UpdateStatus, Volume,
+};
+use crate::{API_VERSION, STACK_LABEL};
+use spec::service_spec;
 
 const NANOS_PER_MILLI: u64 = 1_000_000;
-/// The label that Docker uses to identify the services of a stack.
-pub const STACK_LABEL: &str = "com.docker.stack.namespace";
+const NANO_CPUS_PER_CPU: u64 = 1_000_000_000;
 
-/// The addresses at which the client can reach services and tasks. A client outside the cluster's networks
-/// has none.
+/// The IP addresses at which the API's client can reach services and tasks.
 pub trait Addresses {
     /// Returns the virtual IP of the named service.
     fn service(&self, name: &str) -> Option<Ipv4Addr>;
-    /// Returns the address of a task.
+    /// Returns the IP address of a task.
     fn task(&self, id: &[u8]) -> Option<Ipv4Addr>;
 }
 
-impl Addresses for () {
+/// The [`Addresses`] of a client outside the cluster's networks, which can reach no service or task.
+#[derive(Debug, Clone, Copy)]
+pub struct NoAddresses;
+
+impl Addresses for NoAddresses {
     fn service(&self, _: &str) -> Option<Ipv4Addr> {
         None
     }
@@ -39,347 +50,175 @@ impl Addresses for () {
     }
 }
 
-/// Formats an id as it is displayed everywhere.
-pub fn id(bytes: &[u8]) -> String {
-    base32_lower().encode(bytes)
-}
-
-/// Formats a timestamp as RFC 3339, or as `null` if it is unset.
-pub fn time(ms: i64) -> Value {
-    match jiff::Timestamp::from_millisecond(ms) {
-        Ok(time) if ms != 0 => time.to_string().into(),
-        _ => Value::Null,
+/// Converts a listed object, or returns `None` if Docker has no equivalent. Only nodes need `status`.
+pub fn object(item: &ListItem, status: &ClusterStatus, addresses: &impl Addresses) -> Option<Object> {
+    match item.object.as_ref()?.object.as_ref()? {
+        StoredObject::Service(_) => Some(Object::Service(Box::new(service(item, addresses)))),
+        StoredObject::Task(_) => Some(Object::Task(Box::new(task(item, addresses)))),
+        // A machine with two roles has two records with the same name, and is listed once.
+        StoredObject::Node(stored) => stored
+            .holds_name()
+            .then(|| Object::Node(Box::new(node(stored, status)))),
+        StoredObject::Network(stored) => Some(Object::Network(network(stored))),
+        // Clients identify secrets and configs by name, and a superseded version no longer owns its name.
+        StoredObject::Secret(stored) => stored
+            .successor
+            .is_empty()
+            .then(|| Object::Secret(secret(stored))),
+        StoredObject::Config(stored) => stored
+            .successor
+            .is_empty()
+            .then(|| Object::Config(config(stored))),
+        StoredObject::Volume(stored) => Some(Object::Volume(volume(stored))),
+        StoredObject::Image(stored) => Some(Object::Image(image(stored))),
+        StoredObject::Cluster(_)
+        | StoredObject::JoinToken(_)
+        | StoredObject::Registry(_)
+        | StoredObject::Grant(_) => None,
     }
 }
 
-/// Adds the keys that most kinds of objects have.
-fn with_meta(of: &impl Stored, mut view: Value) -> Value {
-    let meta = of.meta().cloned().unwrap_or_default();
-    view["ID"] = id(of.id()).into();
-    view["Version"] = json!({ "Index": meta.version });
-    view["CreatedAt"] = time(meta.created_at);
-    view["UpdatedAt"] = time(meta.updated_at);
-    view
-}
-
-fn labels(labels: &[Label], stack: &str) -> Value {
-    let of_stack = Some((STACK_LABEL, stack)).filter(|_| !stack.is_empty());
-    labels
-        .iter()
-        .map(|label| (&*label.key, &*label.value))
-        .chain(of_stack)
-        .collect()
-}
-
 /// Returns the response to `GET /version`.
-pub fn version() -> Value {
+pub fn version() -> SystemVersion {
     let version = env!("CARGO_PKG_VERSION");
-    json!({
-        "Platform": { "Name": "Bulkhead" },
-        "Components": [{ "Name": "Bulkhead", "Version": version }],
-        "Version": version,
-        "ApiVersion": VERSION,
-        "MinAPIVersion": "1.24",
-        "Os": "linux",
-        "Arch": std::env::consts::ARCH,
-    })
+    SystemVersion {
+        platform: named("Bulkhead"),
+        components: vec![ComponentVersion {
+            name: "Bulkhead",
+            version,
+        }],
+        version,
+        api_version: API_VERSION,
+        min_api_version: "1.24",
+        os: "linux",
+        arch: std::env::consts::ARCH,
+    }
 }
 
-/// Returns the response to `GET /info`. `nodes` are in the format of [`node`].
-pub fn info(status: &ClusterStatus, nodes: &[Value]) -> Value {
-    let managers = nodes
-        .iter()
-        .filter(|node| node["Spec"]["Role"] == "manager")
-        .count();
-    let sum = |at: &str| -> u64 { nodes.iter().filter_map(|node| node.pointer(at)?.as_u64()).sum() };
-    json!({
-        "ID": id(&status.cluster_id),
-        "Name": "bulkhead",
-        "ServerVersion": env!("CARGO_PKG_VERSION"),
-        "OperatingSystem": "Bulkhead",
-        "OSType": "linux",
-        "Architecture": std::env::consts::ARCH,
-        "NCPU": sum("/Description/Resources/NanoCPUs") / 1_000_000_000,
-        "MemTotal": sum("/Description/Resources/MemoryBytes"),
-        "Swarm": {
-            "NodeID": id(&status.node_id),
-            "LocalNodeState": "active",
-            "ControlAvailable": true,
-            "Nodes": nodes.len(),
-            "Managers": managers,
-            "Cluster": { "ID": id(&status.cluster_id) },
+/// Returns the response to `GET /info`.
+pub fn info(status: &ClusterStatus, nodes: &[Object]) -> SystemInfo {
+    let nodes = || nodes.iter().filter_map(Object::as_node);
+    let capacities = || nodes().map(|node| &node.description.resources);
+    SystemInfo {
+        id: id(&status.cluster_id),
+        name: "bulkhead",
+        server_version: env!("CARGO_PKG_VERSION"),
+        operating_system: "Bulkhead",
+        os_type: "linux",
+        architecture: std::env::consts::ARCH,
+        ncpu: capacities().map(|capacity| capacity.nano_cpus).sum::<u64>() / NANO_CPUS_PER_CPU,
+        mem_total: capacities().map(|capacity| capacity.memory_bytes).sum(),
+        swarm: SwarmInfo {
+            node_id: id(&status.node_id),
+            local_node_state: "active",
+            control_available: true,
+            nodes: nodes().count(),
+            managers: nodes().filter(|node| node.spec.role == "manager").count(),
+            cluster: ClusterInfo {
+                id: id(&status.cluster_id),
+            },
         },
-    })
+    }
 }
 
-/// Converts a worker or manager.
-fn node(node: &Node, status: &ClusterStatus) -> Value {
+fn node(node: &wire::Node, status: &ClusterStatus) -> Node {
     let description = node.description.clone().unwrap_or_default();
     let member = status
         .members
         .iter()
         .find(|member| [&node.id, &node.companion_id].contains(&&member.node_id));
-    let is_reachable = member.is_some_and(|member| member.reachable);
-    let reachability = if is_reachable { "reachable" } else { "unreachable" };
     let state = match node.status() {
-        NodeStatus::Ready => "ready",
-        NodeStatus::Down | NodeStatus::NotReady => "down",
+        wire::NodeStatus::Ready => "ready",
+        wire::NodeStatus::Down | wire::NodeStatus::NotReady => "down",
         // Managers and standbys do not report a status. Raft members are shown as ready.
-        _ if member.is_some() => "ready",
-        _ => "unknown",
+        wire::NodeStatus::Unspecified | wire::NodeStatus::Unknown if member.is_some() => "ready",
+        wire::NodeStatus::Unspecified | wire::NodeStatus::Unknown => "unknown",
     };
-    let availability = match node.availability() {
-        Availability::Pause => "pause",
-        Availability::Drain => "drain",
-        _ => "active",
-    };
-    let mut view = json!({
-        "Spec": {
-            "Role": if node.machine_role().is_raft_member() { "manager" } else { "worker" },
-            "Availability": availability,
-            "Labels": labels(&node.labels, ""),
-        },
-        "Description": {
-            "Hostname": node.name,
-            "Platform": { "Architecture": description.architecture, "OS": "linux" },
-            "Resources": {
-                "NanoCPUs": description.cpu_millis * NANOS_PER_MILLI,
-                "MemoryBytes": description.memory_bytes,
-                "GenericResources": generic(&description.resources),
+    let host = node
+        .address
+        .rsplit_once(':')
+        .map_or(&*node.address, |(host, _)| host);
+    Node {
+        meta: meta(node),
+        spec: NodeSpec {
+            role: if node.machine_role().is_raft_member() {
+                "manager"
+            } else {
+                "worker"
             },
-            "Engine": { "EngineVersion": description.binary_version },
+            availability: match node.availability() {
+                Availability::Pause => "pause",
+                Availability::Drain => "drain",
+                Availability::Active | Availability::Unspecified => "active",
+            },
+            labels: labels(&node.labels, ""),
         },
-        "Status": {
-            "State": state,
-            "Message": node.status_reason,
-            "Addr": node.address.rsplit_once(':').map_or(&*node.address, |(host, _)| host),
+        description: NodeDescription {
+            hostname: node.name.clone(),
+            platform: Platform {
+                architecture: description.architecture,
+                os: "linux",
+            },
+            resources: Resources {
+                nano_cpus: description.cpu_millis * NANOS_PER_MILLI,
+                memory_bytes: description.memory_bytes,
+                pids: None,
+                generic_resources: Some(generic_resources(&description.resources)),
+            },
+            engine: EngineDescription {
+                engine_version: description.binary_version,
+            },
         },
-    });
-    if let Some(manager) = member {
-        view["ManagerStatus"] =
-            json!({ "Leader": manager.leader, "Reachability": reachability, "Addr": manager.address });
-    }
-    with_meta(node, view)
-}
-
-fn port(port: &PublishedPort) -> Value {
-    json!({
-        "Protocol": port.protocol(),
-        "TargetPort": port.target,
-        "PublishedPort": port.host,
-        "PublishMode": port.docker_mode(),
-    })
-}
-
-fn amounts(amounts: Option<&Resources>) -> Value {
-    let amounts = amounts.copied().unwrap_or_default();
-    json!({
-        "NanoCPUs": amounts.cpu_millis * NANOS_PER_MILLI,
-        "MemoryBytes": amounts.memory_bytes,
-        "Pids": amounts.pids,
-    })
-}
-
-fn generic(resources: &[GenericResource]) -> Value {
-    let one = |resource: &GenericResource| json!({ "DiscreteResourceSpec": { "Kind": resource.name, "Value": resource.amount } });
-    resources.iter().map(one).collect()
-}
-
-fn mounts(spec: &ServiceSpec) -> Value {
-    let volumes = spec.volumes.iter().map(
-        |mount| json!({ "Type": "volume", "Source": mount.source, "Target": mount.path, "ReadOnly": mount.read_only }),
-    );
-    let memory = spec.tmpfs.iter().map(
-        |mount| json!({ "Type": "tmpfs", "Target": mount.path, "TmpfsOptions": { "SizeBytes": mount.size_bytes } }),
-    );
-    let binds = spec.bind_mounts.iter().map(
-        |mount| json!({ "Type": "bind", "Source": mount.source, "Target": mount.path, "ReadOnly": mount.read_only }),
-    );
-    volumes.chain(memory).chain(binds).collect()
-}
-
-fn file(path: &str, name: &str, owner: Option<FileOwner>) -> Value {
-    let owner = owner.unwrap_or(FileOwner {
-        mode: 0o444,
-        ..FileOwner::default()
-    });
-    json!({
-        "Name": if path.is_empty() { name } else { path },
-        "UID": owner.uid.to_string(),
-        "GID": owner.gid.to_string(),
-        "Mode": owner.mode,
-    })
-}
-
-/// Returns the `Test` field of a health check. It is empty for HTTP and TCP checks, which Docker does not
-/// support.
-pub fn health_test(check: &HealthCheck) -> Vec<String> {
-    match (check.none, &check.command[..]) {
-        (true, _) => vec!["NONE".to_owned()],
-        (false, []) => Vec::new(),
-        (false, command) => [&["CMD".to_owned()], command].concat(),
-    }
-}
-
-/// Converts a ulimit value. Docker uses -1 for unlimited.
-pub fn ulimit(limit: u64) -> i64 {
-    i64::try_from(limit).unwrap_or(-1)
-}
-
-fn health(check: &HealthCheck) -> Value {
-    json!({
-        "Test": health_test(check),
-        "Interval": check.interval_ms * NANOS_PER_MILLI,
-        "Timeout": check.timeout_ms * NANOS_PER_MILLI,
-        "StartPeriod": check.start_period_ms * NANOS_PER_MILLI,
-        "StartInterval": check.start_interval_ms * NANOS_PER_MILLI,
-        "Retries": check.retries,
-    })
-}
-
-fn container(spec: &ServiceSpec) -> Value {
-    let secrets = spec.secrets.iter().filter(|secret| secret.tls_port == 0).map(|secret| {
-        json!({ "File": file(&secret.path, &secret.name, secret.owner), "SecretID": id(&secret.secret_id), "SecretName": secret.name })
-    });
-    let configs = spec.configs.iter().map(|config| {
-        json!({ "File": file(&config.path, &config.name, config.owner), "ConfigID": id(&config.config_id), "ConfigName": config.name })
-    });
-    let limit = |entry: &Ulimit| json!({ "Name": entry.name, "Soft": ulimit(entry.soft), "Hard": ulimit(entry.hard) });
-    let mut container = json!({
-        "Image": spec.image_name,
-        "Labels": labels(&[], &spec.stack),
-        "Command": spec.command,
-        "Args": spec.arguments,
-        "Env": spec.environment,
-        "Dir": spec.working_dir,
-        "User": spec.user,
-        "Init": spec.init,
-        "StopGracePeriod": spec.stop_grace_ms * NANOS_PER_MILLI,
-        "Mounts": mounts(spec),
-        "Secrets": secrets.collect::<Vec<_>>(),
-        "Configs": configs.collect::<Vec<_>>(),
-        "Ulimits": spec.ulimits.iter().map(limit).collect::<Value>(),
-        "Sysctls": spec.sysctls.iter().map(|sysctl| (&*sysctl.name, &*sysctl.value)).collect::<Value>(),
-        "CapabilityAdd": spec.capabilities_added,
-        "CapabilityDrop": spec.capabilities_dropped,
-    });
-    if let Some(check) = &spec.health {
-        container["Healthcheck"] = health(check);
-    }
-    if let Some(read_only) = spec.read_only {
-        container["ReadOnly"] = read_only.into();
-    }
-    if spec.stop_signal > 0 {
-        container["StopSignal"] = spec.stop_signal.to_string().into();
-    }
-    container
-}
-
-fn template(spec: &ServiceSpec) -> Value {
-    let restart = spec.restart.unwrap_or_default();
-    let condition = match restart.condition() {
-        RestartCondition::None => "none",
-        RestartCondition::OnFailure => "on-failure",
-        _ => "any",
-    };
-    let network = |member: &bulkhead_proto::wire::NetworkMember| json!({ "Target": id(&member.network_id), "Aliases": member.aliases });
-    let mut reserved = amounts(spec.reservation.as_ref());
-    reserved["GenericResources"] = generic(&spec.resources);
-    json!({
-        "ContainerSpec": container(spec),
-        "Resources": { "Limits": amounts(spec.limit.as_ref()), "Reservations": reserved },
-        "RestartPolicy": { "Condition": condition, "Delay": restart.delay_ms * NANOS_PER_MILLI, "MaxAttempts": restart.max_attempts },
-        "Placement": {
-            "Constraints": spec.constraints.iter().map(bulkhead_proto::constraint::text).collect::<Vec<_>>(),
-            "MaxReplicas": spec.max_replicas_per_node,
+        status: NodeStatus {
+            state,
+            message: node.status_reason.clone(),
+            addr: host.to_owned(),
         },
-        "Networks": spec.networks.iter().map(network).collect::<Vec<_>>(),
-        "ForceUpdate": spec.force_update,
-        "Runtime": "container",
-    })
+        manager_status: member.map(|member| ManagerStatus {
+            leader: member.leader,
+            reachability: if member.reachable {
+                "reachable"
+            } else {
+                "unreachable"
+            },
+            addr: member.address.clone(),
+        }),
+    }
 }
 
-/// Hashes the parts of a spec that affect its tasks. Specs with the same hash create the same tasks.
-fn task_spec_hash(spec: &ServiceSpec) -> u64 {
-    // FNV-1a, truncated to the 53 bits that every JSON parser can represent.
-    let bytes = task_template(spec).encode_to_vec();
-    let hash = bytes.iter().fold(0xcbf2_9ce4_8422_2325_u64, |hash, byte| {
-        (hash ^ u64::from(*byte)).wrapping_mul(0x0100_0000_01b3)
-    });
-    hash >> 11
-}
-
-/// Returns whether a task matches its service's current spec.
-pub(crate) fn is_up_to_date(task: &Value, services: &[Value]) -> bool {
-    let service = services
-        .iter()
-        .find(|candidate| candidate["ID"] == task["ServiceID"]);
-    service.is_some_and(|service| service["SpecVersion"] == task["SpecVersion"])
-}
-
-/// Converts an update or rollback policy.
-fn policy(update: &UpdatePolicy) -> Value {
-    json!({
-        "Parallelism": update.parallelism,
-        "Delay": update.delay_ms * NANOS_PER_MILLI,
-        "Monitor": update.monitor_ms * NANOS_PER_MILLI,
-        "FailureAction": match update.failure_action() {
-            FailureAction::Continue => "continue",
-            FailureAction::Rollback => "rollback",
-            _ => "pause",
-        },
-        "MaxFailureRatio": f64::from(update.max_failure_permille) / 1_000.0,
-        "Order": if update.start_first { "start-first" } else { "stop-first" },
-    })
-}
-
-/// Converts a listed object, or returns `None` if Docker has no equivalent. `addresses` are those that the
-/// client can reach, and `status` is used for nodes.
-pub fn object(listed: &ListItem, status: &ClusterStatus, addresses: &impl Addresses) -> Option<Value> {
-    Some(match listed.object.as_ref()?.object.as_ref()? {
-        Any::Service(_) => service(listed, addresses),
-        Any::Task(_) => task(listed, addresses),
-        Any::Node(stored) if stored.holds_name() => node(stored, status),
-        Any::Network(stored) => network(stored),
-        // Clients identify secrets and configs by name, and a superseded version no longer owns its name.
-        Any::Secret(stored) if stored.successor.is_empty() => secret(stored),
-        Any::Config(stored) if stored.successor.is_empty() => config(stored),
-        Any::Volume(stored) => volume(stored),
-        Any::Image(stored) => image(stored),
-        _ => return None,
-    })
-}
-
-/// Converts a service. `reachable` provides the address at which the client can reach it.
-pub fn service(summary: &ListItem, reachable: &impl Addresses) -> Value {
-    let service = summary.of::<Service>().cloned().unwrap_or_default();
+/// Converts a service, including the virtual IP at which the client can reach it.
+pub fn service(item: &ListItem, addresses: &impl Addresses) -> Service {
+    let service = item.of::<wire::Service>().cloned().unwrap_or_default();
     let spec = current_spec(&service).cloned().unwrap_or_default();
-    let ports: Vec<Value> = spec.ports.iter().map(port).collect();
-    let address = reachable.service(&spec.name);
-    let addresses = spec.networks.iter().filter_map(|member| {
-        Some(json!({ "NetworkID": id(&member.network_id), "Addr": format!("{}/32", address?) }))
+    let docker_spec = service_spec(&spec);
+    let address = addresses.service(&spec.name);
+    let virtual_ips = spec.networks.iter().filter_map(|network| {
+        Some(EndpointVirtualIp {
+            network_id: id(&network.network_id),
+            addr: format!("{}/32", address?),
+        })
     });
-    let mode = match spec.global {
-        true => json!({ "Global": {} }),
-        false => json!({ "Replicated": { "Replicas": spec.replicas } }),
-    };
-    let mut view = json!({
-        "Spec": {
-            "Name": spec.name,
-            "Labels": labels(&spec.labels, &spec.stack),
-            "TaskTemplate": template(&spec),
-            "Mode": mode,
-            "UpdateConfig": policy(&spec.update.unwrap_or_default()),
-            "RollbackConfig": spec.rollback.as_ref().map(policy),
-            "EndpointSpec": { "Mode": "vip", "Ports": ports },
+    Service {
+        meta: meta(&service),
+        endpoint: Endpoint {
+            spec: docker_spec.endpoint_spec.clone(),
+            ports: docker_spec.endpoint_spec.ports.clone(),
+            virtual_ips: virtual_ips.collect(),
         },
-        "Endpoint": { "Spec": { "Mode": "vip", "Ports": ports }, "Ports": ports, "VirtualIPs": addresses.collect::<Value>() },
-        "SpecVersion": { "Index": task_spec_hash(&spec) },
-        "ServiceStatus": { "RunningTasks": summary.running, "DesiredTasks": summary.desired, "CompletedTasks": 0 },
-    });
-    let update = service.update.clone().unwrap_or_default();
+        spec: docker_spec,
+        spec_version: spec_version(&spec),
+        service_status: ServiceStatus {
+            running_tasks: item.running,
+            desired_tasks: item.desired,
+            completed_tasks: 0,
+        },
+        update_status: service.update.as_ref().and_then(update_status),
+    }
+}
+
+fn update_status(update: &wire::UpdateStatus) -> Option<UpdateStatus> {
     let state = match update.state() {
-        UpdateState::Unspecified => return with_meta(&service, view),
+        UpdateState::Unspecified => return None,
         UpdateState::Updating if update.is_rollback => "rollback_started",
         UpdateState::Updating => "updating",
         UpdateState::Paused if update.is_rollback => "rollback_paused",
@@ -387,124 +226,225 @@ pub fn service(summary: &ListItem, reachable: &impl Addresses) -> Value {
         UpdateState::Completed => "completed",
         UpdateState::RolledBack => "rollback_completed",
     };
-    view["UpdateStatus"] =
-        json!({ "State": state, "StartedAt": time(update.since), "Message": update.message });
-    with_meta(&service, view)
+    Some(UpdateStatus {
+        state,
+        started_at: time(update.since),
+        message: update.message.clone(),
+    })
 }
 
-/// Converts a task, including the address at which the client can reach it.
-fn task(summary: &ListItem, addresses: &impl Addresses) -> Value {
-    let task = summary.of::<Task>().cloned().unwrap_or_default();
+/// Hashes the parts of a spec that affect its tasks. Specs with the same hash create the same tasks.
+fn spec_version(spec: &wire::ServiceSpec) -> ObjectVersion {
+    // FNV-1a, truncated to the 53 bits that every JSON parser can represent.
+    let bytes = task_template(spec).encode_to_vec();
+    let hash = bytes.iter().fold(0xcbf2_9ce4_8422_2325_u64, |hash, byte| {
+        (hash ^ u64::from(*byte)).wrapping_mul(0x0100_0000_01b3)
+    });
+    ObjectVersion { index: hash >> 11 }
+}
+
+/// Converts a task, including the IP address at which the client can reach it.
+fn task(item: &ListItem, addresses: &impl Addresses) -> Task {
+    let task = item.of::<wire::Task>().cloned().unwrap_or_default();
     let status = task.status.clone().unwrap_or_default();
+    let spec = item.spec.clone().unwrap_or_default();
+    let docker_spec = service_spec(&spec);
     let state = match status.state() {
         TaskState::Unspecified => "pending".to_owned(),
         TaskState::Lost => "orphaned".to_owned(),
         state => state.as_str_name().replace("TASK_STATE_", "").to_lowercase(),
     };
-    let desired = match task.desired() {
-        DesiredState::Remove => "remove",
-        DesiredState::Shutdown => "shutdown",
-        DesiredState::Ready => "ready",
-        _ => "running",
-    };
-    let spec = summary.spec.clone().unwrap_or_default();
     let error = match status.state() {
-        // The task stopped as requested.
+        // The task exited successfully or was stopped on request.
         TaskState::Shutdown | TaskState::Complete => String::new(),
         _ if status.message.is_empty() => task.pending_reasons.join("; "),
         _ => status.message.clone(),
     };
-    let ended = status.state() >= TaskState::Complete;
-    let address = addresses.task(&task.id).filter(|_| !ended);
-    let networks = spec.networks.iter().filter_map(|member| {
-        let network = json!({ "ID": id(&member.network_id), "Spec": { "Name": member.name }, "DriverState": { "Name": "overlay" } });
-        Some(json!({ "Network": network, "Addresses": [format!("{}/32", address?)] }))
+    let is_terminal = status.state() >= TaskState::Complete;
+    let address = addresses.task(&task.id).filter(|_| !is_terminal);
+    let attachments = spec.networks.iter().filter_map(|network| {
+        Some(NetworkAttachment {
+            addresses: vec![format!("{}/32", address?)],
+            network: AttachedNetwork {
+                id: id(&network.network_id),
+                spec: named(&network.name),
+                driver_state: named("overlay"),
+            },
+        })
     });
-    let view = json!({
-        "Labels": labels(&spec.labels, &spec.stack),
-        "Spec": template(&spec),
-        "ServiceID": id(&task.service_id),
-        "ServiceName": summary.service_name,
-        "Slot": if spec.global { 0 } else { task.slot },
-        "NodeID": id(&task.node_id),
-        "Status": {
-            "Timestamp": time(status.at),
-            "State": state,
-            "Message": if ended { "ended" } else { &state },
-            "Err": error,
-            "ContainerStatus": { "ContainerID": id(&task.id), "PID": status.pid, "ExitCode": status.exit_code.unwrap_or(0) },
-            "PortStatus": {},
+    Task {
+        meta: meta(&task),
+        labels: docker_spec.labels,
+        spec: docker_spec.task_template,
+        service_id: id(&task.service_id),
+        service_name: item.service_name.clone(),
+        slot: if spec.global { 0 } else { task.slot },
+        node_id: id(&task.node_id),
+        status: TaskStatus {
+            timestamp: time(status.at),
+            message: if is_terminal {
+                "ended".to_owned()
+            } else {
+                state.clone()
+            },
+            state,
+            err: error,
+            container_status: ContainerStatus {
+                container_id: id(&task.id),
+                pid: status.pid,
+                exit_code: status.exit_code.unwrap_or(0),
+            },
+            port_status: EmptyObject {},
         },
-        "DesiredState": desired,
-        "NetworksAttachments": networks.collect::<Value>(),
-        "SpecVersion": { "Index": task_spec_hash(&spec) },
-    });
-    with_meta(&task, view)
+        desired_state: match task.desired() {
+            DesiredState::Remove => "remove",
+            DesiredState::Shutdown => "shutdown",
+            DesiredState::Ready => "ready",
+            DesiredState::Running | DesiredState::Unspecified => "running",
+        },
+        networks_attachments: attachments.collect(),
+        spec_version: spec_version(&spec),
+    }
 }
 
-/// Converts a network.
-fn network(network: &Network) -> Value {
-    let meta = network.meta.clone().unwrap_or_default();
-    json!({
-        "Name": network.name,
-        "Id": id(&network.id),
-        "Created": time(meta.created_at),
-        "Scope": "swarm",
-        "Driver": "overlay",
-        "EnableIPv6": true,
-        "IPAM": { "Driver": "default", "Config": [] },
-        "Internal": true,
-        "Attachable": false,
-        "Ingress": false,
-        "Containers": {},
-        "Options": { "encrypted": "" },
-        "Labels": labels(&network.labels, &network.stack),
-    })
+fn network(network: &wire::Network) -> Network {
+    Network {
+        name: network.name.clone(),
+        id: id(&network.id),
+        created: meta(network).created_at,
+        scope: "swarm",
+        driver: "overlay",
+        enable_ipv6: true,
+        ipam: Ipam {
+            driver: "default",
+            config: Vec::new(),
+        },
+        internal: true,
+        attachable: false,
+        ingress: false,
+        containers: EmptyObject {},
+        options: [("encrypted", "")].into(),
+        labels: labels(&network.labels, &network.stack),
+    }
 }
 
-/// Converts a secret, without its value.
-fn secret(secret: &Secret) -> Value {
-    let spec = json!({ "Name": secret.name, "Labels": labels(&secret.labels, "") });
-    with_meta(secret, json!({ "Spec": spec }))
+fn secret(secret: &wire::Secret) -> Secret {
+    Secret {
+        meta: meta(secret),
+        spec: SecretSpec {
+            name: secret.name.clone(),
+            labels: labels(&secret.labels, ""),
+        },
+    }
 }
 
-/// Converts a config, including its content if the message has it.
-pub fn config(config: &Config) -> Value {
-    let data = base64::engine::general_purpose::STANDARD.encode(&config.value);
-    let spec = json!({ "Name": config.name, "Labels": labels(&config.labels, ""), "Data": data });
-    with_meta(config, json!({ "Spec": spec }))
+/// Converts a config. The managers leave out its content in lists.
+pub fn config(config: &wire::Config) -> Config {
+    Config {
+        meta: meta(config),
+        spec: ConfigSpec {
+            name: config.name.clone(),
+            labels: labels(&config.labels, ""),
+            data: base64::engine::general_purpose::STANDARD.encode(&config.value),
+        },
+    }
 }
 
-/// Converts a volume. Docker identifies volumes by name only.
-pub fn volume(volume: &Volume) -> Value {
-    let created = volume.meta.as_ref().map_or(0, |meta| meta.created_at);
-    json!({
-        "Name": volume.name,
-        "Driver": "local",
-        "Scope": "global",
-        "Mountpoint": "",
-        "Options": {},
-        "Labels": labels(&volume.labels, ""),
-        "CreatedAt": time(created),
-    })
+/// Converts a volume.
+pub fn volume(volume: &wire::Volume) -> Volume {
+    Volume {
+        name: volume.name.clone(),
+        driver: "local",
+        scope: "global",
+        mountpoint: "",
+        options: EmptyObject {},
+        labels: labels(&volume.labels, ""),
+        created_at: meta(volume).created_at,
+    }
 }
 
-/// Converts an image.
-fn image(image: &Image) -> Value {
-    let digest = image.manifest_digest.iter().map(|byte| format!("{byte:02x}"));
-    let digest: String = digest.collect();
-    let created = image.meta.as_ref().map_or(0, |meta| meta.created_at);
+fn image(image: &wire::Image) -> ImageSummary {
+    let digest = manifest_digest(image);
+    let created_ms = image.meta.as_ref().map_or(0, |meta| meta.created_at);
     let repository = image.name.rsplit_once(':').map_or(&*image.name, |(name, _)| name);
-    json!({
-        "Id": format!("sha256:{digest}"),
-        "RepoTags": [image.name],
-        "RepoDigests": [format!("{repository}@sha256:{digest}")],
-        "Created": created / 1_000,
-        "Size": image.size,
-        "SharedSize": -1,
-        "VirtualSize": image.size,
-        "Containers": -1,
-        "ParentId": "",
-        "Labels": {},
-    })
+    ImageSummary {
+        repo_tags: vec![image.name.clone()],
+        repo_digests: vec![format!("{repository}@{digest}")],
+        id: digest,
+        created: created_ms / 1_000,
+        size: image.size,
+        shared_size: -1,
+        virtual_size: image.size,
+        containers: -1,
+        parent_id: "",
+        labels: Labels::new(),
+    }
+}
+
+/// Returns the response to `GET /distribution/{name}/json`. `media_type` is that of the image's manifest.
+pub fn distribution(image: &wire::Image, media_type: &'static str) -> DistributionInspect {
+    DistributionInspect {
+        descriptor: OciDescriptor {
+            media_type,
+            digest: manifest_digest(image),
+            size: image.manifest_size,
+        },
+        platforms: Vec::new(),
+    }
+}
+
+fn manifest_digest(image: &wire::Image) -> String {
+    let hex: String = image
+        .manifest_digest
+        .iter()
+        .map(|byte| format!("{byte:02x}"))
+        .collect();
+    format!("sha256:{hex}")
+}
+
+/// Formats an ID in lowercase base32, as the CLI does.
+pub fn id(bytes: &[u8]) -> String {
+    base32_lower().encode(bytes)
+}
+
+/// Formats milliseconds since the Unix epoch as RFC 3339. Returns `None` if the time is 0 or out of range.
+pub fn time(ms: i64) -> Option<Timestamp> {
+    let time = jiff::Timestamp::from_millisecond(ms).ok()?;
+    (ms != 0).then(|| time.to_string())
+}
+
+fn meta(object: &impl Stored) -> Meta {
+    let meta = object.meta().cloned().unwrap_or_default();
+    Meta {
+        id: id(object.id()),
+        version: ObjectVersion { index: meta.version },
+        created_at: time(meta.created_at),
+        updated_at: time(meta.updated_at),
+    }
+}
+
+/// Converts labels, and adds Docker's stack label unless `stack` is empty.
+fn labels(labels: &[Label], stack: &str) -> Labels {
+    let stack_label = (!stack.is_empty()).then(|| (STACK_LABEL.to_owned(), stack.to_owned()));
+    labels
+        .iter()
+        .map(|Label { key, value }| (key.clone(), value.clone()))
+        .chain(stack_label)
+        .collect()
+}
+
+fn generic_resources(resources: &[wire::GenericResource]) -> Vec<GenericResource> {
+    let convert = |wire::GenericResource { name, amount }: &wire::GenericResource| GenericResource {
+        discrete_resource_spec: DiscreteResourceSpec {
+            kind: name.clone(),
+            value: *amount,
+        },
+    };
+    resources.iter().map(convert).collect()
+}
+
+fn named(name: &str) -> Named {
+    Named {
+        name: name.to_owned(),
+    }
 }

@@ -1,7 +1,7 @@
-//! `api docker`: serves a part of Docker's API on a local socket. Tools can read the cluster through it, and
-//! change the cluster if `--allow-changes` is given.
+//! The `api docker` command, which serves the Swarm subset of the Docker Engine API on a Unix socket.
 //!
-//! A request that cannot be served accurately gets an error that explains why.
+//! Docker's tools can read the cluster through the socket, and change it if `--allow-changes` is given. This
+//! module sends the requests to the managers; `bulkhead_docker_api` converts between the two formats.
 
 mod change;
 mod events;
@@ -12,8 +12,10 @@ use std::fs::Permissions;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 
+use bulkhead_docker_api::response::{DistributionInspect, SystemInfo};
+use bulkhead_docker_api::view::NoAddresses;
 use bulkhead_docker_api::{
-    ApiError, Body, ClusterReader, Query, find_by_selector, handle_get, json_body, kind_for_segment,
+    ApiError, Body, ClusterReader, Object, Query, find_by_selector, handle_get, json_body, kind_for_segment,
     path_segments, serve, url_decode, view,
 };
 use bulkhead_proto::wire::{ClusterStatus, Image, Kind, ListRequest};
@@ -24,7 +26,6 @@ use http::{Method, Request, StatusCode};
 use http_body::Frame;
 use http_body_util::{BodyExt as _, Full, StreamBody};
 use hyper::body::Incoming;
-use serde_json::{Value, json};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::Mutex;
@@ -52,11 +53,11 @@ pub(crate) enum ApiCommand {
     },
 }
 
-pub(crate) async fn run(verb: ApiCommand, app: &mut App<'_>) -> Result<Exit, CliError> {
+pub(crate) async fn run(command: ApiCommand, app: &mut App<'_>) -> Result<Exit, CliError> {
     let ApiCommand::Docker {
         listen,
         allow_changes,
-    } = verb;
+    } = command;
     app.connect()?.status().await?;
     let listener = bind(&listen).await?;
     app.info(&format!("export DOCKER_HOST=unix://{}", listen.display()));
@@ -65,7 +66,7 @@ pub(crate) async fn run(verb: ApiCommand, app: &mut App<'_>) -> Result<Exit, Cli
         CliError::new(Code::Internal, "signals", error.to_string(), help)
     })?;
     let mut clients = FuturesUnordered::new();
-    let ended = loop {
+    let exit = loop {
         tokio::select! {
             _ = tokio::signal::ctrl_c() => break Exit::Interrupted,
             _ = terminated.recv() => break Exit::Done,
@@ -74,40 +75,40 @@ pub(crate) async fn run(verb: ApiCommand, app: &mut App<'_>) -> Result<Exit, Cli
                 Ok((client, _)) => match app.connect() {
                     Ok(connection) => clients.push(serve_client(client, OperatorBackend {
                         connection: Mutex::new(connection),
-                        may_change: allow_changes,
+                        allow_changes,
                     })),
-                    Err(refusal) => app.info(&refusal.to_string()),
+                    Err(error) => app.info(&error.to_string()),
                 },
                 Err(error) => tracing::debug!(%error, "failed to accept a client"),
             },
         }
     };
     let _ = std::fs::remove_file(&listen); // it may have been removed already
-    Ok(ended)
+    Ok(exit)
 }
 
-/// Binds a socket that only this user can open, replacing a stale one.
+/// Binds a socket that only this user can open, replacing a stale socket at that path.
 async fn bind(path: &Path) -> Result<UnixListener, CliError> {
-    let refuse = |why: String| {
+    let bind_error = |message: String| {
         let help = "choose another path in a directory that you own";
-        CliError::new(Code::BadField, path.display().to_string(), why, help)
+        CliError::new(Code::BadField, path.display().to_string(), message, help)
     };
     let in_use = UnixStream::connect(path).await.is_ok();
     // Never replace a file that is not a socket.
     if in_use || (path.exists() && !is_socket(path)) {
-        return Err(refuse("the path is in use".to_owned()));
+        return Err(bind_error("the path is in use".to_owned()));
     }
     // Set the permissions before the socket becomes visible to other users.
-    let make = || {
-        let beside = path.parent().filter(|parent| *parent != Path::new(""));
-        let directory = tempfile::tempdir_in(beside.unwrap_or(Path::new(".")))?;
-        let hidden = directory.path().join("s");
-        let listener = UnixListener::bind(&hidden)?;
-        std::fs::set_permissions(&hidden, Permissions::from_mode(0o600))?;
-        std::fs::rename(&hidden, path)?;
+    let create = || {
+        let parent = path.parent().filter(|parent| *parent != Path::new(""));
+        let directory = tempfile::tempdir_in(parent.unwrap_or(Path::new(".")))?;
+        let private_path = directory.path().join("s");
+        let listener = UnixListener::bind(&private_path)?;
+        std::fs::set_permissions(&private_path, Permissions::from_mode(0o600))?;
+        std::fs::rename(&private_path, path)?;
         Ok(listener)
     };
-    make().map_err(|error: std::io::Error| refuse(error.to_string()))
+    create().map_err(|error: std::io::Error| bind_error(error.to_string()))
 }
 
 fn is_socket(path: &Path) -> bool {
@@ -115,10 +116,10 @@ fn is_socket(path: &Path) -> bool {
     std::fs::symlink_metadata(path).is_ok_and(|metadata| metadata.file_type().is_socket())
 }
 
-/// Backend of one client connection: the cluster, accessed with the operator's credentials.
+/// The state of one Docker client's connection. Its requests use the operator's credentials.
 struct OperatorBackend {
     connection: Mutex<Connection>,
-    may_change: bool,
+    allow_changes: bool,
 }
 
 async fn serve_client(client: UnixStream, operator: OperatorBackend) {
@@ -126,27 +127,23 @@ async fn serve_client(client: UnixStream, operator: OperatorBackend) {
 }
 
 impl From<CliError> for ApiError {
-    fn from(refusal: CliError) -> Self {
-        let status = match refusal.code() {
-            Code::NotFound => StatusCode::NOT_FOUND,
-            Code::NameTaken | Code::InUse => StatusCode::CONFLICT,
+    fn from(error: CliError) -> Self {
+        let message = format!("{}; {}", error.reason(), error.help());
+        match error.code() {
+            Code::NotFound => Self::NotFound(message),
+            Code::NameTaken | Code::InUse => Self::Conflict(message),
             Code::BadField | Code::Invalid | Code::OverLimit | Code::UnknownReference => {
-                StatusCode::BAD_REQUEST
+                Self::BadRequest(message)
             }
-            Code::Denied => StatusCode::FORBIDDEN,
-            // Docker's clients recognize a concurrent update by this text.
-            Code::Conflict => {
-                let why = format!("update out of sequence: {}", refusal.reason());
-                return (StatusCode::INTERNAL_SERVER_ERROR, why);
-            }
-            _ => StatusCode::SERVICE_UNAVAILABLE,
-        };
-        (status, format!("{}; {}", refusal.reason(), refusal.help()))
+            Code::Denied => Self::Forbidden(message),
+            Code::Conflict => Self::OutOfSequence(error.reason().to_string()),
+            _ => Self::Unavailable(message),
+        }
     }
 }
 
 impl ClusterReader for OperatorBackend {
-    async fn list(&self, kind: Kind) -> Result<Vec<Value>, ApiError> {
+    async fn list(&self, kind: Kind) -> Result<Vec<Object>, ApiError> {
         let mut connection = self.connection.lock().await;
         let status = match kind {
             Kind::Node => connection.status().await?,
@@ -156,25 +153,28 @@ impl ClusterReader for OperatorBackend {
             all: true,
             ..ListRequest::of(kind)
         };
-        let found = connection.list(request).await?;
-        let shown = found.iter().filter_map(|item| view::object(item, &status, &()));
-        Ok(shown.collect())
+        let items = connection.list(request).await?;
+        let objects = items
+            .iter()
+            .filter_map(|item| view::object(item, &status, &NoAddresses));
+        Ok(objects.collect())
     }
 
-    async fn info(&self) -> Result<Value, ApiError> {
+    async fn info(&self) -> Result<SystemInfo, ApiError> {
         let status = self.connection.lock().await.status().await?;
         Ok(view::info(&status, &self.list(Kind::Node).await?))
     }
 }
 
-/// Returns a response body that streams the items of `from`. An error just ends the body, because Docker's
+/// Returns a response body that streams the encoded `items`. An error ends the body, because Docker's
 /// API cannot report an error after the response has begun.
 fn streaming_body<T: Send + 'static>(
-    from: impl Stream<Item = Result<T, Status>> + Send + 'static,
-    write: impl Fn(T) -> Vec<u8> + Send + 'static,
+    items: impl Stream<Item = Result<T, Status>> + Send + 'static,
+    encode: impl Fn(T) -> Vec<u8> + Send + 'static,
 ) -> Body {
-    let frames =
-        tokio_stream::StreamExt::map_while(from, move |item| Some(Ok(Frame::data(write(item.ok()?).into()))));
+    let frames = tokio_stream::StreamExt::map_while(items, move |item| {
+        Some(Ok(Frame::data(encode(item.ok()?).into())))
+    });
     StreamBody::new(frames).boxed_unsync()
 }
 
@@ -185,20 +185,21 @@ async fn handle_request(
     let path = request.uri().path().to_owned();
     let query = Query::parse(request.uri().query().unwrap_or_default());
     if ![Method::GET, Method::HEAD].contains(request.method()) {
-        if !operator.may_change {
-            let why = "this socket is read-only: start it with 'bulkhead api docker --allow-changes', or use 'bulkhead service update' and 'bulkhead stack deploy'";
-            return Err((StatusCode::FORBIDDEN, why.to_owned()));
+        if !operator.allow_changes {
+            let message = "this socket is read-only: start it with 'bulkhead api docker --allow-changes', or use 'bulkhead service update' and 'bulkhead stack deploy'";
+            return Err(ApiError::Forbidden(message.to_owned()));
         }
-        return Box::pin(change::change(operator, request, &path, &query)).await;
+        return Box::pin(change::handle_change(operator, request, &path, &query)).await;
     }
     let body = match path_segments(&path)[..] {
         ["_ping"] => Full::new(Bytes::from_static(b"OK")).boxed_unsync(),
-        ["events"] => events::follow(&mut *operator.connection.lock().await, query).await?,
+        ["events"] => events::stream(&mut *operator.connection.lock().await, query).await?,
         [kind @ ("services" | "tasks"), selector, "logs"] => {
             let kind = kind_for_segment(kind).expect("services and tasks can be listed");
-            let found = find_by_selector(operator.list(kind).await?, selector);
-            let found = found.ok_or_else(|| (StatusCode::NOT_FOUND, format!("{selector} not found")))?;
-            logs::follow(&mut *operator.connection.lock().await, &found, query).await?
+            let objects = operator.list(kind).await?;
+            let object = find_by_selector(&objects, selector)
+                .ok_or_else(|| ApiError::NotFound(format!("{selector} not found")))?;
+            logs::stream(&mut *operator.connection.lock().await, object, query).await?
         }
         ["configs", selector] => {
             // Inspecting a single config includes its content.
@@ -206,13 +207,13 @@ async fn handle_request(
             json_body(&view::config(&connection.get(&url_decode(selector)).await?))
         }
         ["distribution", .., "json"] => json_body(&distribution(operator, &path).await?),
-        _ => json_body(&handle_get(operator, &path, &query).await?),
+        _ => handle_get(operator, &path, &query).await?,
     };
     Ok((StatusCode::OK, body))
 }
 
 /// Resolves an image name to its digest. The Docker CLI requests this before it creates a service.
-async fn distribution(operator: &OperatorBackend, path: &str) -> Result<Value, ApiError> {
+async fn distribution(operator: &OperatorBackend, path: &str) -> Result<DistributionInspect, ApiError> {
     let (_, rest) = path.split_once("/distribution/").unwrap_or_default();
     let name = url_decode(rest.strip_suffix("/json").unwrap_or_default());
     let name = name.trim_start_matches("docker.io/");
@@ -220,14 +221,7 @@ async fn distribution(operator: &OperatorBackend, path: &str) -> Result<Value, A
     let mut connection = operator.connection.lock().await;
     crate::commands::image::pull_if_missing_quietly(&mut connection, name).await?;
     let image: Image = connection.get(name).await?;
-    Ok(json!({
-        "Descriptor": {
-            "mediaType": bulkhead_oci::media_type::MANIFEST,
-            "digest": format!("sha256:{}", crate::output::text::hex(&image.manifest_digest)),
-            "size": image.manifest_size,
-        },
-        "Platforms": [],
-    }))
+    Ok(view::distribution(&image, bulkhead_oci::media_type::MANIFEST))
 }
 
 #[cfg(test)]
@@ -249,8 +243,11 @@ mod tests {
         drop(listener);
 
         let file = directory.path().join("notes.txt");
-        std::fs::write(&file, "mine").expect("written");
+        std::fs::write(&file, "notes").expect("file is written");
         assert!(bind(&file).await.is_err());
-        assert_eq!(std::fs::read_to_string(&file).expect("still there"), "mine");
+        assert_eq!(
+            std::fs::read_to_string(&file).expect("file still exists"),
+            "notes"
+        );
     }
 }

@@ -28,7 +28,6 @@ use crate::resource::{self, Printable};
 
 pub(crate) use crate::client::wait::WaitOptions;
 pub(crate) use settings::{health_json, json as spec_json};
-pub(crate) use spec::set_image;
 
 /// Maximum number of attempts at an update that conflicts with the cluster's own changes.
 const MAX_UPDATE_ATTEMPTS: usize = 5;

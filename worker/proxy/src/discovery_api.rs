@@ -9,8 +9,9 @@ use crate::address;
 use crate::ipc::WorkerClient;
 use crate::outbound::LocalTask;
 use crate::routing_table::TaskRoutes;
+use bulkhead_docker_api::response::SystemInfo;
 use bulkhead_docker_api::view::{self, Addresses};
-use bulkhead_docker_api::{ApiError, Body, ClusterReader, Query, handle_get, json_body, path_segments};
+use bulkhead_docker_api::{ApiError, Body, ClusterReader, Object, Query, handle_get, path_segments};
 use bulkhead_proto::TaskId;
 use bulkhead_proto::wire::discovery_response::Payload;
 use bulkhead_proto::wire::from_proxy::Message as FromProxy;
@@ -20,7 +21,6 @@ use bytes::Bytes;
 use http::{Method, Request, StatusCode};
 use http_body_util::{BodyExt as _, Full};
 use hyper::body::Incoming;
-use serde_json::Value;
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 use std::sync::Arc;
@@ -140,7 +140,7 @@ impl TaskClusterView<'_> {
 }
 
 fn unavailable(reason: impl ToString) -> ApiError {
-    (StatusCode::SERVICE_UNAVAILABLE, reason.to_string())
+    ApiError::Unavailable(reason.to_string())
 }
 
 impl Addresses for TaskClusterView<'_> {
@@ -154,10 +154,10 @@ impl Addresses for TaskClusterView<'_> {
 }
 
 impl ClusterReader for TaskClusterView<'_> {
-    async fn list(&self, kind: Kind) -> Result<Vec<Value>, ApiError> {
+    async fn list(&self, kind: Kind) -> Result<Vec<Object>, ApiError> {
         if !matches!(kind, Kind::Service | Kind::Task | Kind::Node | Kind::Network) {
             let reason = "tasks may only list services, tasks, nodes and networks";
-            return Err((StatusCode::FORBIDDEN, reason.to_owned()));
+            return Err(ApiError::Forbidden(reason.to_owned()));
         }
         let status = match kind {
             Kind::Node => self.status().await?,
@@ -172,7 +172,7 @@ impl ClusterReader for TaskClusterView<'_> {
             .collect())
     }
 
-    async fn info(&self) -> Result<Value, ApiError> {
+    async fn info(&self) -> Result<SystemInfo, ApiError> {
         let nodes = self.list(Kind::Node).await?;
         Ok(view::info(&self.status().await?, &nodes))
     }
@@ -189,16 +189,11 @@ async fn handle_request(
     request: Request<Incoming>,
 ) -> Result<(StatusCode, Body), ApiError> {
     let table = task.mesh.table();
-    let gone = || {
-        (
-            StatusCode::FORBIDDEN,
-            "this task no longer has access to the discovery API".to_owned(),
-        )
-    };
+    let gone = || ApiError::Forbidden("this task no longer has access to the discovery API".to_owned());
     let party = table.local_tasks.get(&task.id).ok_or_else(gone)?;
     if ![Method::GET, Method::HEAD].contains(request.method()) {
         let reason = "the discovery API is read-only";
-        return Err((StatusCode::FORBIDDEN, reason.to_owned()));
+        return Err(ApiError::Forbidden(reason.to_owned()));
     }
     let (path, query) = (request.uri().path(), request.uri().query().unwrap_or_default());
     if path_segments(path)[..] == ["_ping"] {
@@ -215,5 +210,5 @@ async fn handle_request(
         &Query::parse(query),
     )
     .await?;
-    Ok((StatusCode::OK, json_body(&response)))
+    Ok((StatusCode::OK, response))
 }

@@ -1,46 +1,56 @@
 //! Handlers for the Docker API requests that change the cluster. They are served only with `--allow-changes`.
 
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD;
+use bulkhead_docker_api::request::{
+    self, Annotations, ConfigSpec, NetworkCreateRequest, NodeSpec, SecretSpec, VolumeCreateOptions,
+};
+use bulkhead_docker_api::response::{
+    IdResponse, NetworkCreateResponse, ServiceCreateResponse, ServiceUpdateResponse,
+};
+use bulkhead_docker_api::translate::TranslatedSpec;
+use bulkhead_docker_api::view::{self, NoAddresses};
 use bulkhead_docker_api::{
-    ApiError, Body, ClusterReader as _, Query, json_body as json_text, kind_for_segment, path_segments,
-    url_decode, view,
+    ApiError, Body, ClusterReader as _, Query, STACK_LABEL, json_body, kind_for_segment, path_segments,
+    url_decode,
 };
 use bulkhead_proto::limits;
 use bulkhead_proto::object::{Stored as _, rollback_target, with_task_template};
 use bulkhead_proto::wire::{
-    Availability, Config, CreateConfigRequest, CreateVolumeRequest, DeployStackRequest, Kind, Label, Network,
-    Node, RemoveRequest, Secret, Service, UpdateNodeRequest, UpdateServiceRequest, Volume,
+    Config, CreateConfigRequest, CreateVolumeRequest, DeployStackRequest, Kind, Network, Node, RemoveRequest,
+    Secret, Service, UpdateNodeRequest, UpdateServiceRequest, Volume,
 };
 use http::{Method, Request, StatusCode};
 use http_body_util::{BodyExt as _, Empty, Limited};
 use hyper::body::Incoming;
-use serde_json::{Value, json};
-use zeroize::Zeroizing;
+use serde::Serialize;
+use serde_json::Value;
 
 use super::OperatorBackend;
-use super::spec::{self, TranslatedSpec};
+use super::spec::translator;
 use crate::client::connection::{Connection, Control, removal};
 use crate::commands::{config, image, secret, service};
 use crate::error::{CliError, Code};
 use crate::output::text;
 
+/// Maximum number of polls for pending service removals. This is enough for a service that uses its whole grace
+/// period.
+const MAX_REMOVAL_POLLS: u32 = 100;
+
 type HandlerResult = Result<(StatusCode, Body), ApiError>;
 
-fn created(body: &Value) -> HandlerResult {
-    Ok((StatusCode::CREATED, json_text(body)))
+fn created(body: &impl Serialize) -> HandlerResult {
+    Ok((StatusCode::CREATED, json_body(body)))
 }
 
 fn no_content() -> HandlerResult {
     Ok((StatusCode::NO_CONTENT, Empty::new().boxed_unsync()))
 }
 
-fn bad_request(why: impl Into<String>) -> ApiError {
-    (StatusCode::BAD_REQUEST, why.into())
+fn bad_request(message: impl Into<String>) -> ApiError {
+    ApiError::BadRequest(message.into())
 }
 
-/// Routes a mutating request to its handler.
-pub(super) async fn change(
+/// Routes a request that changes the cluster to its handler.
+pub(super) async fn handle_change(
     operator: &OperatorBackend,
     request: Request<Incoming>,
     path: &str,
@@ -62,41 +72,33 @@ pub(super) async fn change(
         (Method::POST, ["services", service, "update"]) => {
             update_service(operator, service, &body, query).await
         }
-        (Method::POST, ["secrets", "create"]) => store_secret(operator, &body, None).await,
-        (Method::POST, ["secrets", secret, "update"]) => store_secret(operator, &body, Some(secret)).await,
-        (Method::POST, ["configs", "create"]) => store_config(operator, &body, None).await,
-        (Method::POST, ["configs", config, "update"]) => store_config(operator, &body, Some(config)).await,
-        (Method::POST, ["networks", "create"]) => create_network(operator, &body).await,
-        (Method::POST, ["volumes", "create"]) => create_volume(operator, &body).await,
-        (Method::POST, ["nodes", node, "update"]) => update_node(operator, node, &body).await,
+        (Method::POST, ["secrets", "create"]) => store_secret(operator, &request::parse(&body), None).await,
+        (Method::POST, ["secrets", secret, "update"]) => {
+            store_secret(operator, &request::parse(&body), Some(secret)).await
+        }
+        (Method::POST, ["configs", "create"]) => store_config(operator, &request::parse(&body), None).await,
+        (Method::POST, ["configs", config, "update"]) => {
+            store_config(operator, &request::parse(&body), Some(config)).await
+        }
+        (Method::POST, ["networks", "create"]) => create_network(operator, &request::parse(&body)).await,
+        (Method::POST, ["volumes", "create"]) => create_volume(operator, &request::parse(&body)).await,
+        (Method::POST, ["nodes", node, "update"]) => {
+            update_node(operator, node, &request::parse(&body)).await
+        }
         (Method::DELETE, [kind, selector]) => remove(operator, kind, selector, query).await,
         _ => {
-            let why = format!(
+            let message = format!(
                 "{path} is not supported: only services, secrets, configs, networks, volumes and nodes \
                  can be changed; use the bulkhead command for the cluster itself and for containers"
             );
-            Err((StatusCode::NOT_IMPLEMENTED, why))
+            Err(ApiError::NotImplemented(message))
         }
     }
 }
 
-fn labels(of: &Value) -> Vec<Label> {
-    let all = of["Labels"].as_object().into_iter().flatten();
-    let label = |(key, value): (&String, &Value)| Label {
-        key: key.clone(),
-        value: value.as_str().unwrap_or_default().to_owned(),
-    };
-    all.map(label).collect()
-}
-
-fn name(of: &Value) -> Result<&str, ApiError> {
-    let name = of["Name"].as_str().filter(|name| !name.is_empty());
-    name.ok_or_else(|| bad_request("the request has no Name"))
-}
-
 async fn create_service(operator: &OperatorBackend, body: &Value) -> HandlerResult {
     let networks = operator.list(Kind::Network).await?;
-    let TranslatedSpec { spec, notes } = spec::read(body, &networks).map_err(bad_request)?;
+    let TranslatedSpec { spec, warnings } = translator(&networks).translate(body)?;
     let mut connection = operator.connection.lock().await;
     image::pull_if_missing_quietly(&mut connection, &spec.image_name).await?;
     let id = match spec.stack.is_empty() {
@@ -105,9 +107,9 @@ async fn create_service(operator: &OperatorBackend, body: &Value) -> HandlerResu
         // of the stack.
         false => {
             let name = spec.name.clone();
-            let place = format!("service {}", spec.name);
+            let target = format!("service {}", spec.name);
             if connection.one(Service::ABOUT, &name).await.is_ok() {
-                return Err((StatusCode::CONFLICT, format!("service {name} already exists")));
+                return Err(ApiError::Conflict(format!("service {name} already exists")));
             }
             let request = DeployStackRequest {
                 request_id: text::new_id().to_vec(),
@@ -115,11 +117,14 @@ async fn create_service(operator: &OperatorBackend, body: &Value) -> HandlerResu
                 services: vec![spec],
                 ..Default::default()
             };
-            connection.change(&place, request, Control::deploy_stack).await?;
+            connection.change(&target, request, Control::deploy_stack).await?;
             connection.get::<Service>(&name).await?.id
         }
     };
-    created(&json!({ "ID": text::id(&id), "Warnings": notes }))
+    created(&ServiceCreateResponse {
+        id: text::id(&id),
+        warnings,
+    })
 }
 
 async fn update_service(
@@ -133,15 +138,16 @@ async fn update_service(
     let summary = connection.one(Service::ABOUT, &url_decode(selector)).await?;
     let service = summary.of::<Service>().cloned().unwrap_or_default();
     let current = service::newest(&service);
-    let TranslatedSpec { spec, notes } = if query.option("rollback") == "previous" {
-        let older = rollback_target(&service).and_then(|version| version.spec.as_ref());
-        let older = older.ok_or_else(|| bad_request("the service has no previous spec to roll back to"))?;
-        let spec = with_task_template(&current, older);
-        let notes = Vec::new();
-        TranslatedSpec { spec, notes }
+    let TranslatedSpec { spec, warnings } = if query.option("rollback") == "previous" {
+        let previous = rollback_target(&service).and_then(|version| version.spec.as_ref());
+        let previous =
+            previous.ok_or_else(|| bad_request("the service has no previous spec to roll back to"))?;
+        let spec = with_task_template(&current, previous);
+        let warnings = Vec::new();
+        TranslatedSpec { spec, warnings }
     } else {
-        let shown = view::service(&summary, &());
-        spec::apply_changes(&current, &shown["Spec"], body, &networks).map_err(bad_request)?
+        let reported = view::service(&summary, &NoAddresses);
+        translator(&networks).translate_update(&current, &reported.spec, body)?
     };
     if spec.image_name != current.image_name {
         image::pull_if_missing_quietly(&mut connection, &spec.image_name).await?;
@@ -153,182 +159,183 @@ async fn update_service(
         spec: Some(spec),
         version: version.map_err(|_| bad_request("the parameter 'version' is missing"))?,
     };
-    let place = format!("service {}", current.name);
+    let target = format!("service {}", current.name);
     connection
-        .change(&place, request, Control::update_service)
+        .change(&target, request, Control::update_service)
         .await?;
-    Ok((StatusCode::OK, json_text(&json!({ "Warnings": notes }))))
+    Ok((StatusCode::OK, json_body(&ServiceUpdateResponse { warnings })))
 }
 
-/// Returns the name under which to store a value: that of the `existing` object for an update, or the new
-/// name for a creation.
+/// Returns the name under which to store a secret or config. `found` is the result of looking up the object.
+///
+/// An update, for which `existing` is set, needs the object to exist. A creation needs the name to be free.
 fn resolve_store_name(
-    body: &Value,
+    annotations: &Annotations,
     existing: Option<&str>,
     found: Result<String, CliError>,
 ) -> Result<String, ApiError> {
     match (found, existing) {
         (Ok(found), Some(_)) => Ok(found),
-        (Ok(found), None) => Err((StatusCode::CONFLICT, format!("{found} already exists"))),
-        (Err(refusal), Some(_)) => Err(refusal.into()),
-        (Err(_), None) => name(body).map(str::to_owned),
+        (Ok(found), None) => Err(ApiError::Conflict(format!("{found} already exists"))),
+        (Err(error), Some(_)) => Err(error.into()),
+        (Err(_), None) => annotations.name().map(str::to_owned),
     }
 }
 
 fn store_response(id: &[u8], existing: Option<&str>) -> HandlerResult {
     match existing {
-        Some(_) => Ok((StatusCode::OK, json_text(&Value::Null))),
-        None => created(&json!({ "ID": text::id(id) })),
+        Some(_) => Ok((StatusCode::OK, json_body(&Value::Null))),
+        None => created(&IdResponse { id: text::id(id) }),
     }
 }
 
-fn data(body: &Value) -> Result<Zeroizing<Vec<u8>>, ApiError> {
-    let data = STANDARD.decode(body["Data"].as_str().unwrap_or_default());
-    data.map(Zeroizing::new)
-        .map_err(|_| bad_request("Data is not base64"))
-}
-
-/// Creates or updates a secret. A new value for an existing secret replaces the tasks that use it; Docker
-/// would reject it.
-async fn store_secret(operator: &OperatorBackend, body: &Value, existing: Option<&str>) -> HandlerResult {
-    if existing.is_some() && body["Data"].is_null() {
-        let why = "a secret's value cannot be read back: to change its labels, send the value as well";
-        return Err(bad_request(why));
+/// Creates or updates a secret. Unlike Docker, Bulkhead accepts a new value for an existing secret, and
+/// replaces the tasks that use the secret.
+async fn store_secret(
+    operator: &OperatorBackend,
+    body: &SecretSpec,
+    existing: Option<&str>,
+) -> HandlerResult {
+    if existing.is_some() && body.data.is_absent() {
+        let message = "a secret's value cannot be read back: to change its labels, send the value as well";
+        return Err(bad_request(message));
     }
-    let value = data(body)?;
+    let value = body.data.decode()?;
     let mut connection = operator.connection.lock().await;
-    let found: Result<Secret, CliError> = connection.get(existing.map_or_else(|| name(body), Ok)?).await;
-    let name = resolve_store_name(body, existing, found.map(|secret| secret.name))?;
-    let labels = labels(body);
+    let found: Result<Secret, CliError> = connection
+        .get(existing.map_or_else(|| body.annotations.name(), Ok)?)
+        .await;
+    let name = resolve_store_name(&body.annotations, existing, found.map(|secret| secret.name))?;
+    let labels = body.annotations.labels();
     let id = secret::store(&mut connection, (&name, &labels), &value, existing.is_some()).await;
     store_response(&id?, existing)
 }
 
-async fn store_config(operator: &OperatorBackend, body: &Value, existing: Option<&str>) -> HandlerResult {
+async fn store_config(
+    operator: &OperatorBackend,
+    body: &ConfigSpec,
+    existing: Option<&str>,
+) -> HandlerResult {
     let mut connection = operator.connection.lock().await;
     let found: Result<Config, CliError> = connection
-        .get(&url_decode(existing.map_or_else(|| name(body), Ok)?))
+        .get(&url_decode(existing.map_or_else(|| body.annotations.name(), Ok)?))
         .await;
     let request = CreateConfigRequest {
-        value: match (&found, body["Data"].is_null()) {
+        value: match (&found, body.data.is_absent()) {
             (Ok(found), true) => found.value.clone(),
-            _ => data(body)?.to_vec(),
+            _ => body.data.decode()?.to_vec(),
         },
-        name: resolve_store_name(body, existing, found.map(|config| config.name))?,
-        labels: labels(body),
-        template: body["Templating"]["Name"] == "golang",
+        name: resolve_store_name(&body.annotations, existing, found.map(|config| config.name))?,
+        labels: body.annotations.labels(),
+        template: body.templating.name == "golang",
         replace: existing.is_some(),
         ..Default::default()
     };
     store_response(&config::store(&mut connection, request).await?, existing)
 }
 
-async fn create_network(operator: &OperatorBackend, body: &Value) -> HandlerResult {
-    let stack = body["Labels"][view::STACK_LABEL].as_str().unwrap_or_default();
-    let mut labels = labels(body);
-    labels.retain(|label| label.key != view::STACK_LABEL);
+async fn create_network(operator: &OperatorBackend, body: &NetworkCreateRequest) -> HandlerResult {
+    let mut labels = body.annotations.labels();
+    let stack_label = labels.iter().position(|label| label.key == STACK_LABEL);
+    let stack = stack_label
+        .map(|index| labels.remove(index).value)
+        .unwrap_or_default();
     let network = Network {
         id: text::new_id().to_vec(),
-        name: name(body)?.to_owned(),
+        name: body.annotations.name()?.to_owned(),
         labels,
-        stack: stack.to_owned(),
+        stack,
         ..Default::default()
     };
     let id = operator.connection.lock().await.create(network).await?;
-    created(&json!({ "Id": text::id(&id), "Warning": "" }))
+    created(&NetworkCreateResponse {
+        id: text::id(&id),
+        warning: String::new(),
+    })
 }
 
-async fn create_volume(operator: &OperatorBackend, body: &Value) -> HandlerResult {
+async fn create_volume(operator: &OperatorBackend, body: &VolumeCreateOptions) -> HandlerResult {
     let request = CreateVolumeRequest {
         request_id: text::new_id().to_vec(),
         volume_id: text::new_id().to_vec(),
-        name: name(body)?.to_owned(),
-        labels: labels(body),
+        name: body.annotations.name()?.to_owned(),
+        labels: body.annotations.labels(),
         ..Default::default()
     };
-    if body["DriverOpts"]
-        .as_object()
-        .is_some_and(|options| !options.is_empty())
-    {
-        let why = "driver options are not supported: a volume is a directory on one node";
-        return Err(bad_request(why));
+    if !body.driver_opts.is_empty() {
+        let message = "driver options are not supported: a volume is a directory on one node";
+        return Err(bad_request(message));
     }
     let mut connection = operator.connection.lock().await;
-    let place = format!("volume {}", request.name);
+    let target = format!("volume {}", request.name);
     connection
-        .change(&place, request.clone(), Control::create_volume)
+        .change(&target, request.clone(), Control::create_volume)
         .await?;
     let volume: Volume = connection.get(&request.name).await?;
     created(&view::volume(&volume))
 }
 
-async fn update_node(operator: &OperatorBackend, selector: &str, body: &Value) -> HandlerResult {
+async fn update_node(operator: &OperatorBackend, selector: &str, body: &NodeSpec) -> HandlerResult {
     let mut connection = operator.connection.lock().await;
     let node: Node = connection.get(&url_decode(selector)).await?;
     let is_manager = node.role().is_raft_member();
-    if body["Role"].is_string() && (body["Role"] == "manager") != is_manager {
-        let why = "a worker cannot change its role: only standbys become managers, see 'bulkhead node promote' and \
+    if body
+        .role
+        .as_ref()
+        .is_some_and(|role| (role == "manager") != is_manager)
+    {
+        let message = "a worker cannot change its role: only standbys become managers, see 'bulkhead node promote' and \
          'demote'";
-        return Err((StatusCode::NOT_IMPLEMENTED, why.to_owned()));
+        return Err(ApiError::NotImplemented(message.to_owned()));
     }
-    let wanted = labels(body);
-    let mut gone: Vec<String> = node.labels.into_iter().map(|label| label.key).collect();
-    gone.retain(|key| !wanted.iter().any(|label| label.key == *key));
+    let labels = body.annotations.labels();
+    let mut removed_keys: Vec<String> = node.labels.into_iter().map(|label| label.key).collect();
+    removed_keys.retain(|key| !labels.iter().any(|label| label.key == *key));
     let request = UpdateNodeRequest {
         request_id: text::new_id().to_vec(),
         selector: text::id(&node.id),
-        availability: match body["Availability"].as_str() {
-            Some("active") => Availability::Active,
-            Some("pause") => Availability::Pause,
-            Some("drain") => Availability::Drain,
-            _ => Availability::Unspecified,
-        }
-        .into(),
-        label_rm: gone,
-        label_add: wanted,
+        availability: body.availability().into(),
+        label_rm: removed_keys,
+        label_add: labels,
         ..Default::default()
     };
-    let place = format!("node {}", node.name);
-    connection.change(&place, request, Control::update_node).await?;
-    Ok((StatusCode::OK, json_text(&Value::Null)))
+    let target = format!("node {}", node.name);
+    connection.change(&target, request, Control::update_node).await?;
+    Ok((StatusCode::OK, json_body(&Value::Null)))
 }
 
 async fn remove(operator: &OperatorBackend, kind: &str, selector: &str, query: &Query) -> HandlerResult {
-    let Some(listed) = kind_for_segment(kind).filter(|kind| *kind != Kind::Task) else {
-        let why = format!("{kind} cannot be removed through this API");
-        return Err((StatusCode::NOT_IMPLEMENTED, why));
+    let Some(object_kind) = kind_for_segment(kind).filter(|kind| *kind != Kind::Task) else {
+        let message = format!("{kind} cannot be removed through this API");
+        return Err(ApiError::NotImplemented(message));
     };
     let mut connection = operator.connection.lock().await;
-    if matches!(listed, Kind::Network | Kind::Secret | Kind::Config) {
+    if matches!(object_kind, Kind::Network | Kind::Secret | Kind::Config) {
         wait_for_service_removals(&mut connection).await?;
     }
     let request = RemoveRequest {
         selector: url_decode(selector),
-        force: query.is_on("force"),
-        ..removal(listed, &[])
+        force: query.is_enabled("force"),
+        ..removal(object_kind, &[])
     };
-    let place = format!("{} {}", kind.trim_end_matches('s'), request.selector);
-    match connection.remove(&place, request).await {
+    let target = format!("{} {}", kind.trim_end_matches('s'), request.selector);
+    match connection.remove(&target, request).await {
         // A stack's network is removed with its last service, which may have happened already.
-        Err(refusal) if refusal.code() == Code::NotFound && listed == Kind::Network => no_content(),
-        Err(refusal) => Err(refusal.into()),
+        Err(error) if error.code() == Code::NotFound && object_kind == Kind::Network => no_content(),
+        Err(error) => Err(error.into()),
         Ok(_) => no_content(),
     }
 }
 
-/// Waits for pending service removals. Until they finish, the services hold their networks and secrets, which
-/// clients remove next.
+/// Waits for pending service removals. `docker stack rm` removes a stack's networks, secrets and configs right
+/// after its services, but a service uses them until its last task has stopped.
 async fn wait_for_service_removals(connection: &mut Connection) -> Result<(), CliError> {
     for _ in 0..MAX_REMOVAL_POLLS {
-        let all: Vec<Service> = connection.all().await?;
-        if !all.iter().any(|service| service.removing) {
+        let services: Vec<Service> = connection.all().await?;
+        if !services.iter().any(|service| service.removing) {
             break;
         }
         tokio::time::sleep(crate::client::wait::POLL_INTERVAL).await;
     }
     Ok(())
 }
-
-/// Maximum number of polls for pending service removals; enough for a service that uses its whole grace
-/// period.
-const MAX_REMOVAL_POLLS: u32 = 100;

@@ -364,7 +364,7 @@ impl Changes {
 
 /// Changes a spec's image. Clears the digest, which would otherwise pin the old image, so that the manager
 /// resolves the name again.
-pub(crate) fn set_image(spec: &mut ServiceSpec, name: &str) {
+fn set_image(spec: &mut ServiceSpec, name: &str) {
     name.clone_into(&mut spec.image_name);
     spec.image_id.clear();
     spec.image_digest.clear();

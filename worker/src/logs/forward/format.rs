@@ -44,7 +44,7 @@ pub(super) fn syslog(node: &str, entries: &[LogEntry]) -> Vec<u8> {
         let at = time(entry.line.at);
         let mut message = format!(
             "<{priority}>1 {} {} {} {} - - ",
-            at.as_str().unwrap_or("-"),
+            at.as_deref().unwrap_or("-"),
             word(node, MAX_HOSTNAME_LEN),
             word(&entry.name(), MAX_APP_NAME_LEN),
             entry.source.task

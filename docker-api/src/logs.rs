@@ -1,0 +1,38 @@
+//! Encodes log lines in Docker's multiplexed stream format.
+//!
+//! Each line is one frame. Its 8-byte header holds the stream (1 for stdout, 2 for stderr), three zero bytes,
+//! and the payload length as a big-endian 32-bit number.
+
+use bulkhead_proto::wire::LogLine;
+
+use crate::query::Query;
+use crate::view;
+
+/// The service and node of the task that wrote a log line. Docker's clients look up their names by ID.
+#[derive(Debug, Clone, Copy)]
+pub struct LogSource<'a> {
+    pub service_id: &'a str,
+    pub node_id: &'a str,
+}
+
+/// Encodes a line as one frame. The result is empty if the query did not request the line's stream.
+pub fn encode(line: &LogLine, source: LogSource<'_>, query: &Query) -> Vec<u8> {
+    let (stream_name, stream_number) = if line.stderr { ("stderr", 2) } else { ("stdout", 1) };
+    if !query.is_enabled(stream_name) {
+        return Vec::new();
+    }
+    let mut prefix = String::new();
+    if query.is_enabled("timestamps") {
+        prefix += view::time(line.at).as_deref().unwrap_or("1970-01-01T00:00:00Z");
+        prefix += " ";
+    }
+    if query.is_enabled("details") {
+        let LogSource { service_id, node_id } = source;
+        let task_id = view::id(&line.task_id);
+        prefix += &format!("com.docker.swarm.node.id={node_id},com.docker.swarm.service.id={service_id},");
+        prefix += &format!("com.docker.swarm.task.id={task_id} ");
+    }
+    let payload = [prefix.as_bytes(), &line.text, b"\n"].concat();
+    let length = u32::try_from(payload.len()).unwrap_or(u32::MAX).to_be_bytes();
+    [&[stream_number, 0, 0, 0], &length, &payload[..]].concat()
+}

@@ -1,0 +1,725 @@
+//! The response bodies of the Docker Engine API, with the type and field names of Docker's API reference.
+//!
+//! Each type has only the fields that Bulkhead fills in. Durations are in nanoseconds. `None` is serialized
+//! as `null`, unless the field is marked with `skip_serializing_if`.
+
+use std::collections::BTreeMap;
+
+use serde::Serialize;
+
+/// A time in RFC 3339 format.
+pub type Timestamp = String;
+
+/// Labels by key.
+pub type Labels = BTreeMap<String, String>;
+
+/// An object without fields, serialized as `{}`.
+#[derive(Debug, Clone, Default, PartialEq, Serialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct EmptyObject {}
+
+/// The ID, version and timestamps of a Swarm object.
+#[derive(Debug, Clone, Default, PartialEq, Serialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct Meta {
+    #[serde(rename = "ID")]
+    pub id: String,
+    pub version: ObjectVersion,
+    pub created_at: Option<Timestamp>,
+    pub updated_at: Option<Timestamp>,
+}
+
+/// The version of an object or of its spec.
+#[derive(Debug, Clone, Default, PartialEq, Serialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct ObjectVersion {
+    pub index: u64,
+}
+
+/// A platform, driver or network spec of which only the name is reported.
+#[derive(Debug, Clone, Default, PartialEq, Serialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct Named {
+    pub name: String,
+}
+
+/// The response to `GET /version`.
+#[derive(Debug, Clone, Default, PartialEq, Serialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct SystemVersion {
+    pub platform: Named,
+    pub components: Vec<ComponentVersion>,
+    pub version: &'static str,
+    pub api_version: &'static str,
+    #[serde(rename = "MinAPIVersion")]
+    pub min_api_version: &'static str,
+    pub os: &'static str,
+    pub arch: &'static str,
+}
+
+/// The version of one component of the server.
+#[derive(Debug, Clone, Default, PartialEq, Serialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct ComponentVersion {
+    pub name: &'static str,
+    pub version: &'static str,
+}
+
+/// The response to `GET /info`.
+#[derive(Debug, Clone, Default, PartialEq, Serialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct SystemInfo {
+    #[serde(rename = "ID")]
+    pub id: String,
+    pub name: &'static str,
+    pub server_version: &'static str,
+    pub operating_system: &'static str,
+    #[serde(rename = "OSType")]
+    pub os_type: &'static str,
+    pub architecture: &'static str,
+    /// The number of CPUs of all nodes together.
+    #[serde(rename = "NCPU")]
+    pub ncpu: u64,
+    /// The memory of all nodes together, in bytes.
+    pub mem_total: u64,
+    pub swarm: SwarmInfo,
+}
+
+/// The cluster summary in [`SystemInfo`].
+#[derive(Debug, Clone, Default, PartialEq, Serialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct SwarmInfo {
+    #[serde(rename = "NodeID")]
+    pub node_id: String,
+    pub local_node_state: &'static str,
+    pub control_available: bool,
+    pub nodes: usize,
+    pub managers: usize,
+    pub cluster: ClusterInfo,
+}
+
+/// The identity of the cluster.
+#[derive(Debug, Clone, Default, PartialEq, Serialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct ClusterInfo {
+    #[serde(rename = "ID")]
+    pub id: String,
+}
+
+/// A worker or manager.
+#[derive(Debug, Clone, Default, PartialEq, Serialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct Node {
+    #[serde(flatten)]
+    pub meta: Meta,
+    pub spec: NodeSpec,
+    pub description: NodeDescription,
+    pub status: NodeStatus,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub manager_status: Option<ManagerStatus>,
+}
+
+/// The settings of a node that operators control.
+#[derive(Debug, Clone, Default, PartialEq, Serialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct NodeSpec {
+    pub role: &'static str,
+    pub availability: &'static str,
+    pub labels: Labels,
+}
+
+/// The host name, platform and capacity of a node.
+#[derive(Debug, Clone, Default, PartialEq, Serialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct NodeDescription {
+    pub hostname: String,
+    pub platform: Platform,
+    pub resources: Resources,
+    pub engine: EngineDescription,
+}
+
+/// The CPU architecture and operating system of a node.
+#[derive(Debug, Clone, Default, PartialEq, Serialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct Platform {
+    pub architecture: String,
+    #[serde(rename = "OS")]
+    pub os: &'static str,
+}
+
+/// The Bulkhead version that a node runs.
+#[derive(Debug, Clone, Default, PartialEq, Serialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct EngineDescription {
+    pub engine_version: String,
+}
+
+/// The state and IP address of a node.
+#[derive(Debug, Clone, Default, PartialEq, Serialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct NodeStatus {
+    pub state: &'static str,
+    pub message: String,
+    pub addr: String,
+}
+
+/// The Raft status of a manager.
+#[derive(Debug, Clone, Default, PartialEq, Serialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct ManagerStatus {
+    pub leader: bool,
+    pub reachability: &'static str,
+    pub addr: String,
+}
+
+/// The capacity of a node, or the limits or reservations of a task.
+#[derive(Debug, Clone, Default, PartialEq, Serialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct Resources {
+    #[serde(rename = "NanoCPUs")]
+    pub nano_cpus: u64,
+    pub memory_bytes: u64,
+    /// Absent for a node.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub pids: Option<u32>,
+    /// Absent for limits.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub generic_resources: Option<Vec<GenericResource>>,
+}
+
+/// A user-defined resource, such as GPUs.
+#[derive(Debug, Clone, Default, PartialEq, Serialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct GenericResource {
+    pub discrete_resource_spec: DiscreteResourceSpec,
+}
+
+/// The name and amount of a countable resource.
+#[derive(Debug, Clone, Default, PartialEq, Serialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct DiscreteResourceSpec {
+    pub kind: String,
+    pub value: u64,
+}
+
+/// A service with its current spec and status.
+#[derive(Debug, Clone, Default, PartialEq, Serialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct Service {
+    #[serde(flatten)]
+    pub meta: Meta,
+    pub spec: ServiceSpec,
+    pub endpoint: Endpoint,
+    /// A hash of the task template. Not part of Docker's API.
+    pub spec_version: ObjectVersion,
+    pub service_status: ServiceStatus,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub update_status: Option<UpdateStatus>,
+}
+
+/// The settings of a service that Docker's API can express.
+#[derive(Debug, Clone, Default, PartialEq, Serialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct ServiceSpec {
+    pub name: String,
+    pub labels: Labels,
+    pub task_template: TaskSpec,
+    pub mode: ServiceMode,
+    pub update_config: UpdateConfig,
+    pub rollback_config: Option<UpdateConfig>,
+    pub endpoint_spec: EndpointSpec,
+}
+
+/// The scheduling mode of a service. Exactly one field is set.
+#[derive(Debug, Clone, Default, PartialEq, Serialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct ServiceMode {
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub replicated: Option<ReplicatedService>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub global: Option<EmptyObject>,
+}
+
+/// The replica count of a replicated service.
+#[derive(Debug, Clone, Default, PartialEq, Serialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct ReplicatedService {
+    pub replicas: u32,
+}
+
+/// The policy for a rolling update or a rollback.
+#[derive(Debug, Clone, Default, PartialEq, Serialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct UpdateConfig {
+    pub parallelism: u32,
+    pub delay: u64,
+    pub monitor: u64,
+    pub failure_action: &'static str,
+    pub max_failure_ratio: f64,
+    pub order: &'static str,
+}
+
+/// The ports that a service publishes.
+#[derive(Debug, Clone, Default, PartialEq, Serialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct EndpointSpec {
+    pub mode: &'static str,
+    pub ports: Vec<EndpointPortConfig>,
+}
+
+/// A published port.
+#[derive(Debug, Clone, Default, PartialEq, Serialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct EndpointPortConfig {
+    pub protocol: &'static str,
+    pub target_port: u32,
+    pub published_port: u32,
+    pub publish_mode: &'static str,
+}
+
+/// The published ports and virtual IPs of a service.
+#[derive(Debug, Clone, Default, PartialEq, Serialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct Endpoint {
+    pub spec: EndpointSpec,
+    pub ports: Vec<EndpointPortConfig>,
+    #[serde(rename = "VirtualIPs")]
+    pub virtual_ips: Vec<EndpointVirtualIp>,
+}
+
+/// The virtual IP of a service on one network, in CIDR notation.
+#[derive(Debug, Clone, Default, PartialEq, Serialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct EndpointVirtualIp {
+    #[serde(rename = "NetworkID")]
+    pub network_id: String,
+    pub addr: String,
+}
+
+/// The task counts of a service.
+#[derive(Debug, Clone, Default, PartialEq, Serialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct ServiceStatus {
+    pub running_tasks: u32,
+    pub desired_tasks: u32,
+    pub completed_tasks: u32,
+}
+
+/// The progress of a service's latest update or rollback.
+#[derive(Debug, Clone, Default, PartialEq, Serialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct UpdateStatus {
+    pub state: &'static str,
+    pub started_at: Option<Timestamp>,
+    pub message: String,
+}
+
+/// The template from which a service's tasks are created.
+#[derive(Debug, Clone, Default, PartialEq, Serialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct TaskSpec {
+    pub container_spec: ContainerSpec,
+    pub resources: ResourceRequirements,
+    pub restart_policy: RestartPolicy,
+    pub placement: Placement,
+    pub networks: Vec<NetworkAttachmentConfig>,
+    pub force_update: u64,
+    pub runtime: &'static str,
+}
+
+/// The settings of a task's container.
+#[derive(Debug, Clone, Default, PartialEq, Serialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct ContainerSpec {
+    pub image: String,
+    pub labels: Labels,
+    pub command: Vec<String>,
+    pub args: Vec<String>,
+    pub env: Vec<String>,
+    pub dir: String,
+    pub user: String,
+    pub init: bool,
+    pub stop_grace_period: u64,
+    pub mounts: Vec<Mount>,
+    pub secrets: Vec<SecretReference>,
+    pub configs: Vec<ConfigReference>,
+    pub ulimits: Vec<Ulimit>,
+    pub sysctls: BTreeMap<String, String>,
+    pub capability_add: Vec<String>,
+    pub capability_drop: Vec<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub healthcheck: Option<HealthConfig>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub read_only: Option<bool>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub stop_signal: Option<String>,
+}
+
+/// A volume, tmpfs or bind mount.
+#[derive(Debug, Clone, Default, PartialEq, Serialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct Mount {
+    #[serde(rename = "Type")]
+    pub kind: &'static str,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub source: Option<String>,
+    pub target: String,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub read_only: Option<bool>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub tmpfs_options: Option<TmpfsOptions>,
+}
+
+/// The size of a tmpfs mount.
+#[derive(Debug, Clone, Default, PartialEq, Serialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct TmpfsOptions {
+    pub size_bytes: u64,
+}
+
+/// A secret that is mounted into a container.
+#[derive(Debug, Clone, Default, PartialEq, Serialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct SecretReference {
+    pub file: FileTarget,
+    #[serde(rename = "SecretID")]
+    pub secret_id: String,
+    pub secret_name: String,
+}
+
+/// A config that is mounted into a container.
+#[derive(Debug, Clone, Default, PartialEq, Serialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct ConfigReference {
+    pub file: FileTarget,
+    #[serde(rename = "ConfigID")]
+    pub config_id: String,
+    pub config_name: String,
+}
+
+/// The path, owner and permissions of a mounted secret or config.
+#[derive(Debug, Clone, Default, PartialEq, Serialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct FileTarget {
+    pub name: String,
+    #[serde(rename = "UID")]
+    pub uid: String,
+    #[serde(rename = "GID")]
+    pub gid: String,
+    pub mode: u32,
+}
+
+/// A resource limit of a container's processes. -1 means unlimited.
+#[derive(Debug, Clone, Default, PartialEq, Serialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct Ulimit {
+    pub name: String,
+    pub soft: i64,
+    pub hard: i64,
+}
+
+/// The health check of a container.
+#[derive(Debug, Clone, Default, PartialEq, Serialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct HealthConfig {
+    pub test: Vec<String>,
+    pub interval: u64,
+    pub timeout: u64,
+    pub start_period: u64,
+    pub start_interval: u64,
+    pub retries: u32,
+}
+
+/// The limits and reservations of a task.
+#[derive(Debug, Clone, Default, PartialEq, Serialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct ResourceRequirements {
+    pub limits: Resources,
+    pub reservations: Resources,
+}
+
+/// The policy for restarting tasks that exit.
+#[derive(Debug, Clone, Default, PartialEq, Serialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct RestartPolicy {
+    pub condition: &'static str,
+    pub delay: u64,
+    pub max_attempts: u32,
+}
+
+/// The rules that restrict the nodes on which tasks run.
+#[derive(Debug, Clone, Default, PartialEq, Serialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct Placement {
+    pub constraints: Vec<String>,
+    pub max_replicas: u32,
+}
+
+/// A network that a service joins, and the service's DNS aliases on it.
+#[derive(Debug, Clone, Default, PartialEq, Serialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct NetworkAttachmentConfig {
+    pub target: String,
+    pub aliases: Vec<String>,
+}
+
+/// A task with its spec and status.
+#[derive(Debug, Clone, Default, PartialEq, Serialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct Task {
+    #[serde(flatten)]
+    pub meta: Meta,
+    pub labels: Labels,
+    pub spec: TaskSpec,
+    #[serde(rename = "ServiceID")]
+    pub service_id: String,
+    /// Not part of Docker's API. The `service` filter matches it.
+    pub service_name: String,
+    pub slot: u32,
+    #[serde(rename = "NodeID")]
+    pub node_id: String,
+    pub status: TaskStatus,
+    pub desired_state: &'static str,
+    pub networks_attachments: Vec<NetworkAttachment>,
+    /// Equal to that of the service if the task is up to date.
+    pub spec_version: ObjectVersion,
+}
+
+/// The observed state of a task.
+#[derive(Debug, Clone, Default, PartialEq, Serialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct TaskStatus {
+    pub timestamp: Option<Timestamp>,
+    pub state: String,
+    pub message: String,
+    pub err: String,
+    pub container_status: ContainerStatus,
+    pub port_status: EmptyObject,
+}
+
+/// The process ID and exit code of a task's container.
+#[derive(Debug, Clone, Default, PartialEq, Serialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct ContainerStatus {
+    #[serde(rename = "ContainerID")]
+    pub container_id: String,
+    #[serde(rename = "PID")]
+    pub pid: u32,
+    pub exit_code: i32,
+}
+
+/// The addresses of a task on one network, in CIDR notation.
+#[derive(Debug, Clone, Default, PartialEq, Serialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct NetworkAttachment {
+    pub network: AttachedNetwork,
+    pub addresses: Vec<String>,
+}
+
+/// The network of a [`NetworkAttachment`].
+#[derive(Debug, Clone, Default, PartialEq, Serialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct AttachedNetwork {
+    #[serde(rename = "ID")]
+    pub id: String,
+    pub spec: Named,
+    pub driver_state: Named,
+}
+
+/// A network, reported as an encrypted overlay network.
+#[derive(Debug, Clone, Default, PartialEq, Serialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct Network {
+    pub name: String,
+    pub id: String,
+    pub created: Option<Timestamp>,
+    pub scope: &'static str,
+    pub driver: &'static str,
+    #[serde(rename = "EnableIPv6")]
+    pub enable_ipv6: bool,
+    #[serde(rename = "IPAM")]
+    pub ipam: Ipam,
+    pub internal: bool,
+    pub attachable: bool,
+    pub ingress: bool,
+    pub containers: EmptyObject,
+    pub options: BTreeMap<&'static str, &'static str>,
+    pub labels: Labels,
+}
+
+/// The IP address management settings of a network.
+#[derive(Debug, Clone, Default, PartialEq, Serialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct Ipam {
+    pub driver: &'static str,
+    pub config: Vec<EmptyObject>,
+}
+
+/// A secret, without its value.
+#[derive(Debug, Clone, Default, PartialEq, Serialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct Secret {
+    #[serde(flatten)]
+    pub meta: Meta,
+    pub spec: SecretSpec,
+}
+
+/// The name and labels of a secret.
+#[derive(Debug, Clone, Default, PartialEq, Serialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct SecretSpec {
+    pub name: String,
+    pub labels: Labels,
+}
+
+/// A config.
+#[derive(Debug, Clone, Default, PartialEq, Serialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct Config {
+    #[serde(flatten)]
+    pub meta: Meta,
+    pub spec: ConfigSpec,
+}
+
+/// The name, labels and content of a config.
+#[derive(Debug, Clone, Default, PartialEq, Serialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct ConfigSpec {
+    pub name: String,
+    pub labels: Labels,
+    /// The content in base64. Empty in lists.
+    pub data: String,
+}
+
+/// A volume. Docker identifies volumes by name only.
+#[derive(Debug, Clone, Default, PartialEq, Serialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct Volume {
+    pub name: String,
+    pub driver: &'static str,
+    pub scope: &'static str,
+    pub mountpoint: &'static str,
+    pub options: EmptyObject,
+    pub labels: Labels,
+    pub created_at: Option<Timestamp>,
+}
+
+/// The response to `GET /volumes`.
+#[derive(Debug, Clone, Default, PartialEq, Serialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct VolumeListResponse {
+    pub volumes: Vec<Volume>,
+    pub warnings: Vec<String>,
+}
+
+/// An image. A size or count of -1 means that it was not calculated.
+#[derive(Debug, Clone, Default, PartialEq, Serialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct ImageSummary {
+    pub id: String,
+    pub repo_tags: Vec<String>,
+    pub repo_digests: Vec<String>,
+    /// Seconds since the Unix epoch.
+    pub created: i64,
+    pub size: u64,
+    pub shared_size: i64,
+    pub virtual_size: u64,
+    pub containers: i64,
+    pub parent_id: &'static str,
+    pub labels: Labels,
+}
+
+/// The response to `GET /distribution/{name}/json`.
+#[derive(Debug, Clone, Default, PartialEq, Serialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct DistributionInspect {
+    pub descriptor: OciDescriptor,
+    pub platforms: Vec<EmptyObject>,
+}
+
+/// The media type, digest and size of an image manifest.
+#[derive(Debug, Clone, Default, PartialEq, Serialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct OciDescriptor {
+    #[serde(rename = "mediaType")]
+    pub media_type: &'static str,
+    #[serde(rename = "digest")]
+    pub digest: String,
+    #[serde(rename = "size")]
+    pub size: u64,
+}
+
+/// One event in the response to `GET /events`.
+#[derive(Debug, Clone, Default, PartialEq, Serialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct EventMessage {
+    #[serde(rename = "Type")]
+    pub kind: &'static str,
+    pub action: &'static str,
+    pub actor: EventActor,
+    #[serde(rename = "scope")]
+    pub scope: &'static str,
+    /// Seconds since the Unix epoch.
+    #[serde(rename = "time")]
+    pub time: i64,
+    #[serde(rename = "timeNano")]
+    pub time_nano: i64,
+}
+
+/// The object that an event is about.
+#[derive(Debug, Clone, Default, PartialEq, Serialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct EventActor {
+    #[serde(rename = "ID")]
+    pub id: String,
+    pub attributes: EventAttributes,
+}
+
+/// The attributes of an [`EventActor`].
+#[derive(Debug, Clone, Default, PartialEq, Serialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct EventAttributes {
+    /// Empty if the object was removed.
+    #[serde(rename = "name")]
+    pub name: String,
+}
+
+/// The response to `POST /services/create`.
+#[derive(Debug, Clone, Default, PartialEq, Serialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct ServiceCreateResponse {
+    #[serde(rename = "ID")]
+    pub id: String,
+    pub warnings: Vec<String>,
+}
+
+/// The response to `POST /services/{id}/update`.
+#[derive(Debug, Clone, Default, PartialEq, Serialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct ServiceUpdateResponse {
+    pub warnings: Vec<String>,
+}
+
+/// The response to `POST /networks/create`.
+#[derive(Debug, Clone, Default, PartialEq, Serialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct NetworkCreateResponse {
+    pub id: String,
+    pub warning: String,
+}
+
+/// The response to the creation of a secret or config.
+#[derive(Debug, Clone, Default, PartialEq, Serialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct IdResponse {
+    #[serde(rename = "ID")]
+    pub id: String,
+}
+
+/// The body of an error response.
+#[derive(Debug, Clone, Default, PartialEq, Serialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct ErrorResponse {
+    #[serde(rename = "message")]
+    pub message: String,
+}

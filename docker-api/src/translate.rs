@@ -1,0 +1,194 @@
+//! Translates the service spec of a create or update request into Bulkhead's [`ServiceSpec`].
+//!
+//! The request is first rewritten as a Compose file with one service. A [`ComposeLoader`] then loads that file,
+//! so the Docker API and `bulkhead stack deploy` share their validation rules and error messages.
+
+mod compose;
+
+use bulkhead_proto::wire::{PublishedPort, RestartPolicy, ServiceSpec};
+use serde_json::Value;
+
+use crate::error::ApiError;
+use crate::object::Object;
+use crate::{STACK_LABEL, request, response, server};
+
+/// A function that loads a Compose file with one service, given as JSON.
+///
+/// The caller supplies the loader, so that the proxy can use this crate without linking a YAML parser.
+pub type ComposeLoader = fn(&Value) -> Result<TranslatedSpec, TranslateError>;
+
+/// A service spec that was translated from Docker's format.
+#[derive(Debug)]
+pub struct TranslatedSpec {
+    pub spec: ServiceSpec,
+    /// Warnings about settings that were not applied as requested.
+    pub warnings: Vec<String>,
+}
+
+/// The reason why a service spec was rejected.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum TranslateError {
+    /// The task template has no `ContainerSpec`.
+    #[error("only services of containers are supported, not plugins")]
+    NotAContainer,
+    /// The Compose loader rejected the service with this message.
+    #[error("{0}")]
+    Invalid(String),
+}
+
+impl From<TranslateError> for ApiError {
+    fn from(error: TranslateError) -> Self {
+        Self::BadRequest(error.to_string())
+    }
+}
+
+/// A translator for the bodies of service requests.
+#[derive(Debug, Clone, Copy)]
+pub struct SpecTranslator<'a> {
+    /// The cluster's networks, which a request may refer to by ID.
+    pub networks: &'a [Object],
+    pub load_compose: ComposeLoader,
+}
+
+impl SpecTranslator<'_> {
+    /// Translates the body of a request that creates a service.
+    pub fn translate(&self, body: &Value) -> Result<TranslatedSpec, TranslateError> {
+        let request: request::service::ServiceSpec = request::parse(body);
+        let mut translated = (self.load_compose)(&compose::to_compose_file(&request, self.networks)?)?;
+        let stack = request.labels.get(STACK_LABEL).and_then(Value::as_str);
+        translated.spec.stack = stack.unwrap_or_default().to_owned();
+        translated.spec.force_update = request.task_template.force_update;
+        Ok(translated)
+    }
+
+    /// Translates the body of a request that updates a service.
+    ///
+    /// A client reads the spec, edits it and sends all of it back. Docker's format cannot express many of
+    /// Bulkhead's settings, so only the differences between `reported`, which the client read, and `body` are
+    /// applied to `current`.
+    pub fn translate_update(
+        &self,
+        current: &ServiceSpec,
+        reported: &response::ServiceSpec,
+        body: &Value,
+    ) -> Result<TranslatedSpec, TranslateError> {
+        // Settings that the client did not edit are not translated, so the loader cannot reject them.
+        let (mut reported, mut requested) = (server::to_json(reported), body.clone());
+        remove_equal_entries(&mut reported, &mut requested, &["Name", "Labels", "TaskTemplate"]);
+        for pointer in ["/TaskTemplate", "/TaskTemplate/ContainerSpec"] {
+            if let Some((reported, requested)) =
+                reported.pointer_mut(pointer).zip(requested.pointer_mut(pointer))
+            {
+                remove_equal_entries(reported, requested, &["ContainerSpec", "Image"]);
+            }
+        }
+        let before = self.translate(&reported)?.spec;
+        let TranslatedSpec {
+            spec: after,
+            warnings,
+        } = self.translate(&requested)?;
+        let mut spec = apply_differences(current, &before, &after);
+        preserve_native_settings(current, &mut spec);
+        if after.image_name != before.image_name {
+            // The managers resolve the new name.
+            spec.image_name = after.image_name;
+            spec.image_id.clear();
+            spec.image_digest.clear();
+        }
+        Ok(TranslatedSpec { spec, warnings })
+    }
+}
+
+/// Returns `current` with each field that differs between `before` and `after` set to its value in `after`.
+fn apply_differences(current: &ServiceSpec, before: &ServiceSpec, after: &ServiceSpec) -> ServiceSpec {
+    // The struct expression has no `..`, so a new field fails to compile until it is in one of the two lists.
+    macro_rules! merge {
+        (updatable: [$($updatable:ident),* $(,)?], kept: [$($kept:ident),* $(,)?] $(,)?) => {
+            ServiceSpec {
+                $($updatable: if after.$updatable == before.$updatable {
+                    current.$updatable.to_owned()
+                } else {
+                    after.$updatable.to_owned()
+                },)*
+                $($kept: current.$kept.to_owned(),)*
+            }
+        };
+    }
+    merge! {
+        updatable: [
+            labels, replicas, global, command, arguments, environment, user, working_dir, init, read_only,
+            stop_signal, stop_grace_ms, health, ulimits, sysctls, shm_bytes, capabilities_added,
+            capabilities_dropped, volumes, tmpfs, bind_mounts, secrets, configs, ports, networks, host_network,
+            constraints, spread, max_replicas_per_node, reservation, limit, resources, restart, update, rollback,
+            force_update,
+        ],
+        kept: [
+            // A service cannot be renamed or moved to another stack.
+            name, stack,
+            // The caller updates these three together.
+            image_name, image_id, image_digest,
+            // Docker's API cannot express these.
+            files_id, sandbox, upstreams, allow_from, egress, policy, workload_api, cluster_api, depends_on,
+            schedule, priority, pack,
+        ],
+    }
+}
+
+/// Restores the settings inside updated fields that Docker's API cannot express: the TLS certificates and
+/// listen addresses of published ports, and the at-most-once flag of the restart policy.
+fn preserve_native_settings(current: &ServiceSpec, updated: &mut ServiceSpec) {
+    if updated.secrets != current.secrets {
+        let certificates = current.secrets.iter().filter(|secret| secret.tls_port != 0);
+        updated.secrets.extend(certificates.cloned());
+    }
+    if updated.ports != current.ports {
+        let mut unmatched: Vec<&PublishedPort> = current.ports.iter().collect();
+        for port in &mut updated.ports {
+            let PublishedPort {
+                host,
+                udp,
+                // The request sets these.
+                target: _,
+                mode: _,
+                // These are restored below.
+                address: _,
+                address_v6: _,
+            } = *port;
+            let index = unmatched
+                .iter()
+                .position(|old| (old.host, old.udp) == (host, udp));
+            if let Some(address) = index.and_then(|index| unmatched.remove(index).listen_address()) {
+                *port = port.clone().with_listen_address(address);
+            }
+        }
+        let is_published = |host_port: u32| updated.ports.iter().any(|port| port.host == host_port);
+        updated
+            .secrets
+            .retain(|secret| secret.tls_port == 0 || is_published(secret.tls_port));
+    }
+    if let Some((restart, current_restart)) = updated.restart.as_mut().zip(current.restart) {
+        let RestartPolicy {
+            once,
+            // The request sets these.
+            condition: _,
+            delay_ms: _,
+            max_attempts: _,
+            window_ms: _,
+        } = current_restart;
+        restart.once = once;
+    }
+}
+
+/// Removes the entries that are equal in both JSON objects from both, except for those in `kept_keys`.
+fn remove_equal_entries(left: &mut Value, right: &mut Value, kept_keys: &[&str]) {
+    let (Some(left), Some(right)) = (left.as_object_mut(), right.as_object_mut()) else {
+        return;
+    };
+    left.retain(|key, value| {
+        let should_remove = right.get(key) == Some(value) && !kept_keys.contains(&key.as_str());
+        if should_remove {
+            right.remove(key);
+        }
+        !should_remove
+    });
+}
