@@ -12,8 +12,9 @@ use bulkhead_identity::x509::csr::PublicKey;
 use bulkhead_identity::x509::workload::{Workload, WorkloadPath};
 use bulkhead_proto::egress::Host;
 use bulkhead_proto::wire::{
-    CertifyTasksRequest, CertifyTasksResponse, Kind, NetworkMember, Node, Service, ServiceAliases,
-    ServiceEndpoints, ServiceSpec, Task, TaskEndpoint, TaskKey, TaskState, UpstreamCheck, UpstreamServices,
+    AccessPolicy, CertifyTasksRequest, CertifyTasksResponse, Kind, NetworkMember, Node, Service,
+    ServiceAliases, ServiceEndpoints, ServiceSpec, Task, TaskEndpoint, TaskKey, TaskState, UpstreamCheck,
+    UpstreamServices,
 };
 use bulkhead_proto::{ClusterId, Code, NodeId, TaskId, limits, policy};
 use bulkhead_raft::state::{Difference, Key, State, Stored as _, current_spec};
@@ -89,9 +90,93 @@ pub(super) fn services_for_node(state: &State, node: NodeId) -> UpstreamServices
     }
 }
 
+/// The fields of a service's spec that decide which clients may connect to the service.
+#[derive(PartialEq)]
+struct InboundRules<'a> {
+    allow_from: &'a [String],
+    policy: Option<&'a AccessPolicy>,
+    networks: &'a [NetworkMember],
+}
+
+impl<'a> InboundRules<'a> {
+    /// Selects the rules from a spec. The pattern names every field, so a new field fails to compile until it
+    /// is either sent to the proxies or listed as ignored.
+    fn from_spec(spec: &'a ServiceSpec) -> Self {
+        let ServiceSpec {
+            allow_from,
+            policy,
+            networks,
+            // These give the service's DNS names, and never change.
+            name: _,
+            stack: _,
+            // The proxy gets these from each task's own spec.
+            ports: _,
+            upstreams: _,
+            egress: _,
+            workload_api: _,
+            cluster_api: _,
+            // Only the managers use these, to schedule and update tasks.
+            replicas: _,
+            global: _,
+            max_replicas_per_node: _,
+            constraints: _,
+            spread: _,
+            priority: _,
+            pack: _,
+            reservation: _,
+            resources: _,
+            restart: _,
+            update: _,
+            rollback: _,
+            depends_on: _,
+            schedule: _,
+            force_update: _,
+            // These describe the task itself and do not affect routing.
+            labels: _,
+            image_id: _,
+            image_name: _,
+            image_digest: _,
+            command: _,
+            arguments: _,
+            environment: _,
+            user: _,
+            tmpfs: _,
+            secrets: _,
+            limit: _,
+            stop_grace_ms: _,
+            sandbox: _,
+            read_only: _,
+            volumes: _,
+            health: _,
+            working_dir: _,
+            stop_signal: _,
+            init: _,
+            ulimits: _,
+            sysctls: _,
+            shm_bytes: _,
+            capabilities_added: _,
+            capabilities_dropped: _,
+            files_id: _,
+            configs: _,
+            bind_mounts: _,
+            host_network: _,
+        } = spec;
+        Self {
+            allow_from,
+            policy: policy.as_ref(),
+            networks,
+        }
+    }
+}
+
 /// Returns whether the service has any inbound rules: allowed clients, a policy or a network.
 fn has_inbound_rules(spec: &ServiceSpec) -> bool {
-    !spec.allow_from.is_empty() || spec.policy.is_some() || !spec.networks.is_empty()
+    let InboundRules {
+        allow_from,
+        policy,
+        networks,
+    } = InboundRules::from_spec(spec);
+    !allow_from.is_empty() || policy.is_some() || !networks.is_empty()
 }
 
 fn may_connect(caller: &ServiceSpec, upstream: &ServiceSpec) -> bool {
@@ -203,7 +288,11 @@ fn dns_names(caller: &ServiceSpec, upstream: &ServiceSpec) -> Vec<(NameRank, Str
 fn empty_entry(spec: &ServiceSpec) -> ServiceEndpoints {
     ServiceEndpoints {
         name: spec.name.clone(),
-        ..Default::default()
+        allow_from: Vec::new(),
+        policy: None,
+        tasks: Vec::new(),
+        local_sources: Vec::new(),
+        aliases: Vec::new(),
     }
 }
 
@@ -306,8 +395,7 @@ pub(super) fn affected_services<'a>(state: &'a State, difference: &Difference<'a
         }
     } else if let Some((old, new)) = difference.of::<Service>() {
         let [old, new] = [old, new].map(|service| service.and_then(current_spec));
-        let inbound_rules = |spec: &'a ServiceSpec| (&spec.allow_from, &spec.policy, &spec.networks);
-        if old.map(inbound_rules) != new.map(inbound_rules) {
+        if old.map(InboundRules::from_spec) != new.map(InboundRules::from_spec) {
             upstreams.extend(old.into_iter().chain(new));
         }
     }

@@ -55,9 +55,87 @@ impl PublishedCache {
     }
 }
 
+/// The parts of a service's spec that the list depends on.
+#[derive(PartialEq)]
+struct ListedFields<'a> {
+    name: &'a str,
+    ports: &'a [PublishedPort],
+    has_egress: bool,
+}
+
+impl<'a> ListedFields<'a> {
+    /// Selects the fields from a spec. The pattern names every field, so a new field fails to compile until it
+    /// is either added to the list or marked as ignored.
+    fn from_spec(spec: &'a ServiceSpec) -> Self {
+        let ServiceSpec {
+            name,
+            ports,
+            egress,
+            // Only the nodes that run the service or its clients need these.
+            stack: _,
+            upstreams: _,
+            allow_from: _,
+            policy: _,
+            networks: _,
+            workload_api: _,
+            cluster_api: _,
+            // Only the managers use these, to schedule and update tasks.
+            replicas: _,
+            global: _,
+            max_replicas_per_node: _,
+            constraints: _,
+            spread: _,
+            priority: _,
+            pack: _,
+            reservation: _,
+            resources: _,
+            restart: _,
+            update: _,
+            rollback: _,
+            depends_on: _,
+            schedule: _,
+            force_update: _,
+            // These describe the task itself and do not affect routing.
+            labels: _,
+            image_id: _,
+            image_name: _,
+            image_digest: _,
+            command: _,
+            arguments: _,
+            environment: _,
+            user: _,
+            tmpfs: _,
+            secrets: _,
+            limit: _,
+            stop_grace_ms: _,
+            sandbox: _,
+            read_only: _,
+            volumes: _,
+            health: _,
+            working_dir: _,
+            stop_signal: _,
+            init: _,
+            ulimits: _,
+            sysctls: _,
+            shm_bytes: _,
+            capabilities_added: _,
+            capabilities_dropped: _,
+            files_id: _,
+            configs: _,
+            bind_mounts: _,
+            host_network: _,
+        } = spec;
+        Self {
+            name,
+            ports,
+            has_egress: !egress.is_empty(),
+        }
+    }
+}
+
 /// Returns the ports that a service publishes on every worker.
 fn ingress_ports(spec: &ServiceSpec) -> impl Iterator<Item = &PublishedPort> {
-    let ports = spec.ports.iter();
+    let ports = ListedFields::from_spec(spec).ports.iter();
     ports.filter(|port| port.mode() == PublishMode::Unspecified)
 }
 
@@ -66,7 +144,7 @@ fn build_list(state: &State) -> Published {
     let services: Vec<&Service> = state.services().filter(publishes).collect();
     let share = (MAX_ENDPOINTS / services.len().max(1)).clamp(1, MAX_UPSTREAM_ENDPOINTS);
     let mut specs = state.services().filter_map(current_spec);
-    let has_egress = specs.any(|spec| !spec.egress.is_empty());
+    let has_egress = specs.any(|spec| ListedFields::from_spec(spec).has_egress);
     let nodes: BTreeSet<IpAddr> = match has_egress {
         true => state.nodes().flat_map(hosts).collect(),
         false => BTreeSet::new(),
@@ -117,11 +195,8 @@ fn affects_list(state: &State, difference: &Difference<'_>) -> bool {
         let at = |node: &Node| (mesh_address(node), hosts(node).collect::<Vec<_>>());
         old.map(at) != new.map(at)
     } else if let Some((old, new)) = difference.of::<Service>() {
-        let listed_fields = |service: Option<&Service>| {
-            let spec = service.and_then(current_spec)?;
-            Some((spec.name.clone(), spec.ports.clone(), spec.egress.is_empty()))
-        };
-        listed_fields(old) != listed_fields(new)
+        let [old, new] = [old, new].map(|service| service.and_then(current_spec));
+        old.map(ListedFields::from_spec) != new.map(ListedFields::from_spec)
     } else {
         serving_changed(state, difference).is_some_and(is_published)
     }

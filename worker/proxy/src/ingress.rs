@@ -189,11 +189,21 @@ pub(crate) fn backends_by_port(config: &ProxyConfig) -> BTreeMap<BindAddress, Ve
 /// Returns each host bind address with its target port, skipping invalid port numbers.
 fn port_mappings(ports: &[PublishedPort]) -> impl Iterator<Item = (BindAddress, u16)> {
     let pair = |port: &PublishedPort| {
+        let PublishedPort {
+            host,
+            target,
+            udp,
+            // The managers send other nodes only the ports that are published on every worker.
+            mode: _,
+            // `listen_address` reads these.
+            address: _,
+            address_v6: _,
+        } = *port;
         let bind = BindAddress {
-            port: HostPort::new(port.host.try_into().ok()?, port.udp),
+            port: HostPort::new(host.try_into().ok()?, udp),
             ip: port.listen_address(),
         };
-        Some((bind, port.target.try_into().ok()?))
+        Some((bind, target.try_into().ok()?))
     };
     ports.iter().filter_map(pair)
 }

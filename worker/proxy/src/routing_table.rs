@@ -11,8 +11,8 @@ use bulkhead_proto::mutants::{Bug, is_injected};
 use bulkhead_proto::policy::{self, Access, InboundPolicy};
 use bulkhead_proto::port::HostPort;
 use bulkhead_proto::wire::{
-    PortCertificate, ProxyConfig, ProxyTask, PublishMode, ServiceEndpoints, ServiceSpec, TaskEndpoint,
-    Upstream, UpstreamServices,
+    PortCertificate, ProxyConfig, ProxyTask, PublishMode, ServiceAliases, ServiceEndpoints, ServiceSpec,
+    TaskEndpoint, Upstream, UpstreamServices,
 };
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -40,25 +40,33 @@ pub type Services = BTreeMap<String, ServiceRoutes>;
 /// Converts the services from their wire form, skipping malformed entries.
 pub fn parse_services(message: &UpstreamServices) -> Services {
     let convert = |service: &ServiceEndpoints| {
-        let known = service.aliases.iter();
+        let ServiceEndpoints {
+            name,
+            allow_from,
+            policy,
+            local_sources,
+            tasks,
+            aliases,
+        } = service;
         let routes = ServiceRoutes {
-            inbound_policy: InboundPolicy::new(&service.allow_from, service.policy.as_ref()),
-            allowed_sources: service.local_sources.iter().cloned().collect(),
-            tasks: parse_endpoints(&service.tasks).collect(),
-            aliases: known
-                .map(|entry| (entry.service.clone(), entry.names.clone()))
+            inbound_policy: InboundPolicy::new(allow_from, policy.as_ref()),
+            allowed_sources: local_sources.iter().cloned().collect(),
+            tasks: parse_endpoints(tasks).collect(),
+            aliases: aliases
+                .iter()
+                .map(|ServiceAliases { service, names }| (service.clone(), names.clone()))
                 .collect(),
         };
-        (service.name.clone(), routes)
+        (name.clone(), routes)
     };
     message.services.iter().map(convert).collect()
 }
 
 /// Returns each task's ID and the mesh address of its node, skipping malformed entries.
 pub(crate) fn parse_endpoints(endpoints: &[TaskEndpoint]) -> impl Iterator<Item = (TaskId, SocketAddr)> {
-    endpoints.iter().filter_map(|task| {
-        let id = TaskId::try_from(task.task_id.as_slice()).ok()?;
-        Some((id, task.address.parse().ok()?))
+    endpoints.iter().filter_map(|TaskEndpoint { task_id, address }| {
+        let id = TaskId::try_from(task_id.as_slice()).ok()?;
+        Some((id, address.parse().ok()?))
     })
 }
 
@@ -90,21 +98,77 @@ pub struct TaskRoutes {
 impl TaskRoutes {
     /// Builds the routes for a task of `service`. Malformed egress rules are skipped, so they allow nothing.
     pub fn new(service: &str, spec: &ServiceSpec, services: &Services) -> Self {
-        let mut calls = spec.upstreams.clone();
+        // The pattern names every field, so a new field fails to compile until it is either used or listed
+        // here. The worker sends only the fields that `Assignment::proxy_spec` selects.
+        let ServiceSpec {
+            ports,
+            upstreams,
+            egress,
+            workload_api,
+            cluster_api,
+            // The managers resolve these and send the result in `UpstreamServices`.
+            name: _,
+            stack: _,
+            allow_from: _,
+            policy: _,
+            networks: _,
+            // The TLS certificates among these arrive separately.
+            secrets: _,
+            // Only the managers use these, to schedule and update tasks.
+            replicas: _,
+            global: _,
+            max_replicas_per_node: _,
+            constraints: _,
+            spread: _,
+            priority: _,
+            pack: _,
+            reservation: _,
+            resources: _,
+            restart: _,
+            update: _,
+            rollback: _,
+            depends_on: _,
+            schedule: _,
+            force_update: _,
+            // These describe the task itself and do not affect routing.
+            labels: _,
+            image_id: _,
+            image_name: _,
+            image_digest: _,
+            command: _,
+            arguments: _,
+            environment: _,
+            user: _,
+            tmpfs: _,
+            limit: _,
+            stop_grace_ms: _,
+            sandbox: _,
+            read_only: _,
+            volumes: _,
+            health: _,
+            working_dir: _,
+            stop_signal: _,
+            init: _,
+            ulimits: _,
+            sysctls: _,
+            shm_bytes: _,
+            capabilities_added: _,
+            capabilities_dropped: _,
+            files_id: _,
+            configs: _,
+            bind_mounts: _,
+            host_network: _,
+        } = spec;
+        let mut calls = upstreams.clone();
         calls.extend(network_upstreams(service, services));
-        let egress: Vec<Egress> = spec
-            .egress
-            .iter()
-            .filter_map(|rule| rule.try_into().ok())
-            .collect();
+        let egress: Vec<Egress> = egress.iter().filter_map(|rule| rule.try_into().ok()).collect();
         let hosts = egress.iter().filter_map(|rule| match &rule.host {
             Host::Name(name) => Some(name.as_str()),
             Host::Any | Host::Subdomains(_) | Host::Network(..) => None,
         });
-        let discovery = spec.cluster_api.then_some(DISCOVERY_API.0);
+        let discovery = cluster_api.then_some(DISCOVERY_API.0);
         let names = calls.iter().flat_map(names_of).chain(hosts).chain(discovery);
-        let everywhere = spec
-            .ports
+        let everywhere = ports
             .iter()
             .filter(|port| port.mode() == PublishMode::Unspecified);
         let published =
@@ -114,10 +178,10 @@ impl TaskRoutes {
             names: address::of_names(names),
             upstreams: calls,
             published: published.collect(),
-            workload_api: spec.workload_api,
-            sees_cluster: spec.cluster_api,
+            workload_api: *workload_api,
+            sees_cluster: *cluster_api,
             ingress_certs: BTreeMap::new(),
-            host_ports: spec.ports.iter().map(|port| port.host).collect(),
+            host_ports: ports.iter().map(|port| port.host).collect(),
             egress,
         }
     }
@@ -225,12 +289,26 @@ impl RoutingTable {
     /// longer has them, because it drops the secrets of a stopping task that is still serving its last
     /// clients.
     pub(crate) fn updated(&self, config: &ProxyConfig) -> Self {
-        let mut services = config.upstreams.as_ref().map(parse_services).unwrap_or_default();
+        let ProxyConfig {
+            tasks,
+            upstreams,
+            published,
+        } = config;
+        let mut services = upstreams.as_ref().map(parse_services).unwrap_or_default();
         if is_injected(Bug::KeepsStaleEndpoints) {
             services.extend(self.services.clone());
         }
         let party = |local: &ProxyTask| {
-            let task = TaskId::try_from(&local.task_id[..]).ok()?;
+            let ProxyTask {
+                task_id,
+                service,
+                spec,
+                certificates,
+                // Only the listeners of published ports use these.
+                ready: _,
+                stopping: _,
+            } = local;
+            let task = TaskId::try_from(&task_id[..]).ok()?;
             let known = self.local_tasks.get(&task).map(|routes| &routes.ingress_certs);
             let site = |cert: &PortCertificate| {
                 let port = cert.port.try_into().ok()?;
@@ -242,14 +320,14 @@ impl RoutingTable {
                 ))
             };
             let party = TaskRoutes {
-                ingress_certs: local.certificates.iter().filter_map(site).collect(),
-                ..TaskRoutes::new(&local.service, local.spec.as_ref()?, &services)
+                ingress_certs: certificates.iter().filter_map(site).collect(),
+                ..TaskRoutes::new(service, spec.as_ref()?, &services)
             };
             Some((task, party))
         };
-        let parties: BTreeMap<_, _> = config.tasks.iter().filter_map(party).collect();
-        let nodes = config.published.iter().flat_map(|published| &published.nodes);
-        let published = config.published.iter().flat_map(|published| &published.services);
+        let parties: BTreeMap<_, _> = tasks.iter().filter_map(party).collect();
+        let nodes = published.iter().flat_map(|published| &published.nodes);
+        let published = published.iter().flat_map(|published| &published.services);
         let mut published = published.flat_map(|service| parse_endpoints(&service.tasks));
         Self {
             services,

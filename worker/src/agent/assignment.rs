@@ -83,6 +83,80 @@ pub struct Volume {
 }
 
 impl Assignment {
+    /// Returns the part of the spec that the proxy needs. All other fields are left empty, because the proxy
+    /// must not see values such as the task's environment.
+    ///
+    /// The pattern names every field, so a new field fails to compile until it is either sent or withheld.
+    pub(super) fn proxy_spec(&self) -> wire::ServiceSpec {
+        let wire::ServiceSpec {
+            ports,
+            upstreams,
+            egress,
+            workload_api,
+            cluster_api,
+            // The managers resolve these and send the result in `UpstreamServices`.
+            name: _,
+            stack: _,
+            allow_from: _,
+            policy: _,
+            networks: _,
+            // The TLS certificates among these are sent separately.
+            secrets: _,
+            // Only the managers use these, to schedule and update tasks.
+            replicas: _,
+            global: _,
+            max_replicas_per_node: _,
+            constraints: _,
+            spread: _,
+            priority: _,
+            pack: _,
+            reservation: _,
+            resources: _,
+            restart: _,
+            update: _,
+            rollback: _,
+            depends_on: _,
+            schedule: _,
+            force_update: _,
+            // These describe the task itself and do not affect routing.
+            labels: _,
+            image_id: _,
+            image_name: _,
+            image_digest: _,
+            command: _,
+            arguments: _,
+            environment: _,
+            user: _,
+            tmpfs: _,
+            limit: _,
+            stop_grace_ms: _,
+            sandbox: _,
+            read_only: _,
+            volumes: _,
+            health: _,
+            working_dir: _,
+            stop_signal: _,
+            init: _,
+            ulimits: _,
+            sysctls: _,
+            shm_bytes: _,
+            capabilities_added: _,
+            capabilities_dropped: _,
+            files_id: _,
+            configs: _,
+            bind_mounts: _,
+            host_network: _,
+        } = &self.spec;
+        wire::ServiceSpec {
+            ports: ports.clone(),
+            upstreams: upstreams.clone(),
+            egress: egress.clone(),
+            workload_api: *workload_api,
+            cluster_api: *cluster_api,
+            ..Default::default()
+        }
+    }
+
     /// Returns the ids of the volumes' encryption keys, in order.
     pub fn volume_keys(&self) -> impl Iterator<Item = SecretId> {
         self.volumes.iter().filter_map(|volume| Some(volume.sized?.1))
@@ -151,8 +225,14 @@ impl TryFrom<wire::AssignedTask> for Assignment {
     type Error = MalformedAssignmentError;
 
     fn try_from(assigned: wire::AssignedTask) -> Result<Self, MalformedAssignmentError> {
-        let task = assigned.task.ok_or_else(|| malformed("no task"))?;
-        let spec = assigned.spec.ok_or_else(|| malformed("no spec"))?;
+        let wire::AssignedTask {
+            task,
+            spec,
+            service_name,
+            volumes: assigned_volumes,
+        } = assigned;
+        let task = task.ok_or_else(|| malformed("no task"))?;
+        let spec = spec.ok_or_else(|| malformed("no spec"))?;
         let lists = [
             spec.secrets.len(),
             spec.configs.len(),
@@ -173,7 +253,7 @@ impl TryFrom<wire::AssignedTask> for Assignment {
             .iter()
             .filter(|mount| !mount.source.is_empty())
             .count();
-        if (task.volumes.len(), assigned.volumes.len()) != (named, named) {
+        if (task.volumes.len(), assigned_volumes.len()) != (named, named) {
             return Err(malformed("the task's volumes do not match the service's mounts"));
         }
         let (files, sites): (Vec<_>, Vec<_>) = spec.secrets.iter().partition(|secret| secret.tls_port == 0);
@@ -192,15 +272,23 @@ impl TryFrom<wire::AssignedTask> for Assignment {
         });
         let sites = sites.into_iter();
         let sites = sites.map(|secret| Ok((id(&secret.secret_id)?, secret.tls_port)));
-        let volumes = task.volumes.iter().zip(&assigned.volumes);
-        let volumes = volumes.map(|(volume, details)| {
-            let sized = match details.size_bytes {
-                0 => None,
-                bytes => Some((bytes, id(&details.secret_id)?)),
-            };
-            let id = id(volume)?;
-            Ok(Volume { id, sized })
-        });
+        let volumes = task.volumes.iter().zip(&assigned_volumes);
+        let volumes = volumes.map(
+            |(
+                volume,
+                wire::AssignedVolume {
+                    size_bytes,
+                    secret_id,
+                },
+            )| {
+                let sized = match *size_bytes {
+                    0 => None,
+                    bytes => Some((bytes, id(secret_id)?)),
+                };
+                let id = id(volume)?;
+                Ok(Volume { id, sized })
+            },
+        );
         let mut ports = spec.ports.iter().flat_map(|port| [port.host, port.target]);
         if let Some(number) = ports.find(|port| !(1..=u16::MAX.into()).contains(port)) {
             return Err(MalformedAssignmentError(format!("invalid port {number}")));
@@ -208,7 +296,7 @@ impl TryFrom<wire::AssignedTask> for Assignment {
         Ok(Assignment {
             task: id(&task.id)?,
             service: id(&task.service_id)?,
-            service_name: assigned.service_name,
+            service_name,
             slot: task.slot,
             fence: task.fence,
             desired: desired(task.desired)?,

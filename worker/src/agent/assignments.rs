@@ -207,16 +207,30 @@ impl Assignments {
 
 /// Merges two parts of one update.
 fn merge_parts(mut first: wire::Assignments, next: wire::Assignments) -> wire::Assignments {
-    first.put.extend(next.put);
-    first.remove.extend(next.remove);
-    first.secrets.extend(next.secrets);
-    first.forget.extend(next.forget);
-    first.images.extend(next.images);
-    first.drop.extend(next.drop);
-    first.upstreams = next.upstreams.or(first.upstreams);
-    first.sequence = next.sequence;
-    first.index = next.index;
-    first.more = next.more;
+    let wire::Assignments {
+        put,
+        remove,
+        secrets,
+        forget,
+        images,
+        drop,
+        upstreams,
+        sequence,
+        index,
+        more,
+        // The first part decides whether the update is a full set.
+        complete: _,
+    } = next;
+    first.put.extend(put);
+    first.remove.extend(remove);
+    first.secrets.extend(secrets);
+    first.forget.extend(forget);
+    first.images.extend(images);
+    first.drop.extend(drop);
+    first.upstreams = upstreams.or(first.upstreams);
+    first.sequence = sequence;
+    first.index = index;
+    first.more = more;
     first
 }
 

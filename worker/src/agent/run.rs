@@ -351,14 +351,7 @@ impl<F: BlobFetcher, N: Fn() -> i64> Agent<F, N> {
             certificates: assignment.tls_secrets.iter().map(certificate).collect(),
             task_id: assignment.task.to_wire(),
             service: assignment.service_name.clone(),
-            spec: Some(wire::ServiceSpec {
-                ports: assignment.spec.ports.clone(),
-                upstreams: assignment.spec.upstreams.clone(),
-                egress: assignment.spec.egress.clone(),
-                workload_api: assignment.spec.workload_api,
-                cluster_api: assignment.spec.cluster_api,
-                ..Default::default()
-            }),
+            spec: Some(assignment.proxy_spec()),
             ready: self.world.state_of(assignment.task) == State::Running,
             stopping: assignment.desired >= DesiredState::Shutdown,
         };

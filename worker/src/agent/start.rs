@@ -23,7 +23,68 @@ const STOP_GRACE_MS: u64 = limits::STOP_GRACE.as_secs() * 1_000;
 /// Returns the reason why the task is rejected, for its status message.
 pub fn task_spec(assignment: &Assignment, image: &Image, services: &Services) -> Result<TaskSpec, String> {
     let spec = &assignment.spec;
-    let user = or_default(spec.user.clone(), image.config.user.clone());
+    // The pattern names every field, so a new field fails to compile until it is either used or listed here.
+    let wire::ServiceSpec {
+        user,
+        read_only,
+        working_dir,
+        tmpfs: tmpfs_mounts,
+        bind_mounts,
+        host_network,
+        limit,
+        stop_signal,
+        stop_grace_ms,
+        // The code below reads these from the spec.
+        sandbox: _,
+        command: _,
+        arguments: _,
+        environment: _,
+        volumes: _,
+        capabilities_added: _,
+        capabilities_dropped: _,
+        init: _,
+        ulimits: _,
+        sysctls: _,
+        shm_bytes: _,
+        ports: _,
+        upstreams: _,
+        egress: _,
+        networks: _,
+        workload_api: _,
+        cluster_api: _,
+        // The assignment has these in validated form.
+        name: _,
+        image_id: _,
+        files_id: _,
+        secrets: _,
+        configs: _,
+        // The health checker and the proxy enforce these.
+        health: _,
+        allow_from: _,
+        policy: _,
+        // Only the managers use these, to schedule and update tasks.
+        replicas: _,
+        global: _,
+        max_replicas_per_node: _,
+        constraints: _,
+        spread: _,
+        priority: _,
+        pack: _,
+        reservation: _,
+        resources: _,
+        restart: _,
+        update: _,
+        rollback: _,
+        depends_on: _,
+        schedule: _,
+        force_update: _,
+        // These do not affect the sandbox.
+        labels: _,
+        image_name: _,
+        image_digest: _,
+        stack: _,
+    } = spec;
+    let user = or_default(user.clone(), image.config.user.clone());
     let sandbox = match spec.sandbox() {
         wire::Sandbox::Restricted => Sandbox::Restricted,
         wire::Sandbox::Baseline => Sandbox::Baseline,
@@ -44,22 +105,22 @@ pub fn task_spec(assignment: &Assignment, image: &Image, services: &Services) ->
         env: environment(assignment, image)?,
         user,
         sandbox,
-        writable: !spec.read_only.unwrap_or(sandbox == Sandbox::Restricted),
-        workdir: normalize_path(or_default::<&str>(&spec.working_dir, &image.config.working_dir)),
+        writable: !read_only.unwrap_or(sandbox == Sandbox::Restricted),
+        workdir: normalize_path(or_default::<&str>(working_dir, &image.config.working_dir)),
         hostname: host_name(&assignment.service_name, assignment.slot),
-        tmpfs: spec.tmpfs.iter().map(tmpfs).collect(),
+        tmpfs: tmpfs_mounts.iter().map(tmpfs).collect(),
         volumes: volumes(assignment, image),
-        bind_mounts: spec.bind_mounts.iter().map(host_path).collect(),
-        host_network: spec.host_network,
+        bind_mounts: bind_mounts.iter().map(host_path).collect(),
+        host_network: *host_network,
         options: options(spec),
-        limits: task_limits(spec),
+        limits: task_limits(limit.unwrap_or_default()),
         secrets: assignment
             .file_mounts
             .iter()
             .map(|mount| mount.file.clone())
             .collect(),
-        stop_signal: or_default(spec.stop_signal, image.config.stop_signal),
-        stop_grace_ms: or_default(spec.stop_grace_ms, STOP_GRACE_MS),
+        stop_signal: or_default(*stop_signal, image.config.stop_signal),
+        stop_grace_ms: or_default(*stop_grace_ms, STOP_GRACE_MS),
         network: network(assignment, services),
     })
 }
@@ -161,15 +222,17 @@ pub(super) fn expand_template(text: &str, assignment: &Assignment) -> String {
     })
 }
 
-fn task_limits(spec: &wire::ServiceSpec) -> Limits {
-    let requested = spec.limit.unwrap_or_default();
+fn task_limits(requested: wire::Resources) -> Limits {
+    let wire::Resources {
+        cpu_millis,
+        memory_bytes,
+        pids,
+    } = requested;
     Limits {
-        memory_bytes: or_default(requested.memory_bytes, limits::TASK_MEMORY_BYTES),
-        pids: or_default(requested.pids, limits::TASK_PIDS),
+        memory_bytes: or_default(memory_bytes, limits::TASK_MEMORY_BYTES),
+        pids: or_default(pids, limits::TASK_PIDS),
         // A value above `u32::MAX` millicores exceeds any machine and is treated as unlimited.
-        cpu_millis: u32::try_from(requested.cpu_millis)
-            .ok()
-            .filter(|millis| *millis > 0),
+        cpu_millis: u32::try_from(cpu_millis).ok().filter(|millis| *millis > 0),
         log_bytes: limits::TASK_LOG_BYTES,
         ..Limits::default()
     }
