@@ -16,4 +16,4 @@ pub use assignment::{Assignment, Image, Layer};
 pub use assignments::{AssignmentError, Assignments, ClusterPosition};
 pub use plan::{Action, AgentState, Plan, plan};
 pub use reporter::Reporter;
-pub use run::{Agent, AgentInput, AgentOutput, AgentSummary, BlobFetcher};
+pub use run::{Agent, AgentError, AgentInput, AgentOutput, AgentSummary, BlobFetcher};

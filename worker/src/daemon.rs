@@ -3,15 +3,17 @@
 
 pub(crate) mod cert_renewal;
 pub mod config;
+mod error;
 pub(crate) mod key_store;
 pub(crate) mod local_api;
 pub(crate) mod member;
 pub(crate) mod node_description;
 
+pub use error::{CleanupError, WorkerError};
+
 use crate::daemon::config::Config;
 use crate::daemon::key_store::KeyStore;
 use crate::daemon::node_description::describe_node;
-use anyhow::{Context as _, anyhow};
 use bulkhead_identity::enrollment::join::{self, JoinAttempts, JoinOptions};
 use bulkhead_identity::enrollment::join_token::{JoinToken, TokenFile};
 use bulkhead_launcher_client::{Launcher, LauncherClient};
@@ -40,10 +42,6 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 const CLEANUP_TIMEOUT: Duration = Duration::from_secs(30);
 /// Capacity of the queue of join progress updates.
 const PROGRESS_QUEUE_CAPACITY: usize = 16;
-
-/// The error for a component that exited although it should run forever.
-pub(crate) const COMPONENT_EXITED: &str =
-    "a component of the worker exited unexpectedly; please report this bug and include this log";
 
 /// State shared by all components of the worker, whether or not it is in a cluster.
 #[derive(Debug)]
@@ -77,13 +75,13 @@ pub async fn run(
     machine: WorkerEnvironment,
     config: Config,
     stop: impl Future<Output = ()>,
-) -> anyhow::Result<()> {
+) -> Result<(), WorkerError> {
     let driver = tokio::spawn(machine.launcher.driver);
     let (phase, watched) = watch::channel(NodePhase::Uninitialized);
     let (drain, drained) = oneshot::channel::<()>();
     let drained = async { drop(drained.await) };
     let opened = local_api::serve(&config.socket(), watched, drained);
-    let (server, commands) = opened.context("could not open the local socket")?;
+    let (server, commands) = opened.map_err(WorkerError::OpenLocalSocket)?;
     let mut server = std::pin::pin!(server);
     let node = NodeContext {
         config,
@@ -106,14 +104,17 @@ pub async fn run(
             Ok(())
         }
         driven = driver => match driven {
-            Ok(Err(error)) => Err(error).context("the connection to the launcher failed"),
+            Ok(Err(error)) => Err(WorkerError::LauncherConnection(error)),
             Ok(Ok(())) | Err(_) => {
                 tracing::info!("the launcher closed its socket; shutting down, tasks keep running");
                 Ok(())
             }
         },
         // Return immediately: there is nothing to drain, and a completed future must not be polled again.
-        served = &mut server => return served.context("the local socket failed").and(Err(anyhow!(COMPONENT_EXITED))),
+        served = &mut server => {
+            served.map_err(WorkerError::LocalSocket)?;
+            return Err(WorkerError::ComponentExited(None));
+        }
         outcome = run_node(node, machine.launcher.events, &phase, commands) => outcome,
     };
     drop(drain);
@@ -127,7 +128,7 @@ async fn run_node(
     events: mpsc::Receiver<Event>,
     phase: &watch::Sender<NodePhase>,
     mut commands: mpsc::Receiver<Command>,
-) -> anyhow::Result<()> {
+) -> Result<(), WorkerError> {
     let config = &node.config;
     node.description = describe_node(&node.runtime.probe().await?);
     node.description.mesh_port = config.mesh_port.into();
@@ -142,7 +143,7 @@ async fn run_node(
         }
         None => {
             let cleared = clear_previous_membership(config, &node.runtime).await;
-            cleared.context("could not remove the state of a previous membership")?;
+            cleared.map_err(WorkerError::ClearMembership)?;
             Box::pin(wait_for_join(&node, phase, &mut commands)).await?
         }
     };
@@ -150,19 +151,19 @@ async fn run_node(
 }
 
 /// Stops the proxy and removes all tasks and records. A node outside a cluster must run nothing.
-async fn clear_previous_membership(config: &Config, runtime: &LauncherClient) -> anyhow::Result<()> {
+async fn clear_previous_membership(config: &Config, runtime: &LauncherClient) -> Result<(), CleanupError> {
     if let Err(error) = runtime.execute(Request::EndProxy).await {
         tracing::debug!(%error, "there is no proxy to stop"); // as in simulations
     }
     match std::fs::remove_dir_all(config.records()) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error.into()),
+        Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(CleanupError::Records(error)),
         Ok(()) | Err(_) => {}
     }
     remove_all_tasks(runtime).await
 }
 
 /// Kills and removes every task of the launcher.
-async fn remove_all_tasks(runtime: &LauncherClient) -> anyhow::Result<()> {
+async fn remove_all_tasks(runtime: &LauncherClient) -> Result<(), CleanupError> {
     let cleared = timeout(CLEANUP_TIMEOUT, async {
         loop {
             let tasks = runtime.tasks().await?;
@@ -192,7 +193,7 @@ async fn wait_for_join(
     node: &NodeContext,
     phase: &watch::Sender<NodePhase>,
     commands: &mut mpsc::Receiver<Command>,
-) -> anyhow::Result<(KeyStore, Option<ProgressSender>)> {
+) -> Result<(KeyStore, Option<ProgressSender>), WorkerError> {
     let config = &node.config;
     tracing::info!(socket = %config.socket().display(), "not in a cluster; waiting for `bulkhead cluster join` on the local socket");
     let joiner = Joiner {
@@ -205,7 +206,7 @@ async fn wait_for_join(
         phase.send_replace(NodePhase::Uninitialized);
         let command = tokio::select! {
             biased;
-            command = commands.recv() => command.context(COMPONENT_EXITED)?,
+            command = commands.recv() => command.ok_or(WorkerError::ComponentExited(None))?,
             key_store = &mut automatic_join => return Ok((key_store?, None)),
         };
         let Command::Join { request, steps } = command else {
@@ -218,7 +219,7 @@ async fn wait_for_join(
         let joined = tokio::select! {
             biased;
             joined = Box::pin(joiner.enroll(request, Some(steps.clone()))) => joined?,
-            () = reject_commands(commands) => return Err(anyhow!(COMPONENT_EXITED)),
+            () = reject_commands(commands) => return Err(WorkerError::ComponentExited(None)),
         };
         if let Some(key_store) = joined {
             return Ok((key_store, Some(steps)));
@@ -249,7 +250,7 @@ impl Joiner<'_> {
         &self,
         request: wire::JoinRequest,
         steps: Option<ProgressSender>,
-    ) -> anyhow::Result<Option<KeyStore>> {
+    ) -> Result<Option<KeyStore>, WorkerError> {
         let config = &self.node.config;
         let join_error = |code, message: String, hint: &str| {
             tracing::warn!(message, hint, "could not join the cluster");
@@ -300,7 +301,7 @@ impl Joiner<'_> {
 
     /// Resumes a join that was awaiting approval when the worker exited. Otherwise joins with the token file
     /// from the command line, retrying with backoff. Never returns if there is neither.
-    async fn join_automatically(&self) -> anyhow::Result<KeyStore> {
+    async fn join_automatically(&self) -> Result<KeyStore, WorkerError> {
         let config = &self.node.config;
         let mut backoff = JOIN_BACKOFF.start();
         let mut wait = backoff.next_delay();

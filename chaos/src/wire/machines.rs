@@ -165,6 +165,6 @@ impl Machine {
             send_logs_ca: None,
         };
         let result = worker::run(machine, config, std::future::pending()).await;
-        result.map_err(|error| format!("{error:#}"))
+        result.map_err(|error| bulkhead_platform::error::error_chain(&error))
     }
 }

@@ -4,14 +4,14 @@
 //! Only root can write the file, and no request changes it. An attacker who controls the cluster therefore
 //! gets no more access to a host than its allowlist permits.
 
+use crate::error::{Context, HostError};
 use crate::safe_fs::ignore_not_found;
 use crate::spec::{is_clean_path, is_name};
-use anyhow::{Context, bail};
 use bulkhead_launcher_protocol::message::{
     AllowedPath, MAX_ALLOWLIST_ENTRIES, MAX_ALLOWLIST_PATH_BYTES, Resource,
 };
 use std::fs::{self, File};
-use std::io::Read;
+use std::io::{self, Read};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
@@ -30,9 +30,54 @@ pub(crate) struct Allowlist {
     pub(crate) resources: Vec<Resource>,
 }
 
+/// The reason why the allowlist file cannot be used.
+#[derive(Debug, thiserror::Error)]
+pub enum AllowlistError {
+    #[error(transparent)]
+    Read(#[from] HostError),
+    #[error(transparent)]
+    Metadata(#[from] io::Error),
+    #[error("the allowlist {0} must be writable only by root: chown root {0}; chmod 644 {0}")]
+    NotRootOnly(PathBuf),
+    #[error("{0} is larger than {MAX_FILE_BYTES} bytes")]
+    TooLarge(PathBuf),
+    #[error("could not parse {0}")]
+    Parse(PathBuf, #[source] ParseError),
+    #[error("{0} has overlapping paths")]
+    Overlap(PathBuf, #[source] OverlapError),
+}
+
+/// An error in the allowlist's text.
+#[derive(Debug, thiserror::Error)]
+pub enum ParseError {
+    #[error("line {line}: {name} is listed twice; remove the duplicate")]
+    DuplicateResource { line: usize, name: String },
+    #[error(
+        "line {line}: '{path}' is not a normalized absolute path; valid lines are, for example: \
+         /srv/media {READ_ONLY}, or {NETWORK}, or gpu=2"
+    )]
+    InvalidPath { line: usize, path: String },
+    #[error(
+        "too many or too long entries: the limits are {MAX_ALLOWLIST_ENTRIES} lines of each kind and \
+         {MAX_ALLOWLIST_PATH_BYTES} bytes per path"
+    )]
+    TooManyEntries,
+}
+
+/// An allowed path that is listed twice or lies inside a writable one.
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "{inner} is inside the writable path {outer}, or is the same path: list only one of them, or make \
+     the outer one {READ_ONLY}"
+)]
+pub struct OverlapError {
+    inner: String,
+    outer: String,
+}
+
 /// Reads the allowlist. Each line is a path with an optional `read-only` suffix, the word `network`, or a
 /// generic resource such as `gpu=2`. A missing file allows nothing.
-pub(crate) fn read(path: &Path) -> anyhow::Result<Allowlist> {
+pub(crate) fn read(path: &Path) -> Result<Allowlist, AllowlistError> {
     let shown_path = path.display();
     let Some(file) =
         ignore_not_found(File::open(path)).with_context(|| format!("could not open {shown_path}"))?
@@ -41,21 +86,19 @@ pub(crate) fn read(path: &Path) -> anyhow::Result<Allowlist> {
     };
     let metadata = file.metadata()?;
     if metadata.uid() != 0 || metadata.mode() & 0o022 != 0 {
-        bail!(
-            "the allowlist {shown_path} must be writable only by root: chown root {shown_path}; chmod 644 {shown_path}"
-        );
+        return Err(AllowlistError::NotRootOnly(path.to_owned()));
     }
     let mut text = String::new();
     let read = file.take(MAX_FILE_BYTES + 1).read_to_string(&mut text);
     if read.with_context(|| format!("could not read {shown_path}"))? as u64 > MAX_FILE_BYTES {
-        bail!("{shown_path} is larger than {MAX_FILE_BYTES} bytes");
+        return Err(AllowlistError::TooLarge(path.to_owned()));
     }
-    let allowlist = parse(&text).with_context(|| format!("could not parse {shown_path}"))?;
-    check_no_overlap(&allowlist.paths).with_context(|| format!("{shown_path} has overlapping paths"))?;
+    let allowlist = parse(&text).map_err(|source| AllowlistError::Parse(path.to_owned(), source))?;
+    check_no_overlap(&allowlist.paths).map_err(|source| AllowlistError::Overlap(path.to_owned(), source))?;
     Ok(allowlist)
 }
 
-fn parse(text: &str) -> anyhow::Result<Allowlist> {
+fn parse(text: &str) -> Result<Allowlist, ParseError> {
     let mut allowlist = Allowlist::default();
     for (number, line) in (1..).zip(text.lines()) {
         let line = line.trim();
@@ -72,10 +115,10 @@ fn parse(text: &str) -> anyhow::Result<Allowlist> {
                 .iter()
                 .any(|existing| existing.name == resource.name)
             {
-                bail!(
-                    "line {number}: {} is listed twice; remove the duplicate",
-                    resource.name
-                );
+                return Err(ParseError::DuplicateResource {
+                    line: number,
+                    name: resource.name,
+                });
             }
             allowlist.resources.push(resource);
             continue;
@@ -85,10 +128,10 @@ fn parse(text: &str) -> anyhow::Result<Allowlist> {
             .filter(|rest| rest.ends_with([' ', '\t']));
         let path = short.unwrap_or(line).trim_end();
         if !is_clean_path(path) {
-            bail!(
-                "line {number}: '{path}' is not a normalized absolute path; valid lines are, for example: \
-                 /srv/media {READ_ONLY}, or {NETWORK}, or gpu=2"
-            );
+            return Err(ParseError::InvalidPath {
+                line: number,
+                path: path.to_owned(),
+            });
         }
         allowlist.paths.push(AllowedPath {
             path: path.to_owned(),
@@ -100,10 +143,7 @@ fn parse(text: &str) -> anyhow::Result<Allowlist> {
         .iter()
         .any(|entry| entry.path.len() > MAX_ALLOWLIST_PATH_BYTES);
     if allowlist.paths.len().max(allowlist.resources.len()) > MAX_ALLOWLIST_ENTRIES || is_long {
-        bail!(
-            "too many or too long entries: the limits are {MAX_ALLOWLIST_ENTRIES} lines of each kind and \
-         {MAX_ALLOWLIST_PATH_BYTES} bytes per path"
-        );
+        return Err(ParseError::TooManyEntries);
     }
     Ok(allowlist)
 }
@@ -121,7 +161,7 @@ fn parse_resource(line: &str) -> Option<Resource> {
 
 /// Rejects duplicate paths and paths inside a writable path. A task that can write to the parent could
 /// replace the inner directory with a symlink to anywhere.
-fn check_no_overlap(offers: &[AllowedPath]) -> anyhow::Result<()> {
+fn check_no_overlap(offers: &[AllowedPath]) -> Result<(), OverlapError> {
     let real =
         |entry: &AllowedPath| fs::canonicalize(&entry.path).unwrap_or_else(|_| entry.path.clone().into());
     let real: Vec<(PathBuf, &AllowedPath)> = offers.iter().map(|entry| (real(entry), entry)).collect();
@@ -131,12 +171,10 @@ fn check_no_overlap(offers: &[AllowedPath]) -> anyhow::Result<()> {
         if let Some((_, outer)) =
             others.find(|(outer, entry)| path == outer || !entry.read_only && path.starts_with(outer))
         {
-            bail!(
-                "{} is inside the writable path {}, or is the same path: list only one of them, or make \
-                 the outer one {READ_ONLY}",
-                offer.path,
-                outer.path
-            );
+            return Err(OverlapError {
+                inner: offer.path.clone(),
+                outer: outer.path.clone(),
+            });
         }
     }
     Ok(())

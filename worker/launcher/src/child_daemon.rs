@@ -4,10 +4,10 @@
 
 use crate::clock;
 use crate::detached_proxy::DetachedProxy;
+use crate::error::{Context, HostError};
 use crate::role::{self, RoleSpawner};
 use crate::sandbox::capabilities;
 use crate::sandbox::process::Process;
-use anyhow::Context;
 use bulkhead_launcher_protocol::connection::Connection;
 use bulkhead_launcher_protocol::message::{Envelope, FromLauncher, Request};
 use rustix::event::{PollFd, PollFlags};
@@ -169,7 +169,7 @@ impl Child {
 
     /// Starts the child if it is wanted and due. Kills a child that has closed its socket or sent an invalid
     /// message.
-    pub(crate) fn supervise(&mut self, is_wanted: bool, roles: &RoleSpawner) -> anyhow::Result<()> {
+    pub(crate) fn supervise(&mut self, is_wanted: bool, roles: &RoleSpawner) -> Result<(), HostError> {
         let kind = self.name();
         let now = clock::monotonic();
         if is_wanted && self.due_at().is_some_and(|at| now >= at) {

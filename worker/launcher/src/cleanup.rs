@@ -3,15 +3,16 @@
 //! A launcher that exits without tasks removes both itself. After a crash, or when a host is decommissioned,
 //! [`clean_up`] removes them and kills the directory's remaining tasks.
 
+use crate::DaemonError;
 use crate::clock;
 use crate::detached_proxy;
+use crate::error::Context;
 use crate::id_range::release_claims;
 use crate::launcher::{CLAIMS_DIR, open_data};
 use crate::rootless;
 use crate::safe_fs;
 use crate::sandbox::cgroup::{CgroupSet, remove_with_members};
 use crate::tasks::{TaskRecord, TaskStore};
-use anyhow::{Context, bail};
 use std::collections::BTreeSet;
 use std::fs;
 use std::io;
@@ -52,13 +53,10 @@ pub(crate) fn release_host_state(data: &Path, cgroups: &CgroupSet) {
 
 /// Kills the tasks of a data directory, and removes their records, cgroups and id claims. Layers, volumes and
 /// the worker's key are kept unless `delete` is set.
-pub fn clean_up(data: &Path, worker_uid: u32, delete: bool) -> anyhow::Result<()> {
+pub fn clean_up(data: &Path, worker_uid: u32, delete: bool) -> Result<(), DaemonError> {
     // Check first: opening a directory restricts its permissions, which must not happen to a mistyped path.
     if !data.join("launcher").is_dir() {
-        bail!(
-            "{} is not a launcher's data directory: pass the --data of the launcher that exited",
-            data.display()
-        );
+        return Err(DaemonError::NotDataDirectory(data.to_owned()));
     }
     rootless::enter(data, worker_uid)?;
     let (data, _lock) = open_data(data)?;

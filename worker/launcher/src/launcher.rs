@@ -1,8 +1,10 @@
 //! The launcher's command line and startup: opens the data directory, finds the cgroups, and runs the loop in
 //! `server`.
 
+use crate::DaemonError;
 use crate::child_daemon::{Child, ChildKind, DATA_FLAG, environment};
 use crate::detached_proxy::{self, DetachedProxy};
+use crate::error::Context;
 use crate::id_range::{IdRangeAllocator, taken_by_accounts};
 use crate::jobs::JobQueue;
 use crate::reconcile::reconcile;
@@ -17,7 +19,6 @@ use crate::storage::volumes::VolumeStore;
 use crate::task_cgroup::OWN_CGROUPS;
 use crate::tasks::{TaskRecord, TaskStore, boot_id};
 use crate::{allowlist, cleanup, node, safe_fs, sandbox_check};
-use anyhow::{Context, bail};
 use clap::Parser;
 use nix::sys::signal::{SigSet, Signal};
 use nix::sys::signalfd::{SfdFlags, SignalFd};
@@ -28,6 +29,7 @@ use rustix::process::Resource;
 use sha2::{Digest, Sha256};
 use std::collections::BTreeMap;
 use std::fs::{self, File};
+use std::io;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
@@ -81,7 +83,7 @@ pub struct Options {
 }
 
 /// Runs until SIGTERM or SIGINT, which leave the tasks running, or until SIGUSR1, which stops them.
-pub fn run(options: &Options) -> anyhow::Result<()> {
+pub fn run(options: &Options) -> Result<(), DaemonError> {
     // Hundreds of task sockets pass through this process, and service managers default to 1,024 open files.
     set_limit(Resource::Nofile, u64::MAX, u64::MAX).context("could not raise the open file limit")?;
     let id_map_mode = rootless::enter(&options.data, options.worker_uid)?;
@@ -90,9 +92,10 @@ pub fn run(options: &Options) -> anyhow::Result<()> {
     // Children clear their masks before they execute.
     let signals = SigSet::from_iter([Signal::SIGCHLD, Signal::SIGTERM, Signal::SIGINT, Signal::SIGUSR1]);
     signals.thread_block().context("could not block signals")?;
-    let signals = SignalFd::with_flags(&signals, SfdFlags::SFD_CLOEXEC | SfdFlags::SFD_NONBLOCK)?;
+    let signals = SignalFd::with_flags(&signals, SfdFlags::SFD_CLOEXEC | SfdFlags::SFD_NONBLOCK)
+        .map_err(io::Error::from)?;
     let null = File::open("/dev/null").context("could not open /dev/null")?;
-    nix::unistd::dup2_stdin(&null)?;
+    nix::unistd::dup2_stdin(&null).map_err(io::Error::from)?;
 
     let mut server = open_server(options, &data, id_map_mode)?;
     server.run(&signals)?;
@@ -108,7 +111,7 @@ fn configure_children(
     data: &Path,
     power: IdMapMode,
     cgroups: &[PathBuf],
-) -> anyhow::Result<[Child; 3]> {
+) -> Result<[Child; 3], DaemonError> {
     let worker = match &options.worker {
         Some(worker) => worker.clone(),
         None => std::env::current_exe()
@@ -142,7 +145,7 @@ fn configure_children(
 }
 
 /// Opens and locks the data directory. Only one launcher may use it at a time.
-pub(crate) fn open_data(data: &Path) -> anyhow::Result<(PathBuf, File)> {
+pub(crate) fn open_data(data: &Path) -> Result<(PathBuf, File), DaemonError> {
     let failed = || format!("could not open {}", data.display());
     fs::DirBuilder::new()
         .recursive(true)
@@ -160,34 +163,33 @@ pub(crate) fn open_data(data: &Path) -> anyhow::Result<(PathBuf, File)> {
         .write(true)
         .open(state.join("lock"))?;
     if flock(&lock, FlockOperation::NonBlockingLockExclusive).is_err() {
-        bail!(
-            "another launcher is using {}: stop it, or use a different data directory",
-            data.display()
-        );
+        return Err(DaemonError::DataDirectoryInUse(data));
     }
     Ok((data, lock))
 }
 
 /// Creates the worker's directory if it does not exist, or else checks its owner.
-fn ensure_worker_dir(data: &Path, uid: u32, power: IdMapMode) -> anyhow::Result<()> {
+fn ensure_worker_dir(data: &Path, uid: u32, power: IdMapMode) -> Result<(), DaemonError> {
     let directory = data.join("worker");
     if let Ok(owner) = fs::metadata(&directory).map(|metadata| metadata.uid()) {
-        let directory = directory.display();
-        anyhow::ensure!(
-            owner == uid,
-            "{directory} belongs to user {owner}, not {uid}: start with --worker-uid {owner}"
-        );
+        if owner != uid {
+            return Err(DaemonError::WorkerDirectoryOwner {
+                directory,
+                owner,
+                uid,
+            });
+        }
         return Ok(());
     }
     let failed = || format!("could not create {}", directory.display());
     safe_fs::create_dir_for_user(&directory, &data.join("launcher/nursery"), uid).with_context(failed)?;
     match power {
         IdMapMode::Root => Ok(()),
-        IdMapMode::Rootless => safe_fs::allow_group_traversal(&directory).with_context(failed),
+        IdMapMode::Rootless => Ok(safe_fs::allow_group_traversal(&directory).with_context(failed)?),
     }
 }
 
-fn open_server(options: &Options, data: &Path, power: IdMapMode) -> anyhow::Result<Server> {
+fn open_server(options: &Options, data: &Path, power: IdMapMode) -> Result<Server, DaemonError> {
     let offers = allowlist::read(&options.offers)?;
     let state = data.join("launcher");
     safe_fs::create_private_dirs(&state.join("stage"))?;
@@ -234,7 +236,7 @@ fn open_server(options: &Options, data: &Path, power: IdMapMode) -> anyhow::Resu
 }
 
 /// Adopts the proxy of an earlier launcher, or kills it if this launcher cannot connect to it.
-fn adopt_proxy(server: &mut Server, state: &Path) -> std::io::Result<()> {
+fn adopt_proxy(server: &mut Server, state: &Path) -> io::Result<()> {
     let detached = server.children[ChildKind::Proxy as usize].detached.as_ref();
     let Some((kind, connection, process)) = detached.and_then(DetachedProxy::adopt) else {
         return detached_proxy::kill(state);
@@ -243,7 +245,7 @@ fn adopt_proxy(server: &mut Server, state: &Path) -> std::io::Result<()> {
     detached_proxy::kill_previous(state)
 }
 
-fn claim_ids(data: &Path, records: &[TaskRecord]) -> std::io::Result<IdRangeAllocator> {
+fn claim_ids(data: &Path, records: &[TaskRecord]) -> io::Result<IdRangeAllocator> {
     let read = |path: &str| fs::read_to_string(path).unwrap_or_default(); // a host without accounts has none
     let taken = taken_by_accounts(
         &read("/etc/passwd"),
@@ -256,7 +258,7 @@ fn claim_ids(data: &Path, records: &[TaskRecord]) -> std::io::Result<IdRangeAllo
 /// Finds the cgroups that `cgroup_file` lists. In rootless mode, those that were not delegated to the user
 /// are left out. In a container they are mounted read-only, and are remounted writable in a private mount
 /// namespace, where only the container's own subtree is visible.
-pub(crate) fn find_cgroups(cgroup_file: &Path, power: IdMapMode) -> anyhow::Result<Vec<Hierarchy>> {
+pub(crate) fn find_cgroups(cgroup_file: &Path, power: IdMapMode) -> Result<Vec<Hierarchy>, DaemonError> {
     let controllers = |own: &Path| fs::read_to_string(own.join("cgroup.controllers")).unwrap_or_default();
     let mountinfo = fs::read_to_string("/proc/self/mountinfo")?;
     let membership = fs::read_to_string(cgroup_file)
@@ -268,11 +270,13 @@ pub(crate) fn find_cgroups(cgroup_file: &Path, power: IdMapMode) -> anyhow::Resu
         return Ok(found);
     }
     if found.is_empty() {
-        bail!("no cgroups are mounted, so resource limits cannot be enforced");
+        return Err(DaemonError::NoCgroups);
     }
     let read_only = |hierarchy: &&Hierarchy| access(&hierarchy.own, Access::WRITE_OK) == Err(Errno::ROFS);
     if found.iter().any(|hierarchy| read_only(&hierarchy)) {
-        unshare_mounts().context("could not create a mount namespace (requires CAP_SYS_ADMIN)")?;
+        unshare_mounts()
+            .map_err(io::Error::other)
+            .context("could not create a mount namespace (requires CAP_SYS_ADMIN)")?;
     }
     for hierarchy in found.iter().filter(read_only) {
         let flags = MountFlags::BIND | MountFlags::NOSUID | MountFlags::NODEV | MountFlags::NOEXEC;

@@ -24,7 +24,9 @@ pub mod unpack;
 mod allowlist;
 mod child_daemon;
 mod clock;
+mod daemon_error;
 mod detached_proxy;
+mod error;
 mod id_range;
 mod jobs;
 mod node;
@@ -40,3 +42,5 @@ mod storage;
 mod supervisor;
 mod systemd;
 mod tasks;
+
+pub use daemon_error::DaemonError;

@@ -31,10 +31,12 @@ fn run_launcher() -> anyhow::Result<()> {
         .with_env_filter(EnvFilter::try_from_default_env().unwrap_or_else(|_| "info".into()))
         .init();
     if let Some(cgroup_file) = &options.hold_cgroup {
-        return task_cgroup::hold(&options.data, cgroup_file);
+        return Ok(task_cgroup::hold(&options.data, cgroup_file)?);
     }
-    match options.forget || options.delete {
-        true => clean_up(&options.data, options.worker_uid, options.delete),
-        false => run(&options),
+    if options.forget || options.delete {
+        clean_up(&options.data, options.worker_uid, options.delete)?;
+    } else {
+        run(&options)?;
     }
+    Ok(())
 }

@@ -4,12 +4,13 @@
 //! The launcher starts each role from a sealed in-memory copy of itself, with an empty environment and one
 //! socket, over which it sends the request.
 
+use crate::DaemonError;
 use crate::child_daemon::drop_privileges_and_exec;
+use crate::error::Context;
 use crate::sandbox::StepContext;
 use crate::sandbox::process::Process;
 use crate::sandbox::seccomp::SeccompFilters;
 use crate::{exec, supervisor, unpack};
-use anyhow::Context;
 use bulkhead_launcher_protocol::connection::{Connection, take_channel};
 use bulkhead_launcher_protocol::message::LauncherError;
 use nix::sys::signal::SigSet;
@@ -40,7 +41,7 @@ pub(crate) struct RoleSpawner {
 
 impl RoleSpawner {
     /// Copies the binary into memory and compiles the filters.
-    pub(crate) fn new() -> anyhow::Result<RoleSpawner> {
+    pub(crate) fn new() -> Result<RoleSpawner, DaemonError> {
         let filters = |name, calls: &str| sealed_memfd(name, &SeccompFilters::from_list(calls)?.to_bytes());
         let program = fs::read("/proc/self/exe").and_then(|bytes| sealed_memfd("bulkhead", &bytes));
         Ok(RoleSpawner {

@@ -7,15 +7,16 @@
 //! Each task's user namespace is nested in the launcher's. A restarted launcher rejoins the namespace of its
 //! running tasks.
 
+use crate::error::{Context, HostError, error_chain};
 use crate::id_range::{IDS_PER_TASK, IMAGE_RANGE, subordinate_ranges};
 use crate::sandbox::mounts::unshare_mounts;
 use crate::sandbox::user::find_entry;
 use crate::sandbox::{child, sys};
 use crate::tasks::{ProcessId, read_record};
-use anyhow::{Context, bail};
 use bulkhead_launcher_protocol::message::LauncherError;
 use nix::sched::{CloneFlags, setns, unshare};
 use std::fs::{self, File};
+use std::io;
 use std::path::Path;
 use std::process::Command;
 
@@ -30,9 +31,42 @@ pub(crate) enum IdMapMode {
     Rootless,
 }
 
+/// The reason why the launcher cannot run without root.
+#[derive(Debug, thiserror::Error)]
+pub enum RootlessError {
+    #[error(transparent)]
+    Host(#[from] HostError),
+    #[error(transparent)]
+    CreateNamespace(#[from] LauncherError),
+    #[error(
+        "this user cannot create a user namespace: start the launcher as root, or check the sysctls \
+         user.max_user_namespaces and kernel.unprivileged_userns_clone"
+    )]
+    Unshare(#[source] nix::Error),
+    #[error(
+        "AppArmor denies capabilities in the user namespaces of non-root users: start the launcher as root, give it an \
+         AppArmor profile with the rule 'userns,', or run 'sudo sysctl kernel.apparmor_restrict_unprivileged_userns=0'"
+    )]
+    AppArmor(#[source] HostError),
+    #[error(
+        "{file} does not give user {name} {count} subordinate ids, which images need: start the \
+         launcher as root, or add them with 'sudo usermod --add-subuids {free}-{last} \
+         --add-subgids {free}-{last} {name}'"
+    )]
+    NoSubordinateIds {
+        file: &'static str,
+        name: String,
+        count: u32,
+        free: u32,
+        last: u32,
+    },
+    #[error("{program} failed: {stderr}")]
+    IdMapFailed { program: &'static str, stderr: String },
+}
+
 /// Moves a non-root process into a user namespace in which it is root. Its children inherit the namespace.
 /// Does nothing for root.
-pub(crate) fn enter(data: &Path, worker_uid: u32) -> anyhow::Result<IdMapMode> {
+pub(crate) fn enter(data: &Path, worker_uid: u32) -> Result<IdMapMode, RootlessError> {
     if rustix::process::geteuid().is_root() {
         return Ok(IdMapMode::Root);
     }
@@ -49,20 +83,20 @@ pub(crate) fn enter(data: &Path, worker_uid: u32) -> anyhow::Result<IdMapMode> {
 }
 
 /// Makes the first system calls that need capabilities in the user namespace.
-fn use_capabilities() -> anyhow::Result<()> {
-    unshare_mounts().context("could not create a mount namespace")?;
+fn use_capabilities() -> Result<(), HostError> {
+    unshare_mounts()
+        .map_err(io::Error::other)
+        .context("could not create a mount namespace")?;
     rustix::thread::set_thread_groups(&[]).context("could not drop the user's supplementary groups")
 }
 
 /// Ubuntu 24.04 lets a non-root user create a user namespace, and then AppArmor denies every capability in it.
-fn add_apparmor_hint(error: anyhow::Error, setting: &str) -> anyhow::Error {
-    if setting.trim() != "1" {
-        return error;
+fn add_apparmor_hint(error: HostError, setting: &str) -> RootlessError {
+    if setting.trim() == "1" {
+        RootlessError::AppArmor(error)
+    } else {
+        RootlessError::Host(error)
     }
-    error.context(
-        "AppArmor denies capabilities in the user namespaces of non-root users: start the launcher as root, give it an \
-         AppArmor profile with the rule 'userns,', or run 'sudo sysctl kernel.apparmor_restrict_unprivileged_userns=0'",
-    )
 }
 
 /// Opens the user namespace of the previous launcher, if a supervisor is still running in it.
@@ -74,12 +108,11 @@ fn find_existing_namespace(data: &Path) -> Option<File> {
 }
 
 /// Creates a user namespace. A forked child maps the ids from outside.
-fn create_namespace(worker_uid: u32) -> anyhow::Result<()> {
+fn create_namespace(worker_uid: u32) -> Result<(), RootlessError> {
     let target = std::process::id();
-    let invalid = |error: anyhow::Error| LauncherError::invalid(format!("{error:#}"));
-    let hint = "this user cannot create a user namespace: start the launcher as root, or check the sysctls \
-     user.max_user_namespaces and kernel.unprivileged_userns_clone";
-    let leave = |_: &_| unshare(CloneFlags::CLONE_NEWUSER).context(hint).map_err(invalid);
+    let invalid = |error: RootlessError| LauncherError::invalid(error_chain(&error));
+    let leave =
+        |_: &_| unshare(CloneFlags::CLONE_NEWUSER).map_err(|errno| invalid(RootlessError::Unshare(errno)));
     child::start(0, None, leave, |_| {
         map_ids(target, worker_uid).map_err(invalid)?;
         sys::exit_now(0)
@@ -87,7 +120,7 @@ fn create_namespace(worker_uid: u32) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn map_ids(process: u32, worker_uid: u32) -> anyhow::Result<()> {
+fn map_ids(process: u32, worker_uid: u32) -> Result<(), RootlessError> {
     let uid = rustix::process::getuid().as_raw();
     let gid = rustix::process::getgid().as_raw();
     let read = |file: &str| fs::read_to_string(file).unwrap_or_default(); // a missing file has no entries
@@ -101,12 +134,14 @@ fn map_ids(process: u32, worker_uid: u32) -> anyhow::Result<()> {
         ("newgidmap", "/etc/subgid", gid),
     ] {
         let Some(first) = find_subordinate_range(&read(file), &name, uid) else {
-            bail!(
-                "{file} does not give user {name} {count} subordinate ids, which images need: start the \
-                 launcher as root, or add them with 'sudo usermod --add-subuids {free}-{last} \
-                 --add-subgids {free}-{last} {name}'",
-                last = free.saturating_add(count - 1)
-            );
+            let last = free.saturating_add(count - 1);
+            return Err(RootlessError::NoSubordinateIds {
+                file,
+                name,
+                count,
+                free,
+                last,
+            });
         };
         let map = id_map(own, first, worker_uid).map(|id| id.to_string());
         let output = Command::new(program).arg(process.to_string()).args(map).output();
@@ -117,10 +152,8 @@ fn map_ids(process: u32, worker_uid: u32) -> anyhow::Result<()> {
             )
         })?;
         if !output.status.success() {
-            bail!(
-                "{program} failed: {}",
-                String::from_utf8_lossy(&output.stderr).trim()
-            );
+            let stderr = String::from_utf8_lossy(&output.stderr).trim().to_owned();
+            return Err(RootlessError::IdMapFailed { program, stderr });
         }
     }
     Ok(())

@@ -4,8 +4,10 @@
 //! The loop is single-threaded and never blocks on a request. To start a task, it sends the assignment to a
 //! new supervisor and continues, and replies once the supervisor reports.
 
+use crate::DaemonError;
 use crate::child_daemon::{Child, ChildKind, Requester};
 use crate::clock;
+use crate::error::Context;
 use crate::id_range::{IMAGE_RANGE, IdRange, IdRangeAllocator};
 use crate::jobs::{JobQueue, JobRequest, JobTarget};
 use crate::role::RoleSpawner;
@@ -17,7 +19,6 @@ use crate::storage::volumes::{self, VolumeStore};
 use crate::supervisor::protocol::{Assignment, FromSupervisor};
 use crate::tasks::{ProcessId, TaskRecord, TaskStore};
 use crate::unpack::{Job, JobResult};
-use anyhow::Context;
 use bulkhead_launcher_protocol::connection::Connection;
 use bulkhead_launcher_protocol::message::{
     DiffId, Event, ExecSpec, ExitCause, ExitRecord, FromLauncher, HostInfo, LIST_PAGE_SIZE, LauncherError,
@@ -126,7 +127,7 @@ pub(crate) struct Server {
 
 impl Server {
     /// Serves until a signal requests shutdown and the worker has exited or timed out.
-    pub(crate) fn run(&mut self, signals: &SignalFd) -> anyhow::Result<()> {
+    pub(crate) fn run(&mut self, signals: &SignalFd) -> Result<(), DaemonError> {
         let mut phase = Phase::Serving;
         loop {
             if phase == Phase::Serving {
@@ -142,7 +143,7 @@ impl Server {
                 return Ok(());
             }
             self.wait(signals, phase).context("could not poll for events")?;
-            while let Some(signal) = signals.read_signal()? {
+            while let Some(signal) = signals.read_signal().map_err(std::io::Error::from)? {
                 phase = self.handle_signal(phase, signal.ssi_signo.cast_signed());
             }
             while let Ok(WaitStatus::Exited(pid, _) | WaitStatus::Signaled(pid, _, _)) =

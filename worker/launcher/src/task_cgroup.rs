@@ -3,12 +3,13 @@
 //! A second service owns the subtree. Its main process ([`hold`]) keeps the subtree in existence and writes its location to a file, in the
 //! format of `/proc/self/cgroup`. The launcher reads that file (`--task-cgroup`).
 
+use crate::DaemonError;
+use crate::error::Context;
 use crate::launcher::find_cgroups;
 use crate::rootless::IdMapMode;
 use crate::sandbox::cgroup::prepare_leaves;
 use crate::tasks::read_record;
 use crate::{clock, detached_proxy, safe_fs, systemd};
-use anyhow::Context;
 use nix::sys::signal::{SigSet, Signal};
 use std::fs;
 use std::io;
@@ -19,7 +20,7 @@ pub(crate) const OWN_CGROUPS: &str = "/proc/self/cgroup";
 
 /// Publishes this process's cgroup to a launcher through `cgroup_file` and waits for SIGTERM or SIGINT. Then
 /// stops the tasks of the data directory and waits for them.
-pub fn hold(data: &Path, cgroup_file: &Path) -> anyhow::Result<()> {
+pub fn hold(data: &Path, cgroup_file: &Path) -> Result<(), DaemonError> {
     let signals = SigSet::from_iter([Signal::SIGTERM, Signal::SIGINT]);
     signals.thread_block().context("could not block signals")?;
     let membership = fs::read(OWN_CGROUPS).context("could not read the cgroups of this process")?;
@@ -34,7 +35,8 @@ pub fn hold(data: &Path, cgroup_file: &Path) -> anyhow::Result<()> {
     stop_tasks(&state).context("could not stop the tasks")?;
     // The proxy stops last, because tasks use it until they exit.
     detached_proxy::kill(&state).context("could not stop the proxy")?;
-    fs::remove_file(cgroup_file).with_context(|| format!("could not remove {}", cgroup_file.display()))
+    fs::remove_file(cgroup_file).with_context(|| format!("could not remove {}", cgroup_file.display()))?;
+    Ok(())
 }
 
 /// Stops all tasks concurrently. Each supervisor enforces the grace period of its task.

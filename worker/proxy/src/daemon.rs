@@ -4,14 +4,13 @@
 //! The proxy holds the keys of this node's tasks, which it generates itself, and the keys for ingress TLS
 //! termination. It has no node key, no other secrets and no session with a manager.
 
-use crate::handover;
+use crate::handover::{self, HandoverError};
 use crate::ingress::{BindAddress, IngressProxy, backends_by_port};
 use crate::ipc::PortErrors;
 use crate::ipc::{IpcChannel, PendingRequest, WorkerClient};
 use crate::mesh::{self, Mesh};
 use crate::outbound::forward_proxy::ForwardProxy;
-use anyhow::{Context as _, bail};
-use bulkhead_launcher_client::{Launcher, LauncherClient};
+use bulkhead_launcher_client::{Launcher, LauncherClient, RuntimeError};
 use bulkhead_launcher_protocol::connection::Connection;
 use bulkhead_proto::port::HostPort;
 use bulkhead_proto::wire::from_proxy::Message as From;
@@ -31,18 +30,36 @@ use tokio_util::sync::CancellationToken;
 
 /// Interval between attempts to open ports that failed to bind.
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
-/// The fatal error for a message that the proxy does not understand.
-const UNEXPECTED_MESSAGE: &str =
-    "the worker sent an unexpected message; worker and proxy must be of the same version";
 
 type WorkerChannel = IpcChannel<FromProxy, ToProxy>;
+
+/// An error that stops the proxy.
+#[derive(Debug, thiserror::Error)]
+pub enum ProxyError {
+    #[error("the worker sent an unexpected message; worker and proxy must be of the same version")]
+    UnexpectedMessage,
+    #[error("the node's identity or address has changed; restarting the proxy")]
+    MembershipChanged,
+    #[error(transparent)]
+    InvalidId(#[from] bulkhead_proto::ids::ParseIdError),
+    #[error(transparent)]
+    InvalidPublishAddress(#[from] std::net::AddrParseError),
+    #[error(transparent)]
+    InvalidMeshPort(#[from] std::num::TryFromIntError),
+    #[error(transparent)]
+    Launcher(#[from] RuntimeError),
+    #[error(transparent)]
+    Io(#[from] io::Error),
+    #[error(transparent)]
+    Handover(#[from] HandoverError),
+}
 
 /// Runs until the launcher closes its socket, a new proxy has taken over, or the node has joined another
 /// cluster. If `launcher` is a listening socket, the proxy waits for the next launcher instead of exiting.
 ///
 /// # Errors
 /// Fails if the launcher or the worker sends an unexpected message.
-pub async fn run(launcher: Connection, forward_proxy: ForwardProxy) -> anyhow::Result<()> {
+pub async fn run(launcher: Connection, forward_proxy: ForwardProxy) -> Result<(), ProxyError> {
     // Events are for the worker, so the proxy ignores them.
     let launcher = if launcher.is_listener() {
         Launcher::reconnecting(launcher)?
@@ -55,10 +72,10 @@ pub async fn run(launcher: Connection, forward_proxy: ForwardProxy) -> anyhow::R
     }
 }
 
-async fn run_proxy(runtime: LauncherClient, forward_proxy: ForwardProxy) -> anyhow::Result<()> {
+async fn run_proxy(runtime: LauncherClient, forward_proxy: ForwardProxy) -> Result<(), ProxyError> {
     let mut link = IpcChannel::<FromProxy, ToProxy>::new(runtime.connect_peer().await?)?;
     let Some(To::Member(member)) = link.recv().await?.message else {
-        bail!(UNEXPECTED_MESSAGE);
+        return Err(ProxyError::UnexpectedMessage);
     };
     let cluster = ClusterId::try_from(&member.cluster_id[..])?;
     let node = NodeId::try_from(&member.node_id[..])?;
@@ -130,7 +147,7 @@ struct ProxyState {
 
 impl ProxyState {
     /// Serves one worker connection until it closes.
-    async fn serve_worker(&mut self, worker: &mut WorkerChannel) -> anyhow::Result<()> {
+    async fn serve_worker(&mut self, worker: &mut WorkerChannel) -> Result<(), ProxyError> {
         self.pending.clear();
         self.port_errors.clear(); // a new worker must be sent these errors again
         loop {
@@ -166,9 +183,9 @@ impl ProxyState {
         &mut self,
         message: ToProxy,
         worker: &mut WorkerChannel,
-    ) -> anyhow::Result<io::Result<()>> {
+    ) -> Result<io::Result<()>, ProxyError> {
         let calls = &self.ports.mesh;
-        match message.message.context(UNEXPECTED_MESSAGE)? {
+        match message.message.ok_or(ProxyError::UnexpectedMessage)? {
             To::Member(member) => {
                 // A worker that has just started does not know the key ring yet.
                 if member.key_ring > 0 {
@@ -176,7 +193,7 @@ impl ProxyState {
                 }
                 let key_ring = self.member.key_ring;
                 if (Membership { key_ring, ..member }) != self.member {
-                    bail!("the node's identity or address has changed; restarting the proxy");
+                    return Err(ProxyError::MembershipChanged);
                 }
             }
             To::Config(config) => {

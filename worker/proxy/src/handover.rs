@@ -144,10 +144,19 @@ impl Listeners {
     }
 }
 
+/// A failure to get the connection to the previous or the next proxy.
+#[derive(Debug, thiserror::Error)]
+pub enum HandoverError {
+    #[error(transparent)]
+    Launcher(#[from] RuntimeError),
+    #[error(transparent)]
+    Register(#[from] io::Error),
+}
+
 /// Prepares this proxy and inherits the sockets of its predecessor. Returns immediately if there is no predecessor.
 ///
 /// If the transfer fails, the proxy binds its ports after the launcher has killed the predecessor.
-pub(crate) async fn take_over(mesh: &Mesh, node: NodeId) -> anyhow::Result<()> {
+pub(crate) async fn take_over(mesh: &Mesh, node: NodeId) -> Result<(), HandoverError> {
     let Some(predecessor) = mesh.runtime.handover_socket(Request::Predecessor).await? else {
         return Ok(());
     };
@@ -158,7 +167,7 @@ pub(crate) async fn take_over(mesh: &Mesh, node: NodeId) -> anyhow::Result<()> {
             match mesh.identities.reconcile(wanted).await {
                 // A manager withholds certificates only from tasks that are no longer assigned here.
                 Ok(_) => return,
-                Err(error) => tracing::debug!(error = %error_chain(&*error), "no certificates yet"),
+                Err(error) => tracing::debug!(error = %error_chain(&error), "no certificates yet"),
             }
             sleep(CERTIFICATE_RETRY_DELAY).await;
         }
@@ -176,7 +185,9 @@ pub(crate) async fn take_over(mesh: &Mesh, node: NodeId) -> anyhow::Result<()> {
 }
 
 /// Waits until a new proxy requests this proxy's sockets, and returns the connection to it.
-pub(crate) async fn wait_for_successor(runtime: &LauncherClient) -> anyhow::Result<AsyncFd<Connection>> {
+pub(crate) async fn wait_for_successor(
+    runtime: &LauncherClient,
+) -> Result<AsyncFd<Connection>, HandoverError> {
     loop {
         let successor = runtime.handover_socket(Request::Successor).await?;
         let successor = register(successor.ok_or(RuntimeError::UnexpectedResponse)?)?;

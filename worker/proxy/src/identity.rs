@@ -2,11 +2,10 @@
 //! generates the keys and a manager signs them. Each certificate is renewed after half of its lifetime.
 
 use crate::ipc::WorkerClient;
-use anyhow::{Context as _, anyhow, bail};
-use bulkhead_identity::Key;
 use bulkhead_identity::x509::workload::{
     Issuers, Svid, TaskCertResolver, Workload, WorkloadError, WorkloadPath,
 };
+use bulkhead_identity::{Key, KeyError};
 use bulkhead_platform::sync::lock;
 use bulkhead_proto::limits::{MAX_TASK_KEYS, WORKLOAD_CERTIFICATE_VALIDITY};
 use bulkhead_proto::wire::from_proxy::Message as FromProxy;
@@ -21,6 +20,23 @@ use tokio::time::Instant;
 /// Time for which a replaced issuer stays trusted. Other nodes learn of a new issuer slightly later, and present
 /// certificates from the previous one until then.
 const PREVIOUS_ISSUER_GRACE: Duration = Duration::from_secs(60);
+
+/// The reason why the proxy could not obtain certificates.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum CertifyError {
+    #[error("could not generate a key")]
+    GenerateKey(#[source] KeyError),
+    #[error("could not obtain certificates from a manager: {0}")]
+    Manager(String),
+    #[error("could not obtain certificates from a manager: unexpected response from the worker")]
+    UnexpectedResponse,
+    #[error("the task is not assigned to this node, or its service does not enable the Workload API")]
+    Denied,
+    #[error(transparent)]
+    InvalidIssuers(#[from] WorkloadError),
+    #[error(transparent)]
+    RequestAborted(#[from] tokio::task::JoinError),
+}
 
 /// Serializes signing requests. The lock is held until the managers respond, even if the requester is
 /// canceled, so at most one request of each kind is in flight.
@@ -101,7 +117,10 @@ impl Identities {
 
     /// Obtains or renews the certificates for `wanted` and drops all others. Returns whether every entry has
     /// a certificate.
-    pub(crate) async fn reconcile(&self, wanted: BTreeMap<SourceTask, WorkloadPath>) -> anyhow::Result<bool> {
+    pub(crate) async fn reconcile(
+        &self,
+        wanted: BTreeMap<SourceTask, WorkloadPath>,
+    ) -> Result<bool, CertifyError> {
         let now = Instant::now();
         let wanted_count = wanted.len();
         let missing: Vec<(SourceTask, WorkloadPath)> = {
@@ -136,9 +155,9 @@ impl Identities {
         &self,
         parties: &[(SourceTask, WorkloadPath)],
         request_lock: &RequestLock,
-    ) -> anyhow::Result<Vec<Option<Svid>>> {
+    ) -> Result<Vec<Option<Svid>>, CertifyError> {
         let keys: Result<Vec<Key>, _> = parties.iter().map(|_| Key::generate()).collect();
-        let keys = keys.context("could not generate a key")?;
+        let keys = keys.map_err(CertifyError::GenerateKey)?;
         let pending = parties.iter().zip(&keys).map(|((task, party), key)| TaskKey {
             task_id: task.map_or_else(Vec::new, TaskId::to_wire),
             public_key: key.public(),
@@ -152,11 +171,9 @@ impl Identities {
             let _guard = request_lock;
             worker.request(request).await
         });
-        let response = pending
-            .await?
-            .map_err(|reason| anyhow!("could not obtain certificates from a manager: {reason}"))?;
+        let response = pending.await?.map_err(CertifyError::Manager)?;
         let ToProxy::Certified(response) = response else {
-            bail!("could not obtain certificates from a manager: unexpected response from the worker");
+            return Err(CertifyError::UnexpectedResponse);
         };
         self.trust(response.issuers)?;
         let issued = parties.iter().zip(keys).zip(response.certificates);
@@ -175,15 +192,18 @@ impl Identities {
     }
 
     /// Issues a key and certificate for the task's application, for the Workload API.
-    pub(crate) async fn issue_for_application(&self, service: String, task: TaskId) -> anyhow::Result<Svid> {
+    pub(crate) async fn issue_for_application(
+        &self,
+        service: String,
+        task: TaskId,
+    ) -> Result<Svid, CertifyError> {
         let party = (Some(task), WorkloadPath::Application { service });
         let issued = self
             .certify(&[party], &self.workload_api_requests)
             .await?
             .pop()
             .flatten();
-        issued
-            .context("the task is not assigned to this node, or its service does not enable the Workload API")
+        issued.ok_or(CertifyError::Denied)
     }
 
     /// Returns the trusted issuer certificates (DER).

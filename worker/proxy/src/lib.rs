@@ -27,7 +27,7 @@ mod udp;
 mod workload_api;
 
 pub use address::{DNS_SERVER, of_task as task_address};
-pub use daemon::run;
+pub use daemon::{ProxyError, run};
 pub use inbound::connect::{ClientKind, connect};
 pub use ipc::{IpcChannel, PortErrors};
 pub use outbound::forward_proxy::ForwardProxy;

@@ -168,7 +168,7 @@ pub(crate) async fn run(mesh: Arc<Mesh>, node: NodeId, listen_address: SocketAdd
         match certified {
             Ok(all) => retry |= !all,
             Err(error) => {
-                tracing::warn!(error = %error_chain(&*error), "could not obtain task certificates for connections to other nodes; will retry");
+                tracing::warn!(error = %error_chain(&error), "could not obtain task certificates for connections to other nodes; will retry");
                 retry = true;
             }
         }

@@ -80,7 +80,7 @@ async fn issue_svid(task: &LocalTask) -> Result<X509svidResponse, Status> {
         .issue_for_application(party.service.clone(), task.id)
         .await;
     let issued = issued.map_err(|error| {
-        tracing::warn!(task.id = %task.id, error = %bulkhead_platform::error::error_chain(&*error), "could not issue a Workload API certificate");
+        tracing::warn!(task.id = %task.id, error = %bulkhead_platform::error::error_chain(&error), "could not issue a Workload API certificate");
         Status::unavailable("no manager is available to issue a certificate; try again later")
     })?;
     Ok(X509svidResponse {

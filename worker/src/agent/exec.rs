@@ -3,7 +3,6 @@
 
 use crate::agent::start::{or_default, task_spec};
 use crate::agent::{Assignment, Image, assignment};
-use anyhow::Context as _;
 use bulkhead_launcher_client::{LauncherClient, RuntimeError, register};
 use bulkhead_launcher_protocol::connection::Connection;
 use bulkhead_launcher_protocol::message::{
@@ -31,13 +30,36 @@ const CHUNK_BYTES: usize = 32 << 10;
 /// but child processes may keep the streams open indefinitely.
 const OUTPUT_DRAIN_TIMEOUT: Duration = Duration::from_millis(500);
 
+/// The reason why an exec command could not start.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum ExecError {
+    #[error("the request has no {0}")]
+    Missing(&'static str),
+    #[error("the request does not specify a copy direction")]
+    NoCopyDirection,
+    #[error("an environment variable in the request has no value")]
+    VariableWithoutValue,
+    #[error(transparent)]
+    InvalidVolumeId(#[from] bulkhead_proto::ids::ParseIdError),
+    #[error(transparent)]
+    MalformedAssignment(#[from] assignment::MalformedAssignmentError),
+    #[error("{0}")]
+    InvalidSpec(String),
+    #[error("{0} exec commands are already running on this node; try again later")]
+    TooMany(usize),
+    #[error(transparent)]
+    KeyPipe(#[from] io::Error),
+    #[error(transparent)]
+    Launcher(#[from] RuntimeError),
+}
+
 /// Converts an exec request into a launcher request: either a command in a task, run with the task's
 /// settings, or a copy from or to a volume. For an encrypted volume, also returns a pipe that holds its key.
 ///
 /// # Errors
 /// Fails if the request is incomplete or its task is invalid.
-pub(crate) fn launcher_request(request: wire::ExecRequest) -> anyhow::Result<(Request, Option<OwnedFd>)> {
-    let command = request.command.context("the request has no command")?;
+pub(crate) fn launcher_request(request: wire::ExecRequest) -> Result<(Request, Option<OwnedFd>), ExecError> {
+    let command = request.command.ok_or(ExecError::Missing("command"))?;
     let copy = command.copy.and_then(|copy| copy.way).map(|way| match way {
         Way::Out(path) => CopyOperation::Out { path },
         Way::In(path) => CopyOperation::In { path },
@@ -48,19 +70,20 @@ pub(crate) fn launcher_request(request: wire::ExecRequest) -> anyhow::Result<(Re
         let request = Request::CopyVolume {
             volume: assignment::volume(request.volume_id[..].try_into()?),
             bytes: request.volume_bytes,
-            copy: copy.context("the request does not specify a copy direction")?,
+            copy: copy.ok_or(ExecError::NoCopyDirection)?,
         };
         return Ok((request, key));
     }
-    let task = request.task.context("the request has no task")?;
-    let image = request.image.context("the request has no image")?;
-    let mut program = exec_base_spec(&task.try_into()?, &image.try_into()?).map_err(anyhow::Error::msg)?;
+    let task = request.task.ok_or(ExecError::Missing("task"))?;
+    let image = request.image.ok_or(ExecError::Missing("image"))?;
+    let mut program =
+        exec_base_spec(&task.try_into()?, &image.try_into()?).map_err(ExecError::InvalidSpec)?;
     if copy.is_none() {
         program.argv = command.command;
     }
     for entry in command.environment {
         let parts = entry.split_once('=');
-        let (name, value) = parts.context("an environment variable in the request has no value")?;
+        let (name, value) = parts.ok_or(ExecError::VariableWithoutValue)?;
         program.env.retain(|(known, _)| known != name);
         program.env.push((name.to_owned(), value.to_owned()));
     }

@@ -16,7 +16,6 @@ use crate::agent::records::TaskRecords;
 use crate::agent::task_state::{self, Event, Observed, State};
 use crate::images::{BlobStore, ImageIndex, Ingest};
 use crate::logs::forward::LogSource;
-use anyhow::Context as _;
 use bulkhead_identity::tls::ingress_cert::IngressCertificate;
 use bulkhead_launcher_client::LauncherClient;
 use bulkhead_launcher_protocol::message::{
@@ -43,8 +42,6 @@ use zeroize::Zeroizing;
 const RETRY_DELAY: Duration = Duration::from_secs(2);
 /// Maximum time between passes, so that the agent recovers from a lost event.
 const RESYNC_INTERVAL: Duration = Duration::from_secs(10);
-/// Context for disk errors.
-pub(crate) const DISK_ERROR_CONTEXT: &str = "could not read or write the worker's records and images";
 
 /// Fetches blobs from a manager.
 pub trait BlobFetcher: Send + Sync + 'static {
@@ -88,6 +85,15 @@ enum ShutdownAnnouncement {
     Sent,
     /// That session has received assignments, which a manager sends only after it has committed the description.
     Committed,
+}
+
+/// An error that stops the agent.
+#[derive(Debug, thiserror::Error)]
+pub enum AgentError {
+    #[error("could not read or write the worker's records and images")]
+    Disk(#[source] io::Error),
+    #[error(transparent)]
+    Launcher(#[from] bulkhead_launcher_client::RuntimeError),
 }
 
 /// The agent of one node.
@@ -167,14 +173,14 @@ impl<F: BlobFetcher, N: Fn() -> i64> Agent<F, N> {
         mut inputs: mpsc::Receiver<AgentInput>,
         outputs: mpsc::Sender<AgentOutput>,
         mut events: mpsc::Receiver<LauncherEvent>,
-    ) -> anyhow::Result<()> {
+    ) -> Result<(), AgentError> {
         loop {
             self.world.launched = self.runtime.tasks().await?;
             let layers = self.runtime.layers().await?.into_iter();
             self.world.layers = layers
                 .filter_map(|layer| layer.diff_id.as_str().parse().ok())
                 .collect();
-            let wait = self.reconcile().context(DISK_ERROR_CONTEXT)?;
+            let wait = self.reconcile().map_err(AgentError::Disk)?;
             // If the channel is full, reports stay in the reporter until the session accepts them again.
             if let Ok(permit) = outputs.try_reserve()
                 && let Some(batch) = self.reporter.next_batch()
@@ -195,7 +201,7 @@ impl<F: BlobFetcher, N: Fn() -> i64> Agent<F, N> {
                 biased;
                 input = inputs.recv() => {
                     let Some(input) = input else { return Ok(()) };
-                    if let Some(output) = self.handle_input(input).context(DISK_ERROR_CONTEXT)? {
+                    if let Some(output) = self.handle_input(input).map_err(AgentError::Disk)? {
                         drop(outputs.send(output).await); // fails only if the worker is shutting down
                     }
                 }
@@ -204,7 +210,7 @@ impl<F: BlobFetcher, N: Fn() -> i64> Agent<F, N> {
                     // Drain all finished actions: a pass costs the same for one as for a hundred.
                     while let Some(ended) = next {
                         let (action, ended) = ended.expect("actions neither panic nor are aborted");
-                        self.handle_action_result(&action, ended).context(DISK_ERROR_CONTEXT)?;
+                        self.handle_action_result(&action, ended).map_err(AgentError::Disk)?;
                         next = self.operations.try_join_next();
                     }
                 }

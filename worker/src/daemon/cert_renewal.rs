@@ -2,7 +2,7 @@
 //! certificate long before it expires. If the certificate expired, or its root was rotated out while the node
 //! was offline, the node re-enrolls with its key.
 
-use crate::daemon::key_store::KeyStore;
+use crate::daemon::key_store::{KeyStore, KeyStoreError};
 use crate::daemon::member::Member;
 use crate::session::ManagerConnection;
 use bulkhead_identity::Identity;
@@ -52,7 +52,7 @@ async fn persist_updates(key_store: &KeyStore, mut updates: watch::Receiver<Mana
     loop {
         let now = updates.borrow_and_update().clone();
         if let Err(error) = key_store.update_managers(&now) {
-            tracing::error!(error = %error_chain(&*error), "could not store the managers' addresses and roots");
+            tracing::error!(error = %error_chain(&error), "could not store the managers' addresses and roots");
             sleep(RETRY_DELAY).await;
         } else if updates.changed().await.is_err() {
             return;
@@ -66,7 +66,7 @@ async fn renew(member: &Member) {
         wait_until_due(member).await;
         let mut renewal = None;
         while let Err(error) = try_renew(&mut renewal, member).await {
-            tracing::warn!(error = %error_chain(&*error), "could not renew the certificate; will retry");
+            tracing::warn!(error = %error_chain(&error), "could not renew the certificate; will retry");
             sleep(RETRY_DELAY).await;
         }
         tracing::info!(target: "audit", "renewed the certificate of this node");
@@ -99,8 +99,17 @@ async fn wait_until_due(member: &Member) {
     }
 }
 
+/// The reason why one renewal attempt failed.
+#[derive(Debug, thiserror::Error)]
+enum RenewalAttemptError {
+    #[error(transparent)]
+    Request(#[from] RenewError),
+    #[error(transparent)]
+    Store(#[from] KeyStoreError),
+}
+
 /// Makes one renewal attempt. All attempts reuse the same new key.
-async fn try_renew(renewal: &mut Option<Renewal>, member: &Member) -> anyhow::Result<()> {
+async fn try_renew(renewal: &mut Option<Renewal>, member: &Member) -> Result<(), RenewalAttemptError> {
     let renewal = match renewal {
         Some(begun) => begun,
         None => renewal.insert(Renewal::new(&*member.node.entropy)?),
@@ -114,7 +123,7 @@ async fn try_renew(renewal: &mut Option<Renewal>, member: &Member) -> anyhow::Re
     let (_guard, credentials) = timeout(RENEWAL_TIMEOUT, request)
         .await
         .map_err(|_| RenewError::Timeout)?;
-    member.key_store.renew(credentials?)
+    Ok(member.key_store.renew(credentials?)?)
 }
 
 /// Re-enrolls with the node's key after a period without a session.
@@ -158,7 +167,7 @@ async fn reenroll_with_any_manager(member: &Member, directory: &ManagerDirectory
                     return true;
                 }
                 Err(error) => {
-                    tracing::error!(error = %error_chain(&*error), "could not store the new credentials")
+                    tracing::error!(error = %error_chain(&error), "could not store the new credentials")
                 }
             },
             Err(error) => {

@@ -2,18 +2,28 @@
 //! addresses and the trusted roots.
 
 use crate::daemon::cert_renewal::next_rotation_step;
-use anyhow::{Context as _, anyhow, ensure};
 use bulkhead_identity::enrollment::join::Enrolled;
 use bulkhead_identity::key_file::{KeyFile, StoreError};
 use bulkhead_identity::root_rotation::RotationAction;
-use bulkhead_identity::{Bundle, Credentials, CredentialsError, Identity};
+use bulkhead_identity::{Bundle, BundleError, Credentials, CredentialsError, Identity};
 use bulkhead_platform::sync::lock;
+use bulkhead_proto::Role;
 use bulkhead_proto::wire::{ManagerAddress, Managers};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 
-/// Error context for inconsistent credentials.
-const INVALID_CREDENTIALS: &str = "invalid credentials";
+/// A failure to read, write or use the key file.
+#[derive(Debug, thiserror::Error)]
+pub enum KeyStoreError {
+    #[error(transparent)]
+    File(#[from] StoreError),
+    #[error("the key file belongs to a {0}; this data directory is not a worker's")]
+    WrongRole(Role),
+    #[error("invalid credentials")]
+    InvalidCredentials(#[from] CredentialsError),
+    #[error("invalid cluster root certificates")]
+    InvalidRoots(#[from] BundleError),
+}
 
 /// Keeps the key file and the live identity consistent. Credentials are persisted before they are used.
 #[derive(Debug)]
@@ -31,7 +41,7 @@ pub(crate) struct KeyStore {
 
 impl KeyStore {
     /// Opens the key file. Returns `None` if it does not exist.
-    pub(crate) fn open(path: &Path) -> anyhow::Result<Option<KeyStore>> {
+    pub(crate) fn open(path: &Path) -> Result<Option<KeyStore>, KeyStoreError> {
         match KeyFile::load(path) {
             Ok(file) => KeyStore::new(path, file).map(Some),
             Err(StoreError::Missing(_)) => Ok(None),
@@ -40,21 +50,20 @@ impl KeyStore {
     }
 
     /// Writes the first key file of a newly enrolled node.
-    pub(crate) fn create(path: &Path, enrolled: Enrolled) -> anyhow::Result<KeyStore> {
+    pub(crate) fn create(path: &Path, enrolled: Enrolled) -> Result<KeyStore, KeyStoreError> {
         let file = worker_key_file(enrolled.credentials.into(), enrolled.name, enrolled.managers);
         file.save(path)?;
         KeyStore::new(path, file)
     }
 
-    fn new(path: &Path, file: KeyFile) -> anyhow::Result<KeyStore> {
+    fn new(path: &Path, file: KeyFile) -> Result<KeyStore, KeyStoreError> {
         let role = file.subject().role;
-        ensure!(
-            role.runs_tasks(),
-            "the key file belongs to a {role}; this data directory is not a worker's"
-        );
+        if !role.runs_tasks() {
+            return Err(KeyStoreError::WrongRole(role));
+        }
         Ok(KeyStore {
             path: path.to_owned(),
-            identity: Identity::new(file.credentials.clone()).context(INVALID_CREDENTIALS)?,
+            identity: Identity::new(file.credentials.clone())?,
             name: file.name.clone(),
             file: Mutex::new(file),
             renewal_lock: tokio::sync::Mutex::default(),
@@ -67,15 +76,14 @@ impl KeyStore {
     }
 
     /// Stores the managers' addresses and adopts the cluster's trusted roots. The certificate is unchanged.
-    pub(crate) fn update_managers(&self, update: &Managers) -> anyhow::Result<()> {
+    pub(crate) fn update_managers(&self, update: &Managers) -> Result<(), KeyStoreError> {
         let file = &mut *lock(&self.file);
         let managers = match &update.managers[..] {
             [] => file.managers.clone(),
             known => known.to_vec(),
         };
         if next_rotation_step(&self.identity, update) == Some(RotationAction::Trust) {
-            let bundle =
-                Bundle::from_ders(update.roots.clone()).context("invalid cluster root certificates")?;
+            let bundle = Bundle::from_ders(update.roots.clone())?;
             let trusting = Arc::new(file.credentials.with_bundle(bundle));
             self.install(file, trusting, managers)?;
             tracing::info!(target: "audit", "updated the trusted roots of this node");
@@ -86,7 +94,7 @@ impl KeyStore {
     }
 
     /// Installs new credentials.
-    pub(crate) fn renew(&self, credentials: Credentials) -> anyhow::Result<()> {
+    pub(crate) fn renew(&self, credentials: Credentials) -> Result<(), KeyStoreError> {
         let file = &mut *lock(&self.file);
         self.install(file, credentials.into(), file.managers.clone())
     }
@@ -97,21 +105,19 @@ impl KeyStore {
         file: &mut KeyFile,
         credentials: Arc<Credentials>,
         managers: Vec<ManagerAddress>,
-    ) -> anyhow::Result<()> {
+    ) -> Result<(), KeyStoreError> {
         // Validate the credentials before writing anything.
-        let subject = Identity::new(credentials.clone())
-            .context(INVALID_CREDENTIALS)?
-            .subject();
+        let subject = Identity::new(credentials.clone())?.subject();
         if subject != self.identity.subject() {
-            return Err(anyhow!(CredentialsError::Subject).context(INVALID_CREDENTIALS));
+            return Err(CredentialsError::Subject.into());
         }
         let new = worker_key_file(credentials.clone(), file.name.clone(), managers);
         new.save(&self.path)?;
         let old = std::mem::replace(file, new);
-        match Arc::ptr_eq(&old.credentials, &credentials) {
-            true => Ok(()),
-            false => self.identity.replace(credentials).context(INVALID_CREDENTIALS),
+        if !Arc::ptr_eq(&old.credentials, &credentials) {
+            self.identity.replace(credentials)?;
         }
+        Ok(())
     }
 }
 

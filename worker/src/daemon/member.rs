@@ -2,17 +2,16 @@
 //! until one of them exits or the node leaves the cluster.
 
 use crate::agent::Agent;
+use crate::agent::AgentError;
 use crate::agent::records::TaskRecords;
-use crate::agent::run::DISK_ERROR_CONTEXT;
 use crate::daemon::cert_renewal;
 use crate::daemon::key_store::KeyStore;
 use crate::daemon::local_api::{Command, NodePhase, ProgressSender};
-use crate::daemon::{COMPONENT_EXITED, NodeContext, remove_all_tasks};
+use crate::daemon::{NodeContext, WorkerError, remove_all_tasks};
 use crate::images::BlobStore;
 use crate::logs::forward;
 use crate::proxy_client;
 use crate::session::{ManagerBlobFetcher, ManagerConnection, Session};
-use anyhow::{Context as _, anyhow};
 use bulkhead_launcher_protocol::message::Event;
 use bulkhead_platform::environment::random;
 use bulkhead_proto::status_error::error_status;
@@ -60,7 +59,7 @@ pub(crate) async fn run(
     phase: &watch::Sender<NodePhase>,
     commands: &mut mpsc::Receiver<Command>,
     joined: Option<ProgressSender>,
-) -> anyhow::Result<()> {
+) -> Result<(), WorkerError> {
     let member = Arc::new(Member {
         managers: watch::Sender::new(wire::Managers {
             managers: key_store.managers(),
@@ -77,8 +76,11 @@ pub(crate) async fn run(
     loop {
         let command = tokio::select! {
             biased;
-            Some(ended) = components.join_next() => return ended.context(COMPONENT_EXITED)?.and(Err(anyhow!(COMPONENT_EXITED))),
-            command = commands.recv() => command.context(COMPONENT_EXITED)?,
+            Some(ended) = components.join_next() => {
+                ended.map_err(|panic| WorkerError::ComponentExited(Some(panic)))??;
+                return Err(WorkerError::ComponentExited(None));
+            }
+            command = commands.recv() => command.ok_or(WorkerError::ComponentExited(None))?,
         };
         let name = member.key_store.name.clone();
         let Command::Leave { force, reply } = command else {
@@ -101,7 +103,7 @@ pub(crate) async fn run(
             deregistered => deregistered.is_ok(),
         };
         // Remove the key first. Without a key, the next start clears the remaining membership state.
-        std::fs::remove_file(member.node.config.key_file()).context("could not remove the key file")?;
+        std::fs::remove_file(member.node.config.key_file()).map_err(WorkerError::RemoveKeyFile)?;
         tracing::info!(target: "audit", deregistered, "this node has left its cluster");
         // The agent stops first, so that it starts no task after the others have been killed.
         components.shutdown().await;
@@ -119,17 +121,17 @@ pub(crate) async fn run(
 fn spawn_components(
     member: &Arc<Member>,
     events: mpsc::Receiver<Event>,
-) -> anyhow::Result<JoinSet<anyhow::Result<()>>> {
+) -> Result<JoinSet<Result<(), AgentError>>, WorkerError> {
     let node = &member.node;
     let clock = member.node.clock.clone();
-    let records = TaskRecords::open(&node.config.records()).context(DISK_ERROR_CONTEXT)?;
+    let records = TaskRecords::open(&node.config.records()).map_err(AgentError::Disk)?;
     let blobs =
-        BlobStore::open(&node.config.data.join("images"), BLOB_STORE_CAPACITY).context(DISK_ERROR_CONTEXT)?;
+        BlobStore::open(&node.config.data.join("images"), BLOB_STORE_CAPACITY).map_err(AgentError::Disk)?;
     let fetch = ManagerBlobFetcher::new(member.connected.subscribe());
     let (port_errors, ports) = watch::channel(bulkhead_proxy::PortErrors::new());
     let now_ms = move || clock.now_ms();
     let agent =
-        Agent::new(node.runtime.clone(), blobs, records, fetch, ports, now_ms).context(DISK_ERROR_CONTEXT)?;
+        Agent::new(node.runtime.clone(), blobs, records, fetch, ports, now_ms).map_err(AgentError::Disk)?;
     let (count, counts) = mpsc::channel(CHANNEL_CAPACITY);
     let (inputs, from_session) = mpsc::channel(CHANNEL_CAPACITY);
     let (to_session, outputs) = mpsc::channel(CHANNEL_CAPACITY);
@@ -151,8 +153,7 @@ fn spawn_components(
     let mut components = JoinSet::new();
     // Forward logs if the host's administrator has configured a sink.
     if let Some(sink) = node.config.send_logs.clone() {
-        let anchor =
-            forward::load_trust_anchors(node.config.send_logs_ca.as_deref()).context("--send-logs-ca")?;
+        let anchor = forward::load_trust_anchors(node.config.send_logs_ca.as_deref())?;
         let sender = forward::SinkClient::new(sink, anchor);
         components.spawn(forward::run(member.clone(), sender, agent.log_sources.subscribe()).map(Ok));
     }

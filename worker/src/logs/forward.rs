@@ -15,7 +15,7 @@ use bulkhead_proto::TaskId;
 use checkpoint::Checkpoints;
 use format::LogEntry;
 pub use sink::LogSink;
-pub(crate) use sink::{SinkClient, load_trust_anchors};
+pub(crate) use sink::{LoadTrustAnchorsError, SinkClient, load_trust_anchors};
 use std::sync::Arc;
 use std::time::Duration;
 use tailer::LogTailer;
@@ -111,7 +111,7 @@ async fn deliver(sender: &mut SinkClient, node: &str, batch: &[LogEntry]) {
         let Err(error) = sender.send(node, batch).await else {
             return;
         };
-        tracing::warn!(error = %bulkhead_platform::error::error_chain(&*error), "could not forward logs; will retry");
+        tracing::warn!(error = %bulkhead_platform::error::error_chain(&error), "could not forward logs; will retry");
         sleep(backoff.next_delay()).await;
     }
 }

@@ -1,8 +1,7 @@
 //! Serves a manager's requests to execute commands in tasks. The worker opens a separate stream for each
 //! command, and kills the process when its stream closes.
 
-use crate::agent::exec::{self, ExecInput, ExecProcess, exec_output};
-use anyhow::ensure;
+use crate::agent::exec::{self, ExecError, ExecInput, ExecProcess, exec_output};
 use bulkhead_launcher_client::LauncherClient;
 use bulkhead_launcher_protocol::message::ExitCause;
 use bulkhead_proto::wire;
@@ -32,11 +31,9 @@ pub(super) async fn serve(
     drop(up.try_send(exec_output(Up::Stream(request.stream)))); // the channel is empty
     let mut input = client.serve_exec(ReceiverStream::new(parts)).await?.into_inner();
     let started = async {
-        ensure!(
-            others < MAX_EXECS,
-            "{} exec commands are already running on this node; try again later",
-            MAX_EXECS
-        );
+        if others >= MAX_EXECS {
+            return Err(ExecError::TooMany(MAX_EXECS));
+        }
         Ok(exec::start(&runtime, exec::launcher_request(request)?).await?)
     };
     let end = match started.await {

@@ -2,44 +2,63 @@
 //! themselves before doing anything else.
 
 use bulkhead_launcher_protocol::connection::Connection;
-use bulkhead_platform::hardening::{self, DaemonKind};
+use bulkhead_platform::error::error_chain;
+use bulkhead_platform::hardening::{self, ConfineError, DaemonKind};
 use bulkhead_platform::logging;
+use std::error::Error;
+use std::io;
 use std::process::ExitCode;
+use tokio::runtime::Runtime;
 use tracing_subscriber::EnvFilter;
 
 /// Number of runtime threads. The worker uses one for streams and the agent and one for blobs; the proxy
 /// keeps forwarding while it computes a handshake.
 const RUNTIME_THREADS: usize = 2;
 
+/// The reason why a daemon could not start.
+#[derive(Debug, thiserror::Error)]
+enum StartupError {
+    #[error(transparent)]
+    Confine(#[from] ConfineError),
+    #[error("this binary must be started by bulkhead-launcher")]
+    NoLauncher,
+    #[error(transparent)]
+    Runtime(#[from] io::Error),
+}
+
 /// Sets up logging, the sandbox and the runtime, and runs the daemon with its launcher connection until it
 /// exits.
-pub fn run<F: Future<Output = anyhow::Result<()>>>(
+pub fn run<F: Future<Output = Result<(), E>>, E: Error>(
     program: DaemonKind,
     launcher: Option<Connection>,
     run: impl FnOnce(Connection) -> F,
 ) -> ExitCode {
     let suppressed = logging::start(EnvFilter::try_from_default_env().unwrap_or_else(|_| "info".into()));
-    let confined = || -> anyhow::Result<()> {
-        hardening::harden()?;
-        hardening::confine(program)?;
-        let launcher =
-            launcher.ok_or_else(|| anyhow::anyhow!("this binary must be started by bulkhead-launcher"))?;
-        let runtime = tokio::runtime::Builder::new_multi_thread()
-            .worker_threads(RUNTIME_THREADS)
-            .enable_all()
-            .build()?;
+    let result = confine(program, launcher).map(|(launcher, runtime)| {
         runtime.block_on(async {
             let log_reporter = tokio::spawn(suppressed.report_suppressed());
             let result = run(launcher).await;
             log_reporter.abort();
             result
         })
+    });
+    let message = match result {
+        Ok(Ok(())) => return ExitCode::SUCCESS,
+        Ok(Err(error)) => error_chain(&error),
+        Err(error) => error_chain(&error),
     };
-    match confined() {
-        Ok(()) => ExitCode::SUCCESS,
-        Err(error) => {
-            tracing::error!("exiting: {error:#}");
-            ExitCode::FAILURE
-        }
-    }
+    tracing::error!("exiting: {message}");
+    ExitCode::FAILURE
+}
+
+/// Sandboxes this process, and only then starts the runtime's threads.
+fn confine(program: DaemonKind, launcher: Option<Connection>) -> Result<(Connection, Runtime), StartupError> {
+    hardening::harden()?;
+    hardening::confine(program)?;
+    let launcher = launcher.ok_or(StartupError::NoLauncher)?;
+    let runtime = tokio::runtime::Builder::new_multi_thread()
+        .worker_threads(RUNTIME_THREADS)
+        .enable_all()
+        .build()?;
+    Ok((launcher, runtime))
 }

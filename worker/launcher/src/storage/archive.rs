@@ -1,6 +1,7 @@
 //! Copies the files of a task or volume as a tar archive. This runs inside the sandbox with the task's rights, so an archive can reach only what
 //! the sandbox can. Files may change while they are read.
 
+use crate::error::error_chain;
 use crate::safe_fs::ignore_not_found;
 use bulkhead_launcher_protocol::message::CopyOperation;
 use std::fs::{self, File, Metadata, Permissions};
@@ -30,7 +31,7 @@ pub(crate) fn copy(request: &CopyOperation) -> i32 {
         Ok(complete) => i32::from(!complete),
         Err(error) => {
             // Print the whole error chain: the failed operation and its cause.
-            eprintln!("{:#}", anyhow::Error::from(error));
+            eprintln!("{}", error_chain(&error));
             1
         }
     }

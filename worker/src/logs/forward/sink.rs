@@ -1,11 +1,11 @@
 //! The sink for forwarded logs: its address, and the client that sends lines to it.
 
 use super::format::{self, LogEntry};
-use anyhow::{Context as _, ensure};
 use bulkhead_identity::x509::pem;
 use bulkhead_platform::external_tls::{self, TrustAnchor};
 use bulkhead_platform::http_client;
 use bulkhead_platform::net::Duplex;
+use bulkhead_platform::net::dial::DialError;
 use bytes::Bytes;
 use futures::FutureExt as _;
 use http::header::{CONNECTION, CONTENT_TYPE, HOST};
@@ -14,7 +14,7 @@ use http::{Request, StatusCode, Uri};
 use http_body_util::Full;
 use std::io::{self, Write as _};
 use std::net::IpAddr;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::str::FromStr;
 use std::time::Duration;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -32,6 +32,23 @@ pub struct LogSink {
     /// `host:port`, or a path.
     address: String,
     use_tls: bool,
+}
+
+/// The reason why log entries could not be delivered.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum SinkError {
+    #[error("could not connect to the log sink")]
+    Connect(#[source] DialError),
+    #[error("the HTTP request to the log sink failed")]
+    Request(#[source] hyper::Error),
+    #[error("the log sink responded with {0}")]
+    Status(StatusCode),
+    #[error("could not write to the log sink")]
+    Write(#[source] io::Error),
+    #[error("could not write to the log sink")]
+    WriteZero,
+    #[error("timed out after {} s", IO_TIMEOUT.as_secs())]
+    Timeout,
 }
 
 /// The client that delivers log entries to a sink.
@@ -61,8 +78,6 @@ const RETRYABLE: [StatusCode; 5] = [
     StatusCode::SERVICE_UNAVAILABLE,
     StatusCode::GATEWAY_TIMEOUT,
 ];
-/// Error context for a failed write to a connection or file.
-const WRITE_FAILED: &str = "could not write to the log sink";
 
 impl FromStr for LogSink {
     type Err = String;
@@ -118,20 +133,19 @@ impl LogSink {
         }
     }
 
-    async fn connect(&self, anchor: &TrustAnchor) -> anyhow::Result<Box<dyn Duplex>> {
+    async fn connect(&self, anchor: &TrustAnchor) -> Result<Box<dyn Duplex>, SinkError> {
         let at = &self.address;
-        let context = "could not connect to the log sink";
         Ok(match self.use_tls {
             true => Box::new(
                 external_tls::connect_anonymously(at, anchor)
                     .await
-                    .context(context)?,
+                    .map_err(SinkError::Connect)?,
             ),
-            false => Box::new(external_tls::reach_plain(at).await.context(context)?),
+            false => Box::new(external_tls::reach_plain(at).await.map_err(SinkError::Connect)?),
         })
     }
 
-    async fn post(&self, anchor: &TrustAnchor, path: &str, text: String) -> anyhow::Result<StatusCode> {
+    async fn post(&self, anchor: &TrustAnchor, path: &str, text: String) -> Result<StatusCode, SinkError> {
         let request = Request::post(path)
             .header(HOST, &self.address)
             .header(CONNECTION, "close")
@@ -141,7 +155,7 @@ impl LogSink {
         let stream = self.connect(anchor).await?;
         let (response, _connection) = http_client::send_request(stream, request, MAX_HEADER_BYTES)
             .await
-            .context("the HTTP request to the log sink failed")?;
+            .map_err(SinkError::Request)?;
         Ok(response.status())
     }
 }
@@ -158,19 +172,18 @@ impl SinkClient {
     }
 
     /// Sends log entries of this node. After an error, the caller must send them again.
-    pub(super) async fn send(&mut self, node: &str, entries: &[LogEntry]) -> anyhow::Result<()> {
+    pub(super) async fn send(&mut self, node: &str, entries: &[LogEntry]) -> Result<(), SinkError> {
         match &self.sink.kind {
             SinkKind::File => self
                 .append(&format::json_lines(node, entries))
-                .context(WRITE_FAILED),
+                .map_err(SinkError::Write),
             SinkKind::Syslog => self.write(&format::syslog(node, entries)).await,
             SinkKind::Otlp(path) => {
                 let request = format::otlp(node, entries).to_string();
                 let status = with_timeout(self.sink.post(&self.anchor, path, request)).await??;
-                ensure!(
-                    !RETRYABLE.contains(&status),
-                    "the log sink responded with {status}"
-                );
+                if RETRYABLE.contains(&status) {
+                    return Err(SinkError::Status(status));
+                }
                 if !status.is_success() {
                     tracing::warn!(%status, lines = entries.len(), "the log sink rejected the logs; they will not be retried");
                 }
@@ -194,7 +207,7 @@ impl SinkClient {
 
     /// Writes to the syslog connection. The timeout applies to each write, so a slow sink is tolerated but a
     /// stalled one is not.
-    async fn write(&mut self, messages: &[u8]) -> anyhow::Result<()> {
+    async fn write(&mut self, messages: &[u8]) -> Result<(), SinkError> {
         // Data written after the peer has closed is lost silently. A syslog server sends nothing, so a
         // readable socket means that it has closed.
         self.connection
@@ -205,35 +218,49 @@ impl SinkClient {
         };
         let mut rest = messages;
         while !rest.is_empty() {
-            let written = with_timeout(stream.write(rest)).await?.context(WRITE_FAILED)?;
-            ensure!(written > 0, WRITE_FAILED);
+            let written = with_timeout(stream.write(rest))
+                .await?
+                .map_err(SinkError::Write)?;
+            if written == 0 {
+                return Err(SinkError::WriteZero);
+            }
             rest = &rest[written..];
         }
-        with_timeout(stream.flush()).await?.context(WRITE_FAILED)?;
+        with_timeout(stream.flush()).await?.map_err(SinkError::Write)?;
         self.connection = Some(stream);
         Ok(())
     }
 }
 
-async fn with_timeout<T>(future: impl Future<Output = T>) -> anyhow::Result<T> {
-    let done = timeout(IO_TIMEOUT, future).await.ok();
-    done.with_context(|| format!("timed out after {} s", IO_TIMEOUT.as_secs()))
+async fn with_timeout<T>(future: impl Future<Output = T>) -> Result<T, SinkError> {
+    timeout(IO_TIMEOUT, future).await.map_err(|_| SinkError::Timeout)
+}
+
+/// A CA file that cannot be read or has no valid certificate.
+#[derive(Debug, thiserror::Error)]
+#[error("{path}")]
+pub struct LoadTrustAnchorsError {
+    path: PathBuf,
+    source: Box<dyn std::error::Error + Send + Sync>,
 }
 
 /// Returns the public root CAs, plus the CA in `file` (PEM) if one is given.
 ///
 /// # Errors
 /// Fails if the file cannot be read or has no valid certificate.
-pub(crate) fn load_trust_anchors(file: Option<&Path>) -> anyhow::Result<TrustAnchor> {
+pub(crate) fn load_trust_anchors(file: Option<&Path>) -> Result<TrustAnchor, LoadTrustAnchorsError> {
     let Some(path) = file else {
         return Ok(TrustAnchor::public());
     };
     let read = || {
-        anyhow::Ok(TrustAnchor::public_and(&pem::certificate(&std::fs::read(
+        Ok(TrustAnchor::public_and(&pem::certificate(&std::fs::read(
             path,
         )?)?)?)
     };
-    read().with_context(|| path.display().to_string())
+    read().map_err(|source| LoadTrustAnchorsError {
+        path: path.to_owned(),
+        source,
+    })
 }
 
 #[cfg(test)]

@@ -1,0 +1,38 @@
+//! Helpers that add context to the errors of system calls.
+
+use std::error::Error;
+use std::io;
+
+/// A failed operation on the host, outside any request.
+#[derive(Debug, thiserror::Error)]
+#[error("{context}")]
+pub struct HostError {
+    context: String,
+    source: io::Error,
+}
+
+/// Wraps the error of a system call in a [`HostError`].
+pub(crate) trait Context<T>: Sized {
+    /// Wraps the error with a message that is built only on failure.
+    fn with_context(self, context: impl FnOnce() -> String) -> Result<T, HostError>;
+
+    /// Wraps the error with a fixed message.
+    fn context(self, context: &str) -> Result<T, HostError> {
+        self.with_context(|| context.to_owned())
+    }
+}
+
+impl<T, E: Into<io::Error>> Context<T> for Result<T, E> {
+    fn with_context(self, context: impl FnOnce() -> String) -> Result<T, HostError> {
+        self.map_err(|error| HostError {
+            context: context(),
+            source: error.into(),
+        })
+    }
+}
+
+/// Formats an error and its causes. The launcher does not link `bulkhead-platform`, which has the same function.
+pub(crate) fn error_chain(error: &dyn Error) -> String {
+    let causes = std::iter::successors(error.source(), |&cause| cause.source());
+    causes.fold(error.to_string(), |text, cause| format!("{text}: {cause}"))
+}

@@ -1,0 +1,49 @@
+//! The errors that stop the worker.
+
+use crate::agent::AgentError;
+use crate::daemon::key_store::KeyStoreError;
+use crate::logs::forward::LoadTrustAnchorsError;
+use bulkhead_launcher_client::RuntimeError;
+use std::io;
+use tokio::task::JoinError;
+use tokio::time::error::Elapsed;
+
+/// An error that stops the worker. The launcher then restarts it.
+#[derive(Debug, thiserror::Error)]
+pub enum WorkerError {
+    #[error("could not open the local socket")]
+    OpenLocalSocket(#[source] io::Error),
+    #[error("the local socket failed")]
+    LocalSocket(#[source] tonic::transport::Error),
+    #[error("the connection to the launcher failed")]
+    LauncherConnection(#[source] io::Error),
+    #[error(transparent)]
+    Launcher(#[from] RuntimeError),
+    /// A component that should run forever has returned or panicked.
+    #[error("a component of the worker exited unexpectedly; please report this bug and include this log")]
+    ComponentExited(#[source] Option<JoinError>),
+    #[error("could not remove the state of a previous membership")]
+    ClearMembership(#[source] CleanupError),
+    #[error("could not remove the key file")]
+    RemoveKeyFile(#[source] io::Error),
+    #[error(transparent)]
+    KeyStore(#[from] KeyStoreError),
+    #[error(transparent)]
+    Agent(#[from] AgentError),
+    #[error("--send-logs-ca")]
+    LogSinkCa(#[from] LoadTrustAnchorsError),
+    /// The process could not set up its signal handlers or register its sockets.
+    #[error(transparent)]
+    Io(#[from] io::Error),
+}
+
+/// A failure to remove the tasks or records of a node that is not in a cluster.
+#[derive(Debug, thiserror::Error)]
+pub enum CleanupError {
+    #[error(transparent)]
+    Records(io::Error),
+    #[error(transparent)]
+    Launcher(#[from] RuntimeError),
+    #[error(transparent)]
+    Timeout(#[from] Elapsed),
+}
