@@ -8,6 +8,7 @@ pub(crate) mod key_store;
 pub(crate) mod local_api;
 pub(crate) mod member;
 pub(crate) mod node_description;
+mod proxy_client;
 
 pub use error::{CleanupError, WorkerError};
 

@@ -6,11 +6,11 @@
 //! modules carry them out.
 //!
 //! The proxy ([`bulkhead_proxy`]) is a separate process, which holds the tasks' keys but not
-//! the node's. `proxy_client` configures it.
+//! the node's. `daemon::proxy_client` configures it.
 
 pub mod agent;
 pub mod daemon;
+mod host;
 pub mod images;
 pub mod logs;
-mod proxy_client;
 pub mod session;

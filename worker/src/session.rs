@@ -14,7 +14,6 @@ mod retry;
 pub use fetch::ManagerBlobFetcher;
 
 use crate::agent::{AgentInput, AgentOutput, AgentSummary, AssignmentError, ClusterPosition};
-use crate::proxy_client::StatsReply;
 use budget::LogRateLimiter;
 use bulkhead_identity::peers::manager_directory::{ManagerDirectory, TrustedManagers};
 use bulkhead_identity::x509::bundle::MAX_ROOTS;
@@ -98,6 +97,9 @@ enum SessionError {
     #[error("the agent has exited")]
     AgentExited,
 }
+
+/// The reply channel of a request for this node's traffic statistics.
+pub(crate) type StatsReply = tokio::sync::oneshot::Sender<Vec<wire::TrafficStats>>;
 
 /// The session loop and its dependencies.
 #[derive(Debug)]

@@ -6,7 +6,7 @@
 
 use crate::error::{Context, HostError};
 use crate::safe_fs::ignore_not_found;
-use crate::spec::{is_clean_path, is_name};
+use crate::syntax::{is_clean_path, is_name};
 use bulkhead_launcher_protocol::message::{
     AllowedPath, MAX_ALLOWLIST_ENTRIES, MAX_ALLOWLIST_PATH_BYTES, Resource,
 };

@@ -2,14 +2,16 @@
 //! no privileges. The worker is restarted whenever it exits. The proxy is started or restarted only when the
 //! worker requests it.
 
+pub(crate) mod detached_proxy;
+
 use crate::clock;
-use crate::detached_proxy::DetachedProxy;
 use crate::error::{Context, HostError};
 use crate::role::{self, RoleSpawner};
 use crate::sandbox::capabilities;
 use crate::sandbox::process::Process;
 use bulkhead_launcher_protocol::connection::Connection;
 use bulkhead_launcher_protocol::message::{Envelope, FromLauncher, Request};
+use detached_proxy::DetachedProxy;
 use rustix::event::{PollFd, PollFlags};
 use rustix::fs::{Access, CWD, Mode, OFlags, access, openat};
 use rustix::process::{Signal, pidfd_send_signal};

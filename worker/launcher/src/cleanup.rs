@@ -4,11 +4,11 @@
 //! [`clean_up`] removes them and kills the directory's remaining tasks.
 
 use crate::DaemonError;
+use crate::child_daemon::detached_proxy;
 use crate::clock;
-use crate::detached_proxy;
+use crate::data_directory::open_data;
 use crate::error::Context;
-use crate::id_range::release_claims;
-use crate::launcher::{CLAIMS_DIR, open_data};
+use crate::id_range::{CLAIMS_DIR, release_claims};
 use crate::rootless;
 use crate::safe_fs;
 use crate::sandbox::cgroup::{CgroupSet, remove_with_members};

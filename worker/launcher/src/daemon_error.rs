@@ -3,6 +3,7 @@
 
 use crate::allowlist::AllowlistError;
 use crate::error::HostError;
+use crate::role::SpawnerError;
 use crate::rootless::RootlessError;
 use std::io;
 use std::path::PathBuf;
@@ -18,6 +19,8 @@ pub enum DaemonError {
     Allowlist(#[from] AllowlistError),
     #[error(transparent)]
     Rootless(#[from] RootlessError),
+    #[error(transparent)]
+    Spawner(#[from] SpawnerError),
     #[error("another launcher is using {0}: stop it, or use a different data directory")]
     DataDirectoryInUse(PathBuf),
     #[error("{0} is not a launcher's data directory: pass the --data of the launcher that exited")]

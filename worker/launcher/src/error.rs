@@ -1,5 +1,6 @@
 //! Helpers that add context to the errors of system calls.
 
+use bulkhead_launcher_protocol::message::{LauncherError, LauncherErrorCode};
 use std::error::Error;
 use std::io;
 
@@ -28,6 +29,24 @@ impl<T, E: Into<io::Error>> Context<T> for Result<T, E> {
             context: context(),
             source: error.into(),
         })
+    }
+}
+
+/// Converts the error of a system call to a launcher error with the message "could not STEP". A step's
+/// description must not contain a host path.
+pub(crate) trait StepContext<T>: Sized {
+    /// Wraps the error with `code` and a description of the failed step.
+    fn step_as(self, code: LauncherErrorCode, step: &str) -> Result<T, LauncherError>;
+
+    /// Wraps the error as a failed step of a task start.
+    fn step(self, step: &str) -> Result<T, LauncherError> {
+        self.step_as(LauncherErrorCode::StartFailed, step)
+    }
+}
+
+impl<T, E: Into<io::Error>> StepContext<T> for Result<T, E> {
+    fn step_as(self, code: LauncherErrorCode, step: &str) -> Result<T, LauncherError> {
+        self.map_err(|error| LauncherError::new(code, format!("could not {step}: {}", error.into())))
     }
 }
 

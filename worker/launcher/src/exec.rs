@@ -6,17 +6,18 @@
 //! the command when the worker closes its socket.
 
 use crate::clock;
+use crate::descriptors::next_descriptor;
+use crate::error::StepContext;
 use crate::id_range::IMAGE_RANGE;
-use crate::role::next_descriptor;
+use crate::sandbox::archive;
 use crate::sandbox::cgroup::CgroupSet;
 use crate::sandbox::confine::{self, SandboxedCommand};
+use crate::sandbox::disk::EncryptedDisk;
 use crate::sandbox::landlock::IpcScope;
 use crate::sandbox::namespaces::{TASK_NAMESPACES, map_ids};
 use crate::sandbox::process::Process;
 use crate::sandbox::seccomp::SeccompFilters;
-use crate::sandbox::{StepContext, capabilities, child, mounts, sys};
-use crate::storage::archive;
-use crate::storage::disk::EncryptedDisk;
+use crate::sandbox::{capabilities, child, mounts, sys};
 use crate::supervisor::raise_oom_score;
 use crate::unpack;
 use bulkhead_launcher_protocol::connection::Connection;

@@ -6,8 +6,8 @@
 //! freed range, so that a leftover file or process of an old task shares ids with a new task as late as
 //! possible.
 
+use crate::error::StepContext;
 use crate::safe_fs;
-use crate::sandbox::StepContext;
 use bulkhead_launcher_protocol::message::{LauncherError, LauncherErrorCode};
 use serde::{Deserialize, Serialize};
 use std::collections::VecDeque;
@@ -15,6 +15,8 @@ use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 
+/// The directory in which the launchers of one host claim id ranges.
+pub(crate) const CLAIMS_DIR: &str = "/run/bulkhead/id-ranges";
 /// The number of host ids in one range.
 const RANGE_SIZE: u32 = 65_536;
 /// The number of ids in a task: 0 to 65,534. The last id of a range is unused, because 65,535 means "no id"

@@ -2,43 +2,37 @@
 //! `server`.
 
 use crate::DaemonError;
+use crate::child_daemon::detached_proxy::{self, DetachedProxy};
 use crate::child_daemon::{Child, ChildKind, DATA_FLAG, environment};
-use crate::detached_proxy::{self, DetachedProxy};
+use crate::data_directory::{ensure_worker_dir, open_data};
 use crate::error::Context;
-use crate::id_range::{IdRangeAllocator, taken_by_accounts};
+use crate::id_range::{CLAIMS_DIR, IdRangeAllocator, taken_by_accounts};
 use crate::jobs::JobQueue;
+use crate::own_cgroups::{OWN_CGROUPS, find_cgroups, own_memory_limit};
 use crate::reconcile::reconcile;
 use crate::role::RoleSpawner;
 use crate::rootless::{self, IdMapMode};
-use crate::sandbox::cgroup::{CgroupSet, Hierarchy, discover, prepare_leaves};
-use crate::sandbox::mounts::unshare_mounts;
+use crate::sandbox::cgroup::{CgroupSet, prepare_leaves};
 use crate::sandbox::options::set_limit;
 use crate::server::{HandoverDeadlines, Server};
 use crate::storage::layers::LayerStore;
 use crate::storage::volumes::VolumeStore;
-use crate::task_cgroup::OWN_CGROUPS;
 use crate::tasks::{TaskRecord, TaskStore, boot_id};
-use crate::{allowlist, cleanup, node, safe_fs, sandbox_check};
+use crate::{allowlist, cleanup, host_info, safe_fs, sandbox_check};
 use clap::Parser;
 use nix::sys::signal::{SigSet, Signal};
 use nix::sys::signalfd::{SfdFlags, SignalFd};
-use rustix::fs::{Access, FlockOperation, access, flock};
-use rustix::io::Errno;
-use rustix::mount::{MountFlags, mount_remount};
 use rustix::process::Resource;
 use sha2::{Digest, Sha256};
 use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io;
-use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
 /// The worker's default uid: below the tasks' id ranges and above those of accounts.
 const DEFAULT_WORKER_UID: u32 = 0x6fff_ff00;
 /// The proxy's default uid.
 const DEFAULT_PROXY_UID: u32 = DEFAULT_WORKER_UID + 1;
-/// The directory in which the launchers of one host claim id ranges.
-pub(crate) const CLAIMS_DIR: &str = "/run/bulkhead/id-ranges";
 
 /// Start an unprivileged worker, and unpack images and run sandboxed tasks for it
 #[derive(Debug, Parser)]
@@ -144,51 +138,6 @@ fn configure_children(
     ])
 }
 
-/// Opens and locks the data directory. Only one launcher may use it at a time.
-pub(crate) fn open_data(data: &Path) -> Result<(PathBuf, File), DaemonError> {
-    let failed = || format!("could not open {}", data.display());
-    fs::DirBuilder::new()
-        .recursive(true)
-        .mode(0o711)
-        .create(data)
-        .with_context(failed)?;
-    let data = fs::canonicalize(data)?;
-    // The worker must be able to traverse the directory to reach its own, and needs no other access.
-    safe_fs::ensure_owned_dir(&data, 0o711).with_context(failed)?;
-    let state = data.join("launcher");
-    safe_fs::ensure_owned_dir(&state, 0o700).with_context(failed)?;
-    let lock = File::options()
-        .create(true)
-        .truncate(false)
-        .write(true)
-        .open(state.join("lock"))?;
-    if flock(&lock, FlockOperation::NonBlockingLockExclusive).is_err() {
-        return Err(DaemonError::DataDirectoryInUse(data));
-    }
-    Ok((data, lock))
-}
-
-/// Creates the worker's directory if it does not exist, or else checks its owner.
-fn ensure_worker_dir(data: &Path, uid: u32, power: IdMapMode) -> Result<(), DaemonError> {
-    let directory = data.join("worker");
-    if let Ok(owner) = fs::metadata(&directory).map(|metadata| metadata.uid()) {
-        if owner != uid {
-            return Err(DaemonError::WorkerDirectoryOwner {
-                directory,
-                owner,
-                uid,
-            });
-        }
-        return Ok(());
-    }
-    let failed = || format!("could not create {}", directory.display());
-    safe_fs::create_dir_for_user(&directory, &data.join("launcher/nursery"), uid).with_context(failed)?;
-    match power {
-        IdMapMode::Root => Ok(()),
-        IdMapMode::Rootless => Ok(safe_fs::allow_group_traversal(&directory).with_context(failed)?),
-    }
-}
-
 fn open_server(options: &Options, data: &Path, power: IdMapMode) -> Result<Server, DaemonError> {
     let offers = allowlist::read(&options.offers)?;
     let state = data.join("launcher");
@@ -214,7 +163,7 @@ fn open_server(options: &Options, data: &Path, power: IdMapMode) -> Result<Serve
     let mut server = Server {
         roles: RoleSpawner::new()?,
         state: File::open(&state)?.into(),
-        host_info: node::probe(&cgroups, own_memory_limit(&hierarchies), power, offers),
+        host_info: host_info::probe(&cgroups, own_memory_limit(&hierarchies), power, offers),
         directories,
         layers,
         volumes,
@@ -253,45 +202,6 @@ fn claim_ids(data: &Path, records: &[TaskRecord]) -> io::Result<IdRangeAllocator
     );
     let in_use: Vec<_> = records.iter().map(|record| record.range).collect();
     IdRangeAllocator::open(Path::new(CLAIMS_DIR), data, &in_use, taken)
-}
-
-/// Finds the cgroups that `cgroup_file` lists. In rootless mode, those that were not delegated to the user
-/// are left out. In a container they are mounted read-only, and are remounted writable in a private mount
-/// namespace, where only the container's own subtree is visible.
-pub(crate) fn find_cgroups(cgroup_file: &Path, power: IdMapMode) -> Result<Vec<Hierarchy>, DaemonError> {
-    let controllers = |own: &Path| fs::read_to_string(own.join("cgroup.controllers")).unwrap_or_default();
-    let mountinfo = fs::read_to_string("/proc/self/mountinfo")?;
-    let membership = fs::read_to_string(cgroup_file)
-        .with_context(|| format!("could not read {}", cgroup_file.display()))?;
-    let mut found = discover(&membership, &mountinfo, controllers);
-    if power == IdMapMode::Rootless {
-        let writable = |path: &Path| access(path, Access::WRITE_OK).is_ok();
-        found.retain(|hierarchy| writable(&hierarchy.own) && writable(&hierarchy.own.join("cgroup.procs")));
-        return Ok(found);
-    }
-    if found.is_empty() {
-        return Err(DaemonError::NoCgroups);
-    }
-    let read_only = |hierarchy: &&Hierarchy| access(&hierarchy.own, Access::WRITE_OK) == Err(Errno::ROFS);
-    if found.iter().any(|hierarchy| read_only(&hierarchy)) {
-        unshare_mounts()
-            .map_err(io::Error::other)
-            .context("could not create a mount namespace (requires CAP_SYS_ADMIN)")?;
-    }
-    for hierarchy in found.iter().filter(read_only) {
-        let flags = MountFlags::BIND | MountFlags::NOSUID | MountFlags::NODEV | MountFlags::NOEXEC;
-        mount_remount(&hierarchy.mount, flags, "").context("could not remount the cgroups as writable")?;
-    }
-    Ok(found)
-}
-
-/// Returns the memory limit of the launcher's own cgroup, if it has one.
-fn own_memory_limit(hierarchies: &[Hierarchy]) -> Option<u64> {
-    let own = hierarchies
-        .iter()
-        .find(|hierarchy| hierarchy.controllers.iter().any(|c| c == "memory"))?;
-    let read = |file: &str| fs::read_to_string(own.own.join(file)).ok()?.trim().parse().ok();
-    read("memory.max").or_else(|| read("memory.limit_in_bytes"))
 }
 
 /// Returns the name of the parent cgroup for this data directory's tasks.

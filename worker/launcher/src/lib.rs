@@ -11,11 +11,11 @@
 #[doc(hidden)]
 pub mod cleanup;
 #[doc(hidden)]
+pub mod entrypoint;
+#[doc(hidden)]
 pub mod exec;
 #[doc(hidden)]
 pub mod launcher;
-#[doc(hidden)]
-pub mod role;
 #[doc(hidden)]
 pub mod task_cgroup;
 #[doc(hidden)]
@@ -25,13 +25,16 @@ mod allowlist;
 mod child_daemon;
 mod clock;
 mod daemon_error;
-mod detached_proxy;
+mod data_directory;
+mod descriptors;
 mod error;
+mod host_info;
 mod id_range;
 mod jobs;
-mod node;
+mod own_cgroups;
 mod profile;
 mod reconcile;
+mod role;
 mod rootless;
 mod safe_fs;
 mod sandbox;
@@ -40,6 +43,7 @@ mod server;
 mod spec;
 mod storage;
 mod supervisor;
+mod syntax;
 mod systemd;
 mod tasks;
 

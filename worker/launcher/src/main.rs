@@ -4,14 +4,14 @@
 
 use bulkhead_launcher::cleanup::clean_up;
 use bulkhead_launcher::launcher::{Options, run};
-use bulkhead_launcher::{role, task_cgroup};
+use bulkhead_launcher::{entrypoint, task_cgroup};
 use clap::Parser;
 use std::process::ExitCode;
 use tracing_subscriber::EnvFilter;
 
 fn main() -> ExitCode {
     let name = std::env::args_os().next().unwrap_or_default();
-    let (name, result) = match role::run_role(&name) {
+    let (name, result) = match entrypoint::run_role(&name) {
         Some(role_result) => (name.to_string_lossy(), role_result.map_err(Into::into)),
         None => ("bulkhead-launcher".into(), run_launcher()),
     };

@@ -4,20 +4,13 @@
 //! The launcher starts each role from a sealed in-memory copy of itself, with an empty environment and one
 //! socket, over which it sends the request.
 
-use crate::DaemonError;
-use crate::child_daemon::drop_privileges_and_exec;
-use crate::error::Context;
-use crate::sandbox::StepContext;
+use crate::error::{Context, HostError};
 use crate::sandbox::process::Process;
 use crate::sandbox::seccomp::SeccompFilters;
-use crate::{exec, supervisor, unpack};
-use bulkhead_launcher_protocol::connection::{Connection, take_channel};
-use bulkhead_launcher_protocol::message::LauncherError;
-use nix::sys::signal::SigSet;
+use crate::{supervisor, unpack};
+use bulkhead_launcher_protocol::connection::Connection;
 use rustix::fs::{MemfdFlags, SealFlags, fcntl_add_seals, memfd_create};
-use rustix::thread::CapabilitySet;
 use serde::Serialize;
-use std::ffi::{CString, OsStr};
 use std::fs::{self, File};
 use std::io::{self, Write};
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
@@ -39,9 +32,18 @@ pub(crate) struct RoleSpawner {
     pub exec_filters: OwnedFd,
 }
 
+/// A failure to prepare the binary or the filters of the roles.
+#[derive(Debug, thiserror::Error)]
+pub enum SpawnerError {
+    #[error(transparent)]
+    Binary(#[from] HostError),
+    #[error(transparent)]
+    Filters(#[from] io::Error),
+}
+
 impl RoleSpawner {
     /// Copies the binary into memory and compiles the filters.
-    pub(crate) fn new() -> Result<RoleSpawner, DaemonError> {
+    pub(crate) fn new() -> Result<RoleSpawner, SpawnerError> {
         let filters = |name, calls: &str| sealed_memfd(name, &SeccompFilters::from_list(calls)?.to_bytes());
         let program = fs::read("/proc/self/exe").and_then(|bytes| sealed_memfd("bulkhead", &bytes));
         Ok(RoleSpawner {
@@ -91,37 +93,4 @@ pub(crate) fn start(command: &mut Command) -> io::Result<(Connection, Process)> 
     let child = command.stdin(OwnedFd::from(theirs)).spawn()?;
     // The child has not been reaped, so its pid cannot have been reused.
     Ok((ours, Process::open(child.id())?))
-}
-
-/// Returns the next descriptor that was attached to a request.
-pub(crate) fn next_descriptor(
-    descriptors: &mut impl Iterator<Item = OwnedFd>,
-) -> Result<OwnedFd, LauncherError> {
-    let descriptor = descriptors.next().ok_or(io::ErrorKind::InvalidInput);
-    descriptor.step("receive the descriptors of the request")
-}
-
-/// Runs the role that `name` selects. Returns `None` if `name` is not a role, so that the launcher itself
-/// runs.
-pub fn run_role(name: &OsStr) -> Option<io::Result<()>> {
-    let role: fn() -> io::Result<()> = match name.as_encoded_bytes() {
-        b"bulkhead-supervisor" => || supervisor::run(channel()?),
-        b"bulkhead-exec" => || exec::run(channel()?),
-        b"bulkhead-unpacker" => || unpack::run(channel()?),
-        b"bulkhead-run-worker" => || drop_privileges_and_exec(CapabilitySet::empty()),
-        // The proxy binds published ports.
-        b"bulkhead-run-proxy" => || drop_privileges_and_exec(CapabilitySet::NET_BIND_SERVICE),
-        _ => return None,
-    };
-    // The kernel names a process after its executable, which is /proc/self/fd/N here. It keeps the first 15 bytes.
-    if let Ok(name) = CString::new(name.as_encoded_bytes()) {
-        let _ = rustix::thread::set_name(&name); // only process listings and logs use the name
-    }
-    // The launcher blocks the signals that it receives through a signalfd, and children inherit the mask.
-    let unblocked = SigSet::empty().thread_set_mask();
-    Some(unblocked.map_err(io::Error::from).and_then(|()| role()))
-}
-
-fn channel() -> io::Result<Connection> {
-    take_channel().ok_or_else(|| io::Error::other("this role can only be started by a launcher"))
 }

@@ -5,7 +5,8 @@
 //! then follows. A launcher in a container may be unable to change owners or override permissions, so it
 //! creates another user's files as that user.
 
-use crate::sandbox::mounts::FsIdGuard;
+pub(crate) mod tree;
+
 use rustix::fs::{AtFlags, CWD, Gid, Mode, OFlags, Uid, chownat, fchmod, fstat, openat};
 use rustix::io::Errno;
 use rustix::path::Arg;
@@ -120,6 +121,33 @@ pub(crate) fn write_atomic(path: &Path, content: &[u8]) -> io::Result<()> {
     ignore_not_found(fs::remove_file(&draft))?;
     create_file(CWD, &draft, 0o600)?.write_all(content)?;
     fs::rename(&draft, path)
+}
+
+/// A guard that changes the file system uid and gid while it lives. A launcher in a container may be unable
+/// to change owners afterward, but can create files as another user.
+#[derive(Debug)]
+pub(crate) struct FsIdGuard(());
+
+impl FsIdGuard {
+    /// Creates files as the user and group `id` until dropped.
+    pub(crate) fn become_id(id: u32) -> FsIdGuard {
+        let owner = FsIdGuard::become_group(id);
+        nix::unistd::setfsuid(nix::unistd::Uid::from_raw(id));
+        owner
+    }
+
+    /// Creates files as the current user and the group `id` until dropped.
+    pub(crate) fn become_group(id: u32) -> FsIdGuard {
+        nix::unistd::setfsgid(nix::unistd::Gid::from_raw(id));
+        FsIdGuard(())
+    }
+}
+
+impl Drop for FsIdGuard {
+    fn drop(&mut self) {
+        nix::unistd::setfsuid(nix::unistd::geteuid());
+        nix::unistd::setfsgid(nix::unistd::getegid());
+    }
 }
 
 #[cfg(test)]

@@ -4,8 +4,8 @@
 //! last step, `execve`, fails. That failure proves that every earlier step succeeded. The check is not a task: it has no
 //! record, and it takes none of the tasks' id ranges.
 
+use crate::error::StepContext;
 use crate::id_range::{CHECK_RANGE, IMAGE_RANGE};
-use crate::sandbox::StepContext;
 use crate::sandbox::cgroup::CgroupSet;
 use crate::server::Server;
 use crate::storage::layers;

@@ -8,16 +8,18 @@
 pub(crate) mod protocol;
 mod watch;
 
-use crate::role::next_descriptor;
+use crate::descriptors::next_descriptor;
+use crate::error::StepContext;
+use crate::safe_fs::FsIdGuard;
 use crate::sandbox::cgroup::{CgroupSet, counter, move_process};
 use crate::sandbox::confine::run_task;
-use crate::sandbox::mounts::{FsIdGuard, StagedMounts};
+use crate::sandbox::disk::EncryptedDisk;
+use crate::sandbox::mounts::{StagedMounts, TaskMounts};
 use crate::sandbox::namespaces;
 use crate::sandbox::network::{self, TaskNetwork};
 use crate::sandbox::process::Process;
 use crate::sandbox::seccomp::SeccompFilters;
-use crate::sandbox::{StepContext, capabilities, child};
-use crate::storage::disk::EncryptedDisk;
+use crate::sandbox::{capabilities, child};
 use crate::tasks::socket_path;
 use bulkhead_launcher_protocol::connection::{Connection, listen};
 use bulkhead_launcher_protocol::log_file::LogWriter;
@@ -138,7 +140,16 @@ fn start(assignment: Assignment, descriptors: Vec<OwnedFd>) -> Result<Supervisor
     let mapping = namespaces::layer_mapping(record.range)?;
     let disks =
         receive_disks(&assignment, descriptors, values.as_ref()).step("receive the keys of volumes")?;
-    let mut stage = StagedMounts::build(&assignment, state, mapping, &disks, values)?;
+    let mounts = TaskMounts {
+        spec: &assignment.spec,
+        range: record.range,
+        cgroups: &record.groups,
+        layers: &assignment.layers,
+        writable_layer: assignment.writable_layer.as_ref(),
+        volumes: &record.volumes,
+        allowed_paths: &assignment.offers,
+    };
+    let mut stage = StagedMounts::build(&mounts, state, mapping, &disks, values)?;
     drop(disks);
 
     let owner = FsIdGuard::become_id(record.range.base()); // so that the task can reopen its streams through /dev/stdout

@@ -4,19 +4,17 @@
 //! format of `/proc/self/cgroup`. The launcher reads that file (`--task-cgroup`).
 
 use crate::DaemonError;
+use crate::child_daemon::detached_proxy;
 use crate::error::Context;
-use crate::launcher::find_cgroups;
+use crate::own_cgroups::{OWN_CGROUPS, find_cgroups};
 use crate::rootless::IdMapMode;
 use crate::sandbox::cgroup::prepare_leaves;
 use crate::tasks::read_record;
-use crate::{clock, detached_proxy, safe_fs, systemd};
+use crate::{clock, safe_fs, systemd};
 use nix::sys::signal::{SigSet, Signal};
 use std::fs;
 use std::io;
 use std::path::Path;
-
-/// The file that lists the cgroups of this process.
-pub(crate) const OWN_CGROUPS: &str = "/proc/self/cgroup";
 
 /// Publishes this process's cgroup to a launcher through `cgroup_file` and waits for SIGTERM or SIGINT. Then
 /// stops the tasks of the data directory and waits for them.

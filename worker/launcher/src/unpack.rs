@@ -6,17 +6,17 @@
 //! root never walks files from an image.
 
 pub mod extract;
-pub mod tree;
 
+use crate::descriptors::next_descriptor;
+use crate::error::StepContext;
 use crate::id_range::IMAGE_RANGE;
-use crate::role::next_descriptor;
-use crate::safe_fs::open_directory;
+use crate::safe_fs::{open_directory, tree};
 use crate::sandbox::confine::become_namespace_root;
 use crate::sandbox::mounts::{attach, change_root, clone_tree};
 use crate::sandbox::namespaces::{TASK_NAMESPACES, map_ids};
 use crate::sandbox::options::set_limit;
 use crate::sandbox::seccomp::SeccompFilters;
-use crate::sandbox::{StepContext, capabilities, child, sys};
+use crate::sandbox::{capabilities, child, sys};
 use bulkhead_launcher_protocol::connection::Connection;
 use bulkhead_launcher_protocol::message::{
     DISK_FULL, LauncherError, LauncherErrorCode, UnpackLayer, is_disk_full,

@@ -212,7 +212,7 @@ pub(super) fn expand_template(text: &str, assignment: &Assignment) -> String {
         Some(match placeholder {
             Placeholder::Name("Service.ID") => assignment.service.to_string(),
             Placeholder::Name("Service.Name") => service.clone(),
-            Placeholder::Name("Node.Hostname") => crate::daemon::node_description::host_name(),
+            Placeholder::Name("Node.Hostname") => crate::host::host_name(),
             Placeholder::Name("Task.ID") => assignment.task.to_string(),
             Placeholder::Name("Task.Name") => format!("{service}.{slot}"),
             Placeholder::Name("Task.Slot") => slot.to_string(),

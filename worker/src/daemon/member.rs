@@ -7,10 +7,10 @@ use crate::agent::records::TaskRecords;
 use crate::daemon::cert_renewal;
 use crate::daemon::key_store::KeyStore;
 use crate::daemon::local_api::{Command, NodePhase, ProgressSender};
+use crate::daemon::proxy_client;
 use crate::daemon::{NodeContext, WorkerError, remove_all_tasks};
 use crate::images::BlobStore;
 use crate::logs::forward;
-use crate::proxy_client;
 use crate::session::{ManagerBlobFetcher, ManagerConnection, Session};
 use bulkhead_launcher_protocol::message::Event;
 use bulkhead_platform::environment::random;
@@ -155,7 +155,14 @@ fn spawn_components(
     if let Some(sink) = node.config.send_logs.clone() {
         let anchor = forward::load_trust_anchors(node.config.send_logs_ca.as_deref())?;
         let sender = forward::SinkClient::new(sink, anchor);
-        components.spawn(forward::run(member.clone(), sender, agent.log_sources.subscribe()).map(Ok));
+        let forwarding = forward::run(
+            node.runtime.clone(),
+            member.key_store.name.clone(),
+            node.config.data.join("sent-logs"),
+            sender,
+            agent.log_sources.subscribe(),
+        );
+        components.spawn(forwarding.map(Ok));
     }
     components.spawn(
         proxy_client::run(

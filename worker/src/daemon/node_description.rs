@@ -1,6 +1,7 @@
 //! The description of this node, which managers display and use for scheduling. No authorization decision
 //! depends on it.
 
+use crate::host::host_name;
 use bulkhead_launcher_protocol::message::{AllowedPath, HostInfo, Resource};
 use bulkhead_proto::wire;
 
@@ -46,12 +47,6 @@ fn resource(resource: &Resource) -> wire::GenericResource {
         name: resource.name.clone(),
         amount: resource.amount,
     }
-}
-
-/// Returns the host name, which is the default node name.
-pub(crate) fn host_name() -> String {
-    let names = rustix::system::uname();
-    names.nodename().to_string_lossy().into_owned()
 }
 
 fn features(facts: &HostInfo) -> Vec<wire::Feature> {

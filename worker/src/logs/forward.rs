@@ -9,13 +9,14 @@ mod format;
 mod sink;
 mod tailer;
 
-use crate::daemon::member::Member;
 use bulkhead_platform::backoff::BackoffPolicy;
+use bulkhead_launcher_client::LauncherClient;
 use bulkhead_proto::TaskId;
 use checkpoint::Checkpoints;
 use format::LogEntry;
 pub use sink::LogSink;
 pub(crate) use sink::{LoadTrustAnchorsError, SinkClient, load_trust_anchors};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 use tailer::LogTailer;
@@ -48,13 +49,14 @@ pub struct LogSource {
 
 /// Forwards logs for as long as the agent publishes the list of tasks.
 pub(crate) async fn run(
-    member: Arc<Member>,
+    runtime: LauncherClient,
+    node_name: String,
+    checkpoints_path: PathBuf,
     mut sender: SinkClient,
     mut sources: watch::Receiver<Arc<Vec<LogSource>>>,
 ) {
-    let runtime = &member.node.runtime;
-    let node = &member.key_store.name;
-    let mut checkpoints = Checkpoints::open(member.node.config.data.join("sent-logs"));
+    let (runtime, node) = (&runtime, &node_name);
+    let mut checkpoints = Checkpoints::open(checkpoints_path);
     let mut logs = LogTailer::default();
     // Wait for the agent's first list; the initial empty one is only a placeholder.
     if sources.changed().await.is_err() {

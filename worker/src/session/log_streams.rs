@@ -3,7 +3,7 @@
 
 use super::budget::LogRateLimiter;
 use crate::logs;
-use crate::proxy_client::StatsReply;
+use crate::session::StatsReply;
 use bulkhead_launcher_client::LauncherClient;
 use bulkhead_proto::wire::dispatcher_client::DispatcherClient;
 use bulkhead_proto::{TaskId, limits, wire};

@@ -9,8 +9,8 @@ mod settings;
 
 pub(crate) use discover::{Hierarchy, LIMIT_CONTROLLERS, discover};
 
-use super::StepContext;
 use super::process::Process;
+use crate::error::StepContext;
 use crate::safe_fs::ignore_not_found;
 use bulkhead_launcher_protocol::message::{LauncherError, Limits};
 use rustix::process::Signal;

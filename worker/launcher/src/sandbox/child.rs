@@ -1,10 +1,10 @@
 //! Forks a child into new namespaces. The child waits until its parent has set up what only the parent can:
 //! id maps, cgroups and the network.
 
-use super::StepContext;
 use super::process::Process;
 use super::sys;
 use crate::clock;
+use crate::error::StepContext;
 use bulkhead_launcher_protocol::message::{LauncherError, LauncherErrorCode};
 use rustix::process::Signal;
 use std::convert::Infallible;

@@ -9,7 +9,8 @@ use super::landlock::{self, IpcScope};
 use super::mounts::StagedMounts;
 use super::seccomp::SeccompFilters;
 use super::user::{MAX_ACCOUNTS_BYTES, ResolvedUser, User};
-use super::{StepContext, capabilities, exec_error, options, sys};
+use super::{capabilities, exec_error, options, sys};
+use crate::error::StepContext;
 use bulkhead_launcher_protocol::message::{
     CopyOperation, LauncherError, LauncherErrorCode, Sandbox, TaskSpec,
 };
@@ -153,7 +154,7 @@ impl SandboxedCommand<'_> {
 
         if let Some(copy) = self.copy {
             sys::close(self.report);
-            sys::exit_now(crate::storage::archive::copy(copy));
+            sys::exit_now(crate::sandbox::archive::copy(copy));
         }
 
         // 6. Execute the image's command.

@@ -7,12 +7,13 @@
 //! files. Everything is passed between the two as descriptors, and every mount point is resolved within the
 //! image's root, so nothing in an image can redirect a mount outside it.
 
-use super::StepContext;
 use super::sys::mount_setattr;
 use super::user::ResolvedUser;
-use crate::safe_fs::{change_owner, create_file, open_directory};
-use crate::storage::disk::{CONTENT_DIR, EncryptedDisk};
-use crate::supervisor::protocol::Assignment;
+use crate::error::StepContext;
+use crate::id_range::IdRange;
+use crate::safe_fs::{FsIdGuard, change_owner, create_file, open_directory};
+use crate::sandbox::cgroup::CgroupSet;
+use crate::sandbox::disk::{CONTENT_DIR, EncryptedDisk};
 use bulkhead_launcher_protocol::message::{
     AllowedPath, BindMount, FileOwner, LauncherError, LauncherErrorCode, Sandbox, TaskSpec, Tmpfs,
     WORKLOAD_API_PATH,
@@ -46,9 +47,7 @@ mod writable;
 
 use host::HostMounts;
 use primitive::*;
-pub(crate) use primitive::{
-    FsIdGuard, NOSUID_NODEV, attach, change_root, clone_tree, new_mount, tmpfs_noswap,
-};
+pub(crate) use primitive::{NOSUID_NODEV, attach, change_root, clone_tree, new_mount, tmpfs_noswap};
 pub(crate) use skeleton::is_standard_device;
 use skeleton::*;
 pub(crate) use volumes::UNINITIALIZED_MODE;
@@ -77,6 +76,23 @@ const MASKED_PROC_DIRS: [&str; 3] = ["acpi", "asound", "scsi"];
 const SHM_BYTES: u64 = 64 << 20;
 /// The default size of `/tmp`.
 const TMP_BYTES: u64 = 64 << 20;
+
+/// The inputs from which a task's file system tree is built.
+#[derive(Debug)]
+pub(crate) struct TaskMounts<'a> {
+    pub spec: &'a TaskSpec,
+    /// The task's range of host ids.
+    pub range: IdRange,
+    pub cgroups: &'a CgroupSet,
+    /// The layer directories, relative to the state directory and topmost first.
+    pub layers: &'a [String],
+    /// The storage for changes to the root file system, or `None` if it is read-only.
+    pub writable_layer: Option<&'a WritableLayer>,
+    /// The directory names of the spec's volumes, in the same order.
+    pub volumes: &'a [String],
+    /// The paths in the host's allowlist.
+    pub allowed_paths: &'a [AllowedPath],
+}
 
 /// The mounts that the supervisor has prepared for the task's process to attach.
 #[derive(Debug)]
@@ -125,16 +141,16 @@ impl StagedMounts {
     /// directory, `mapping` is the id mapping for layers and volumes, `disks` are the file systems of
     /// size-limited volumes, and `values` yields the secret values.
     pub(crate) fn build(
-        task: &Assignment,
+        task: &TaskMounts<'_>,
         state: OwnedFd,
         mapping: Option<OwnedFd>,
         disks: &[EncryptedDisk],
         values: Option<impl Read>,
     ) -> Result<StagedMounts, LauncherError> {
-        let spec = &task.spec;
-        let base = task.record.range.base();
+        let spec = task.spec;
+        let base = task.range.base();
         let mapping = mapping.as_ref().map(AsFd::as_fd);
-        let host = HostMounts::open(&task.offers, spec, base)?;
+        let host = HostMounts::open(task.allowed_paths, spec, base)?;
         // Use the working directory, because unlike a descriptor it carries over into a new mount namespace.
         rustix::process::fchdir(&state).step("enter the launcher's state directory")?;
         unshare_mounts()?;
@@ -144,7 +160,7 @@ impl StagedMounts {
         }
         let in_memory = tmpfs_mounts(spec);
         let places = collect_mount_points(spec, &in_memory, &host);
-        let groups = task.record.groups.task_mounts();
+        let groups = task.cgroups.task_mounts();
         let mut placed = open_volumes(task, mapping)?;
         placed.extend(open_devices()?);
         for (place, group) in &groups {
@@ -157,10 +173,7 @@ impl StagedMounts {
         }
         let layers = task.layers.iter().map(|layer| open_layer(layer, mapping));
         let layers: Vec<OwnedFd> = layers.collect::<Result<_, _>>()?;
-        let upper = task
-            .writable_layer
-            .as_ref()
-            .map(|layer| layer.mount(spec, base, mapping));
+        let upper = task.writable_layer.map(|layer| layer.mount(spec, base, mapping));
         let upper = upper.transpose().step("create the writable layer")?;
         let names = resolver_files(spec);
 
@@ -388,11 +401,11 @@ fn with_mode(mount_points: &[MountPoint], wanted: u32) -> impl Iterator<Item = &
 
 /// Returns detached mounts of the task's volumes, id-mapped with `mapping` if it is set.
 fn open_volumes(
-    task: &Assignment,
+    task: &TaskMounts<'_>,
     mapping: Option<BorrowedFd<'_>>,
 ) -> Result<Vec<PendingMount>, LauncherError> {
     let mut placed = Vec::new();
-    for (volume, name) in task.spec.volumes.iter().zip(&task.record.volumes) {
+    for (volume, name) in task.spec.volumes.iter().zip(task.volumes) {
         let content = if volume.bytes > 0 { CONTENT_DIR } else { "." };
         let mount = clone_tree(&format!("volumes/{name}/root/{content}")).step("open a volume")?;
         mount_setattr(mount.as_fd(), NOSUID_NODEV, mapping)

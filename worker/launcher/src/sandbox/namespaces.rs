@@ -4,7 +4,8 @@
 //! one id.
 
 use super::process::Process;
-use super::{StepContext, child, sys};
+use super::{child, sys};
+use crate::error::StepContext;
 use crate::id_range::{IDS_PER_TASK, IMAGE_RANGE, IdRange};
 use bulkhead_launcher_protocol::message::{LauncherError, TaskSpec};
 use std::fs;

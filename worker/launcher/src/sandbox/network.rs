@@ -10,8 +10,8 @@ mod netlink;
 
 pub(crate) use netlink::bring_up_loopback;
 
-use super::StepContext;
 use super::sys::{self, MappedBpfArray};
+use crate::error::StepContext;
 use bulkhead_launcher_protocol::message::{DeniedTraffic, Destination, LauncherError, Network};
 use nix::sys::socket::setsockopt;
 use nix::sys::socket::sockopt::{Ipv4OrigDstAddr, Ipv6OrigDstAddr};

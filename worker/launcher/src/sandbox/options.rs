@@ -2,7 +2,7 @@
 //! not listed here is rejected.
 
 use super::capabilities::BASELINE;
-use crate::spec::is_name;
+use crate::syntax::is_name;
 use bulkhead_launcher_protocol::message::{LauncherError, Options};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use rustix::thread::CapabilitySet;

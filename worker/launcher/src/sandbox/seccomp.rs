@@ -8,7 +8,8 @@
 //!
 //! Compiling takes milliseconds, so the launcher does it once and passes the result to supervisors.
 
-use super::{StepContext, sys};
+use super::sys;
+use crate::error::StepContext;
 use bulkhead_launcher_protocol::message::LauncherError;
 use libseccomp::{ScmpAction, ScmpArch, ScmpFilterContext, ScmpSyscall};
 use rustix::fs::{MemfdFlags, memfd_create};

@@ -5,7 +5,7 @@
 //! 32 or 16 bits (CVE-2024-40635).
 
 use crate::id_range::MAX_ID;
-use crate::spec::is_name;
+use crate::syntax::is_name;
 use bulkhead_launcher_protocol::message::LauncherError;
 
 /// Maximum number of supplementary groups of a user. Images have only a few.

@@ -2,10 +2,10 @@
 //!
 //! A layer is used only after its tree has been verified against its record since this launcher started.
 
+use crate::error::StepContext;
 use crate::id_range::IMAGE_RANGE;
 use crate::safe_fs;
-use crate::sandbox::StepContext;
-use crate::sandbox::mounts::FsIdGuard;
+use crate::safe_fs::FsIdGuard;
 use crate::unpack::{Job, JobResult};
 use bulkhead_launcher_protocol::message::{DiffId, LauncherError, LauncherErrorCode, LayerRecord, Reply};
 use rustix::fs::{Mode, fchmod, mkdirat};

@@ -7,8 +7,8 @@
 //! never walks files that tasks have written: a confined process removes them.
 
 use crate::safe_fs;
+use crate::sandbox::disk;
 use crate::sandbox::mounts::UNINITIALIZED_MODE;
-use crate::storage::disk;
 use crate::storage::layers::create_image_owned_dirs;
 use bulkhead_launcher_protocol::message::{TaskId, TaskSpec};
 use std::fs;

@@ -4,8 +4,9 @@
 use super::protocol::FromSupervisor;
 use super::{Supervisor, read_counter};
 use crate::clock;
+use crate::error::StepContext;
 use crate::sandbox::network::TaskNetwork;
-use crate::sandbox::{StepContext, sys};
+use crate::sandbox::sys;
 use bulkhead_launcher_protocol::connection::Connection;
 use bulkhead_launcher_protocol::log_file::Stream;
 use bulkhead_launcher_protocol::message::{

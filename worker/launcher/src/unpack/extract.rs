@@ -6,8 +6,8 @@
 //! kinds are handled alike, no extended attribute is needed, and the layer can have an entry of the same
 //! name.
 
-use super::tree;
 use crate::id_range::MAX_ID;
+use crate::safe_fs::tree;
 use crate::safe_fs::{change_owner, create_file};
 use crate::sandbox::namespaces::NOBODY;
 use bulkhead_layer::{EntryKind, ExistingEntry, ExtractStep, Layer, LayerError, Summary, split};

@@ -135,30 +135,3 @@ pub(crate) fn change_root(directory: &OwnedFd) -> io::Result<()> {
     unmount(".", UnmountFlags::DETACH)?;
     Ok(rustix::process::chdir("/")?)
 }
-
-/// A guard that changes the file system uid and gid while it lives. A launcher in a container may be unable
-/// to change owners afterward, but can create files as another user.
-#[derive(Debug)]
-pub(crate) struct FsIdGuard(());
-
-impl FsIdGuard {
-    /// Creates files as the user and group `id` until dropped.
-    pub(crate) fn become_id(id: u32) -> FsIdGuard {
-        let owner = FsIdGuard::become_group(id);
-        nix::unistd::setfsuid(nix::unistd::Uid::from_raw(id));
-        owner
-    }
-
-    /// Creates files as the current user and the group `id` until dropped.
-    pub(crate) fn become_group(id: u32) -> FsIdGuard {
-        nix::unistd::setfsgid(nix::unistd::Gid::from_raw(id));
-        FsIdGuard(())
-    }
-}
-
-impl Drop for FsIdGuard {
-    fn drop(&mut self) {
-        nix::unistd::setfsuid(nix::unistd::geteuid());
-        nix::unistd::setfsgid(nix::unistd::getegid());
-    }
-}

@@ -6,7 +6,7 @@
 
 use super::*;
 use crate::clock;
-use crate::unpack::tree;
+use crate::safe_fs::tree;
 use rustix::fs::{FlockOperation, Stat, fchmod, flock};
 use std::time::Duration;
 

@@ -4,7 +4,7 @@
 //! image fails with `EIO`. tmpfs supports these xattrs only since Linux 6.6, so older kernels keep the layer on disk.
 
 use super::*;
-use crate::storage::disk;
+use crate::sandbox::disk;
 use bulkhead_launcher_protocol::message::HostInfo;
 use rustix::fs::{XattrFlags, fsetxattr};
 use serde::{Deserialize, Serialize};

@@ -21,7 +21,7 @@ const NAME_BATCH_SIZE: usize = 4_096;
 /// part is length-prefixed, so that different trees never produce the same input. The digest never leaves
 /// this node, and is recomputed for every layer after a launcher restart; SHA-256 is many times slower on
 /// CPUs without hardware support.
-pub fn digest(trees: &[BorrowedFd<'_>], depth: usize) -> io::Result<String> {
+pub(crate) fn digest(trees: &[BorrowedFd<'_>], depth: usize) -> io::Result<String> {
     let mut hash = Hasher::new();
     for tree in trees {
         digest_directory(&mut hash, *tree, depth)?;
@@ -71,7 +71,7 @@ fn digest_metadata(hash: &mut Hasher, stat: &Stat) {
 /// Removes everything in a directory, which a task may have nested arbitrarily deep. Each subdirectory's
 /// children are moved up before it is removed, so that neither the stack nor the number of descriptors grows
 /// with the depth.
-pub fn remove_contents(directory: BorrowedFd<'_>) -> io::Result<()> {
+pub(crate) fn remove_contents(directory: BorrowedFd<'_>) -> io::Result<()> {
     let mut moved = 0_u64;
     let mut move_up = |inner: BorrowedFd<'_>, name: &CStr| loop {
         moved += 1;
@@ -106,7 +106,7 @@ fn drain(
 
 /// Copies the contents of a directory, preserving owners, modes and times. Returns whether there was anything
 /// to copy.
-pub fn copy(from: BorrowedFd<'_>, to: BorrowedFd<'_>) -> io::Result<bool> {
+pub(crate) fn copy(from: BorrowedFd<'_>, to: BorrowedFd<'_>) -> io::Result<bool> {
     let names = sorted_names(from)?;
     for name in &names {
         let stat = statat(from, name, AtFlags::SYMLINK_NOFOLLOW)?;

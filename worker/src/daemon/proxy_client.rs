@@ -5,7 +5,7 @@
 //! is running, the proxy keeps its last configuration.
 
 use crate::daemon::member::Member;
-use crate::session::ManagerConnection;
+use crate::session::{ManagerConnection, StatsReply};
 use bulkhead_launcher_protocol::message::Request;
 use bulkhead_proto::limits;
 use bulkhead_proto::port::HostPort;
@@ -15,14 +15,14 @@ use bulkhead_proto::wire::dispatcher_client::DispatcherClient;
 use bulkhead_proto::wire::from_proxy::Message as From;
 use bulkhead_proto::wire::to_proxy::Message as To;
 use bulkhead_proto::wire::{
-    DiscoveryResponse, FromProxy, Kind, Membership, ProxyConfig, StatsRequest, ToProxy, TrafficStats,
+    DiscoveryResponse, FromProxy, Kind, Membership, ProxyConfig, StatsRequest, ToProxy,
 };
 use bulkhead_proxy::{IpcChannel, PortErrors};
 use std::collections::VecDeque;
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::{mpsc, oneshot, watch};
+use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use tonic::Status;
@@ -33,9 +33,6 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum number of concurrent requests from the proxy, which times out its own requests.
 const MAX_PENDING_REQUESTS: usize = 64;
-
-/// The reply channel of a request for this node's traffic statistics.
-pub(crate) type StatsReply = oneshot::Sender<Vec<TrafficStats>>;
 
 /// Keeps the proxy configured for as long as the agent publishes configurations. Bind errors are published to
 /// `port_errors` for the task statuses, and `stats_requests` delivers requests for traffic statistics.

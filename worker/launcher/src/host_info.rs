@@ -3,8 +3,8 @@
 use crate::allowlist::Allowlist;
 use crate::rootless::IdMapMode;
 use crate::sandbox::cgroup::{CgroupSet, LIMIT_CONTROLLERS};
+use crate::sandbox::disk;
 use crate::sandbox::{mounts, network, sys};
-use crate::storage::disk;
 use bulkhead_launcher_protocol::message::HostInfo;
 use std::fs;
 

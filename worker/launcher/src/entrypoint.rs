@@ -1,0 +1,34 @@
+//! Selects the role of a process from the name under which the launcher binary was executed.
+
+use crate::child_daemon::drop_privileges_and_exec;
+use crate::{exec, supervisor, unpack};
+use bulkhead_launcher_protocol::connection::{Connection, take_channel};
+use nix::sys::signal::SigSet;
+use rustix::thread::CapabilitySet;
+use std::ffi::{CString, OsStr};
+use std::io;
+
+/// Runs the role that `name` selects. Returns `None` if `name` is not a role, so that the launcher itself
+/// runs.
+pub fn run_role(name: &OsStr) -> Option<io::Result<()>> {
+    let role: fn() -> io::Result<()> = match name.as_encoded_bytes() {
+        b"bulkhead-supervisor" => || supervisor::run(channel()?),
+        b"bulkhead-exec" => || exec::run(channel()?),
+        b"bulkhead-unpacker" => || unpack::run(channel()?),
+        b"bulkhead-run-worker" => || drop_privileges_and_exec(CapabilitySet::empty()),
+        // The proxy binds published ports.
+        b"bulkhead-run-proxy" => || drop_privileges_and_exec(CapabilitySet::NET_BIND_SERVICE),
+        _ => return None,
+    };
+    // The kernel names a process after its executable, which is /proc/self/fd/N here. It keeps the first 15 bytes.
+    if let Ok(name) = CString::new(name.as_encoded_bytes()) {
+        let _ = rustix::thread::set_name(&name); // only process listings and logs use the name
+    }
+    // The launcher blocks the signals that it receives through a signalfd, and children inherit the mask.
+    let unblocked = SigSet::empty().thread_set_mask();
+    Some(unblocked.map_err(io::Error::from).and_then(|()| role()))
+}
+
+fn channel() -> io::Result<Connection> {
+    take_channel().ok_or_else(|| io::Error::other("this role can only be started by a launcher"))
+}
