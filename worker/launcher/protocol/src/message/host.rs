@@ -1,0 +1,63 @@
+//! The features of the host, and the entries of its allowlist.
+
+use serde::{Deserialize, Serialize};
+
+/// A generic resource that the host's administrator declares, such as GPUs or licenses. Tasks cannot reserve
+/// more than the declared amount.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Resource {
+    /// Its name.
+    pub name: String,
+    /// The available amount.
+    pub amount: u64,
+}
+
+/// An entry of the host's allowlist: a path that tasks may mount, including everything below it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct AllowedPath {
+    /// Its absolute path.
+    pub path: String,
+    /// Whether tasks may only mount it read-only.
+    pub read_only: bool,
+}
+
+/// The features and resources of the host. Each missing feature has an entry in `fallbacks`.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct HostInfo {
+    /// The kernel's release.
+    pub kernel: String,
+    /// Landlock's version; 0 when absent.
+    pub landlock_abi: u32,
+    /// `v1`, `v2` or `hybrid`.
+    pub cgroup: String,
+    /// Controllers that limits are enforced with.
+    pub controllers: Vec<String>,
+    /// Whether tmpfs supports `noswap`, which keeps secrets out of swap.
+    pub tmpfs_noswap: bool,
+    /// Whether tmpfs supports user xattrs, so that writable layers can be in memory.
+    pub tmpfs_xattrs: bool,
+    /// Total memory in bytes, capped by the limit of the launcher's cgroup.
+    pub memory_bytes: u64,
+    /// Total CPU in millicores.
+    pub cpu_millis: u64,
+    /// The fallback for each missing feature, for `node inspect`.
+    pub fallbacks: Vec<String>,
+    /// The lowest port that the worker can publish.
+    pub first_port: u16,
+    /// Whether volumes can have a size limit.
+    pub volume_sizes: bool,
+    /// Whether tasks can have a [`super::Network`].
+    pub calls: bool,
+    /// The host paths that tasks may mount.
+    pub offers: Vec<AllowedPath>,
+    /// Whether tasks may use the host network.
+    pub offers_network: bool,
+    /// The generic resources that the host's administrator has declared.
+    pub resources: Vec<Resource>,
+    /// The reason why the launcher could not start a sandbox at startup, and how to fix it. While this is
+    /// set, no task can start.
+    pub sandbox_error: Option<String>,
+}

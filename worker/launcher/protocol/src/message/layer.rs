@@ -1,0 +1,32 @@
+//! The messages about image layers.
+
+use super::{Compression, DiffId};
+use serde::{Deserialize, Serialize};
+
+/// A layer to unpack.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct UnpackLayer {
+    /// The expected digest of the uncompressed archive.
+    pub diff_id: DiffId,
+    /// The compression of the blob.
+    pub compression: Compression,
+    /// The blob's size in bytes. A descriptor of another size is rejected.
+    pub size: u64,
+}
+
+/// The metadata of an unpacked layer.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct LayerRecord {
+    /// The digest of its uncompressed archive.
+    pub diff_id: DiffId,
+    /// SHA-256 (hex) over the unpacked tree: names, types, modes, owners, contents.
+    pub tree_digest: String,
+    /// The number of files, directories and links.
+    pub entries: u64,
+    /// Sum of the file sizes.
+    pub bytes: u64,
+    /// Whether the layer hides entries of those below it (whiteouts).
+    pub masks: bool,
+}

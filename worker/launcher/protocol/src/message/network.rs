@@ -1,0 +1,51 @@
+//! The mesh network of a task.
+
+use serde::{Deserialize, Serialize};
+use std::net::Ipv4Addr;
+
+/// The path of the SPIFFE Workload API socket in a task. Its listener is returned by [`super::Request::Calls`]. The
+/// socket is in the root directory because gRPC's C library sends the path as the authority of each request,
+/// and a path with a directory is not a valid authority.
+pub const WORKLOAD_API_PATH: &str = "/workload-api.sock";
+
+/// A task's mesh network configuration.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Network {
+    /// The task's own address, which its upstreams see as the source.
+    pub address: Ipv4Addr,
+    /// The address of the task's DNS server, which responds from the start.
+    pub names_at: Ipv4Addr,
+    /// The DNS names of the task's upstreams, with their addresses.
+    pub names: Vec<(String, Ipv4Addr)>,
+    /// The destinations, in the cluster or external, that are reachable when the task starts.
+    pub open: Vec<Destination>,
+    /// Whether the task needs the mesh to start, for example because it has upstreams. If so, the start fails
+    /// on a kernel without BPF. Otherwise the task then gets only a loopback interface, and sees loopback
+    /// addresses instead of its clients' addresses.
+    pub required: bool,
+    /// Whether the task gets the Workload API socket at [`WORKLOAD_API_PATH`].
+    pub workload_api: bool,
+}
+
+/// An address and a port. 0.0.0.0 matches all addresses, and 0 matches all ports.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Destination {
+    /// The address.
+    pub address: Ipv4Addr,
+    /// The port.
+    pub port: u16,
+}
+
+/// Traffic that the kernel denied, because the destination has no endpoint or the task may not connect to it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct DeniedTraffic {
+    /// The destination.
+    pub place: Destination,
+    /// Whether the traffic was UDP datagrams rather than TCP connections.
+    pub datagrams: bool,
+    /// The number of denied connections or datagrams.
+    pub count: u64,
+}

@@ -1,0 +1,212 @@
+//! The spec of a task: its command, sandbox, mounts, limits and secrets.
+
+use super::{DiffId, Network, TaskId, VolumeId};
+use serde::{Deserialize, Serialize};
+
+/// A task to start.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct TaskSpec {
+    /// The task's id.
+    pub task: TaskId,
+    /// Fencing epoch of this start; repeated in status and events.
+    pub epoch: u64,
+    /// Unpacked layers, base first, as in the image's configuration.
+    pub layers: Vec<DiffId>,
+    /// The executable and its arguments. A name without `/` is looked up in the `PATH` of `env`.
+    pub argv: Vec<String>,
+    /// The environment. `PATH`, `HOSTNAME` and `HOME` are added where they are missing.
+    pub env: Vec<(String, String)>,
+    /// `""` (root of the sandbox), `uid`, `uid:gid`, `name` or `name:group`; numbers are ids,
+    /// names are looked up in the image.
+    pub user: String,
+    /// The absolute working directory inside the image, or `""` for `/`.
+    pub workdir: String,
+    /// The task's host name.
+    pub hostname: String,
+    /// The tmpfs mounts, in addition to `/tmp` (64 MiB unless listed here) and `/dev/shm`.
+    pub tmpfs: Vec<Tmpfs>,
+    /// The volume mounts.
+    pub volumes: Vec<Volume>,
+    /// The bind mounts of host paths and devices.
+    pub bind_mounts: Vec<BindMount>,
+    /// Whether the task uses the host's network namespace instead of its own.
+    pub host_network: bool,
+    /// The privileges of the task inside its sandbox.
+    pub sandbox: Sandbox,
+    /// Whether the root file system is writable. The changes may take half of the memory limit, where the node can enforce that.
+    pub writable: bool,
+    /// Further process options.
+    pub options: Options,
+    /// The resource limits.
+    pub limits: Limits,
+    /// Secrets and configs. Their values arrive over the stream socket attached to the message.
+    pub secrets: Vec<SecretFile>,
+    /// The number of the signal that stops the task, or 0 for SIGTERM.
+    pub stop_signal: u32,
+    /// The time from the stop signal to SIGKILL.
+    pub stop_grace_ms: u64,
+    /// The mesh network configuration. If `None`, the task has only a loopback interface.
+    pub network: Option<Network>,
+}
+
+/// Optional settings of a task's main process.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Options {
+    /// Capabilities that root gets in [`Sandbox::Baseline`] in addition to the defaults, such as `NET_RAW`.
+    pub capabilities_added: Vec<String>,
+    /// Default capabilities to drop; `ALL` drops all of them.
+    pub capabilities_dropped: Vec<String>,
+    /// Whether the launcher provides PID 1, which reaps zombies, forwards signals and exits with the
+    /// application's status.
+    pub init: bool,
+    /// Resource limits that override the defaults.
+    pub ulimits: Vec<Ulimit>,
+    /// Namespaced sysctls, such as `net.core.somaxconn`, and their values.
+    pub sysctls: Vec<(String, String)>,
+    /// The size of `/dev/shm` in bytes, or 0 for the default of 64 MiB.
+    pub shm_bytes: u64,
+}
+
+/// A resource limit (getrlimit(2)), capped at the launcher's own.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Ulimit {
+    /// The lowercase name, such as `nofile`.
+    pub name: String,
+    /// The soft limit.
+    pub soft: u64,
+    /// The hard limit. `u64::MAX` means unlimited.
+    pub hard: u64,
+}
+
+/// The privileges of a task inside its sandbox. In both modes the task has no privileges on the host.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Sandbox {
+    /// No capabilities, regardless of the user.
+    #[default]
+    Restricted,
+    /// Root has the capabilities that image entrypoint scripts typically need for the task's own files and
+    /// processes: changing their owner and switching to another user.
+    Baseline,
+}
+
+/// A tmpfs mount.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Tmpfs {
+    /// Absolute path inside the task.
+    pub path: String,
+    /// Its size; counts towards the memory limit as it fills.
+    pub size_bytes: u64,
+}
+
+impl TaskSpec {
+    /// Returns whether the start request carries a stream socket. The stream holds the keys of size-limited
+    /// volumes, in order, followed by the values of the secrets.
+    pub fn has_secret_stream(&self) -> bool {
+        !self.secrets.is_empty() || self.volumes.iter().any(|volume| volume.bytes > 0)
+    }
+
+    /// Returns the mount points of the task's tmpfs mounts, volumes and bind mounts.
+    pub fn mount_points(&self) -> impl Iterator<Item = &str> {
+        let in_memory = self.tmpfs.iter().map(|mount| mount.path.as_str());
+        let on_disk = self.volumes.iter().map(|mount| mount.path.as_str());
+        let of_host = self.bind_mounts().map(|mount| mount.path.as_str());
+        in_memory.chain(on_disk).chain(of_host)
+    }
+
+    /// Returns the bind mounts, excluding devices.
+    pub fn bind_mounts(&self) -> impl Iterator<Item = &BindMount> {
+        self.bind_mounts.iter().filter(|mount| !mount.is_device())
+    }
+}
+
+/// A volume mount.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Volume {
+    /// The volume's id, or `None` for an anonymous volume that is removed with the task.
+    pub volume: Option<VolumeId>,
+    /// The size limit if the volume is created, or 0 for no limit.
+    pub bytes: u64,
+    /// Absolute path inside the task.
+    pub path: String,
+    /// Whether the task may only read it.
+    pub read_only: bool,
+}
+
+/// A bind mount of a host directory, file or device, which must be in the host's allowlist.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct BindMount {
+    /// Its absolute path on the host.
+    pub source: String,
+    /// Absolute path inside the task.
+    pub path: String,
+    /// Whether the task may only read it.
+    pub read_only: bool,
+}
+
+impl BindMount {
+    /// Returns whether the source is a device or a directory of devices.
+    pub fn is_device(&self) -> bool {
+        self.source.starts_with("/dev/")
+    }
+}
+
+/// The resource limits of a task.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Limits {
+    /// Memory, including page cache and tmpfs. The task gets no additional swap.
+    pub memory_bytes: u64,
+    /// Processes and threads.
+    pub pids: u32,
+    /// The CPU limit in millicores, if any.
+    pub cpu_millis: Option<u32>,
+    /// The relative CPU share under contention, from 1 to 10,000. The default is 100.
+    pub cpu_weight: u32,
+    /// The maximum size of both log files together.
+    pub log_bytes: u64,
+}
+
+impl Default for Limits {
+    fn default() -> Self {
+        Limits {
+            memory_bytes: 256 << 20,
+            pids: 512,
+            cpu_millis: None,
+            cpu_weight: 100,
+            log_bytes: 10 << 20,
+        }
+    }
+}
+
+/// A secret or config, mounted into the task as a read-only file.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct SecretFile {
+    /// The name, which is also the file name in `/run/secrets`.
+    pub name: String,
+    /// The length of its value in the stream.
+    pub size: u32,
+    /// The absolute path of the file, if it is not in `/run/secrets`.
+    pub path: String,
+    /// The owner and mode. By default only the task's user can read a file in `/run/secrets`, and every user
+    /// in the task can read a file elsewhere.
+    pub owner: Option<FileOwner>,
+}
+
+/// The owner and mode of a file, as the task sees them.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct FileOwner {
+    /// User.
+    pub uid: u32,
+    /// Group.
+    pub gid: u32,
+    /// Permission bits, up to 0777.
+    pub mode: u32,
+}

@@ -1,0 +1,87 @@
+//! The status of a task, as the launcher observes it.
+
+use super::{DiffId, TaskId};
+use serde::{Deserialize, Serialize};
+
+/// The status of a task in the launcher.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct TaskStatus {
+    /// The task's id.
+    pub task: TaskId,
+    /// The fencing epoch it was started with.
+    pub epoch: u64,
+    /// The host pid of the task's main process, or 0 while it is starting.
+    pub pid: u32,
+    /// The start time, in milliseconds since the Unix epoch.
+    pub started_at_ms: u64,
+    /// The lifecycle state.
+    pub state: TaskState,
+}
+
+impl TaskStatus {
+    /// Returns whether the task is starting or running.
+    pub fn is_alive(&self) -> bool {
+        !matches!(self.state, TaskState::Exited(_))
+    }
+}
+
+/// The lifecycle state of a task. A task only moves forward through these states.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum TaskState {
+    /// Its sandbox is being built.
+    Starting,
+    /// The main process was executed.
+    Running,
+    /// The task has exited.
+    Exited(ExitRecord),
+}
+
+/// The exit status of a task.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct ExitRecord {
+    /// The way the main process exited.
+    pub cause: ExitCause,
+    /// Whether the OOM killer killed a process of the task.
+    pub out_of_memory: bool,
+    /// Whether the host stopped the task, as it does when it shuts down. The exit code then says nothing about the task.
+    #[serde(default)]
+    pub stopped_by_host: bool,
+    /// The exit time, in milliseconds since the Unix epoch.
+    pub ended_at_ms: u64,
+    /// A message for users. If a limit caused the exit, it names the flag to raise.
+    pub message: String,
+}
+
+/// The way a process exited.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum ExitCause {
+    /// The process exited with this code.
+    Code(i32),
+    /// The process was killed by this signal.
+    Signal(i32),
+    /// The exit was not observed, because the supervisor or the host went down too.
+    Lost,
+}
+
+/// The sandbox of a running task, as the kernel reports it from outside.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Profile {
+    /// The privilege-related lines of the main process's `/proc/PID/status`: `Uid`, `Gid`, `Groups`, `Cap*`,
+    /// `NoNewPrivs`, `Seccomp`, `Seccomp_filters`.
+    pub status: Vec<(String, String)>,
+    /// The uid map of the user namespace: inside id, host id, count.
+    pub uid_map: Vec<[u32; 3]>,
+    /// The gid map, in the same format.
+    pub gid_map: Vec<[u32; 3]>,
+    /// Namespace kind and inode number.
+    pub namespaces: Vec<(String, u64)>,
+    /// Mount point, file system, options; as the task sees them.
+    pub mounts: Vec<(String, String, String)>,
+    /// The cgroup limit files and their values.
+    pub limits: Vec<(String, String)>,
+    /// The layers of the root file system, base first.
+    pub layers: Vec<DiffId>,
+}
