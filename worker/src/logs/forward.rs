@@ -9,8 +9,8 @@ mod format;
 mod sink;
 mod tailer;
 
-use bulkhead_platform::backoff::BackoffPolicy;
 use bulkhead_launcher_client::LauncherClient;
+use bulkhead_platform::backoff::BackoffPolicy;
 use bulkhead_proto::TaskId;
 use checkpoint::Checkpoints;
 use format::LogEntry;

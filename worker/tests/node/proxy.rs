@@ -1,0 +1,172 @@
+//! Tests of published ports while the launcher restarts or the proxy is upgraded.
+
+use super::*;
+
+/// Returns whether a process holds the listening socket of a TCP port.
+fn listens_on(pid: u32, port: u16) -> bool {
+    let table = fs::read_to_string("/proc/net/tcp").unwrap();
+    let listening = format!(":{port:04X} 00000000:0000 0A");
+    let row = table.lines().find(|row| row.contains(&listening));
+    let Some(inode) = row.and_then(|row| row.split_whitespace().nth(9)) else {
+        return false;
+    };
+    let socket = PathBuf::from(format!("socket:[{inode}]"));
+    let mut descriptors = fs::read_dir(format!("/proc/{pid}/fd"))
+        .into_iter()
+        .flatten()
+        .flatten();
+    descriptors.any(|entry| fs::read_link(entry.path()).is_ok_and(|target| target == socket))
+}
+
+/// Sends one request, without a retry.
+fn request_once(port: u16) -> std::io::Result<()> {
+    let mut stream = TcpStream::connect(("127.0.0.1", port))?;
+    stream.write_all(b"GET /health HTTP/1.0\r\n\r\n")?;
+    let response = std::io::read_to_string(stream)?;
+    response
+        .contains("200 OK")
+        .then_some(())
+        .ok_or_else(|| std::io::Error::other(response))
+}
+
+/// A client that sends requests without a pause, until one fails.
+struct RequestLoop {
+    stop: Arc<AtomicBool>,
+    completed: Arc<AtomicUsize>,
+    client: std::thread::JoinHandle<std::io::Result<()>>,
+}
+
+impl RequestLoop {
+    fn start(port: u16) -> Self {
+        let (stop, completed) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicUsize::new(0)));
+        let client = std::thread::spawn({
+            let (stop, completed) = (stop.clone(), completed.clone());
+            move || {
+                while !stop.load(Ordering::Relaxed) {
+                    request_once(port)?;
+                    completed.fetch_add(1, Ordering::Relaxed);
+                }
+                Ok(())
+            }
+        });
+        Self {
+            stop,
+            completed,
+            client,
+        }
+    }
+
+    async fn wait_for_more(&self, requests: usize) {
+        let target = self.completed.load(Ordering::Relaxed) + requests;
+        wait_until(|| self.client.is_finished() || self.completed.load(Ordering::Relaxed) >= target).await;
+    }
+
+    fn stop(self) -> std::io::Result<()> {
+        self.stop.store(true, Ordering::Relaxed);
+        self.client.join().unwrap()
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn launcher_restart_fails_no_request_to_a_published_port() {
+    if !is_root() {
+        return;
+    }
+    let mut manager = Manager::start(&Cluster::new()).await;
+    let mut node = Node::start_with_task_cgroup();
+    let (running, _session) = Box::pin(start_web_task(&node, &mut manager)).await;
+    let proxy = proxies(&node);
+    assert_eq!(proxy.len(), 1);
+
+    let requests = RequestLoop::start(node.port);
+    let mut sessions = Vec::new();
+    // The first gap is longer than the proxy's usual attempts take. The second restart follows a crash.
+    for (stop_signal, gap) in [
+        (Signal::TERM, Duration::from_secs(5)),
+        (Signal::KILL, Duration::ZERO),
+    ] {
+        signal(node.launcher.id(), stop_signal);
+        node.launcher.wait().unwrap();
+        tokio::time::sleep(gap).await;
+        node.start_again();
+        let mut session = resume_session(&mut manager, &running).await;
+        session.wait_for_state(&TASK, wire::TaskState::Running).await;
+        // The proxy caches fewer sockets than this, so it must have used the new launcher.
+        requests.wait_for_more(100).await;
+        // A session that closes makes the worker open another, which the next round would mistake for its own.
+        sessions.push(session);
+    }
+    requests.stop().expect("no request fails");
+    assert_eq!(proxies(&node), proxy);
+
+    // The launcher replaces an adopted proxy that exits.
+    signal(proxy[0], Signal::KILL);
+    wait_until(|| proxies(&node).iter().any(|pid| *pid != proxy[0])).await;
+    node.get("/health").await;
+
+    assert!(node.terminate());
+    assert!(forget(&node.data()));
+    assert_eq!(proxies(&node), [0; 0]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn proxy_upgrade_fails_no_request_and_unneeded_proxy_exits() {
+    if !is_root() {
+        return;
+    }
+    let mut manager = Manager::start(&Cluster::new()).await;
+    let mut node = Node::start_with_task_cgroup();
+    let (running, _first_session) = Box::pin(start_web_task(&node, &mut manager)).await;
+    let old_proxy = proxies(&node);
+    let mut slow_client = TcpStream::connect(("127.0.0.1", node.port)).unwrap();
+    slow_client.write_all(b"GET /health HTTP/1.0\r\n").unwrap();
+    let requests = RequestLoop::start(node.port);
+    requests.wait_for_more(10).await;
+
+    assert!(node.terminate());
+    assert_eq!(proxies(&node), old_proxy);
+    node.upgrade_proxy();
+    node.start_again();
+    let _second_session = resume_session(&mut manager, &running).await;
+    wait_until(|| !listens_on(old_proxy[0], node.port)).await;
+    requests.wait_for_more(100).await;
+
+    // The old proxy serves its open connection to the end, and then exits.
+    slow_client.write_all(b"\r\n").unwrap();
+    assert!(std::io::read_to_string(slow_client).unwrap().contains("200 OK"));
+    wait_until(|| !proxies(&node).contains(&old_proxy[0])).await;
+    requests.wait_for_more(100).await;
+    requests.stop().expect("no request fails");
+    assert_eq!(proxies(&node).len(), 1);
+
+    // The service is removed while the launcher is stopped.
+    assert!(node.terminate());
+    node.start_again();
+    let none = wire::Assignments {
+        put: Vec::new(),
+        secrets: Vec::new(),
+        images: Vec::new(),
+        ..running
+    };
+    let _third_session = resume_session(&mut manager, &none).await;
+    wait_until(|| proxies(&node).is_empty()).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn hung_proxy_is_killed_when_an_upgrade_replaces_it() {
+    if !is_root() {
+        return;
+    }
+    let mut manager = Manager::start(&Cluster::new()).await;
+    let mut node = Node::start_with_task_cgroup();
+    let (running, _first_session) = Box::pin(start_web_task(&node, &mut manager)).await;
+    let hung_proxy = proxies(&node)[0];
+    signal(hung_proxy, Signal::STOP);
+
+    assert!(node.terminate());
+    node.upgrade_proxy();
+    node.start_again();
+    let _second_session = resume_session(&mut manager, &running).await;
+    wait_until(|| !proxies(&node).contains(&hung_proxy)).await;
+    node.get("/health").await;
+}

@@ -1,0 +1,46 @@
+//! Tests of a node whose host shuts down.
+
+use super::*;
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn host_shutdown_marks_the_node_not_ready_and_reports_its_task_before_the_exit() {
+    if !is_root() {
+        return;
+    }
+    let mut manager = Manager::start(&Cluster::new()).await;
+    let mut node = Node::start_with_task_cgroup();
+    let (running, _first_session) = Box::pin(start_web_task(&node, &mut manager)).await;
+
+    signal(node.launcher.id(), Signal::USR1);
+    let mut session = resume_session(&mut manager, &running).await;
+    assert_ne!(session.hello.description.as_ref().unwrap().sandbox_error, "");
+    session.wait_for_state(&TASK, wire::TaskState::Shutdown).await;
+    assert!(node.launcher.wait().unwrap().success());
+    assert!(forget(&node.data()));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn host_shutdown_reports_the_task_as_shut_down_and_leaves_no_proxy() {
+    if !is_root() {
+        return;
+    }
+    let mut manager = Manager::start(&Cluster::new()).await;
+    let mut node = Node::start_with_task_cgroup();
+    let (running, _first_session) = Box::pin(start_web_task(&node, &mut manager)).await;
+
+    signal(node.launcher.id(), Signal::USR1);
+    assert!(node.terminate());
+    let mut holder = node.cgroup_holder.take().unwrap();
+    signal(holder.id(), Signal::TERM);
+    assert!(holder.wait().unwrap().success());
+    assert_eq!(proxies(&node), [0; 0]);
+
+    manager.discard_sessions();
+    // The manager acknowledged no report, so the worker sends it again after the boot.
+    node.start_again();
+    let mut session = resume_session(&mut manager, &running).await;
+    let status = session.wait_for_state(&TASK, wire::TaskState::Shutdown).await;
+    assert_eq!(status.exit_code, Some(0));
+    assert!(node.terminate());
+    assert!(forget(&node.data()));
+}
