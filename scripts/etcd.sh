@@ -6,8 +6,8 @@ set -u
 
 directory=$1
 command -v etcd && exit 0
-program=$directory/usr/bin/etcd
-[ -x "$program" ] && { echo "$program"; exit 0; }
+binary=$directory/usr/bin/etcd
+[ -x "$binary" ] && { echo "$binary"; exit 0; }
 
 fetch() (
     set -e
@@ -20,8 +20,8 @@ if command -v apt-get >/dev/null; then
     # Update the package index only if the download fails. Updating needs root.
     fetch >/dev/null 2>&1 || { [ "$(id -u)" = 0 ] && apt-get update -qq && fetch; } >/dev/null 2>&1
 fi
-if [ -x "$program" ]; then
-    echo "$program"
+if [ -x "$binary" ]; then
+    echo "$binary"
 else
     echo "bench: etcd not found; run as root: apt-get update && apt-get install -y etcd-server" >&2
 fi

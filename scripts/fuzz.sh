@@ -14,15 +14,15 @@ passes="$passes -Cllvm-args=-sanitizer-coverage-pc-table -Cllvm-args=-sanitizer-
 RUSTFLAGS="$passes -L native=${LIBSECCOMP_LIB_PATH:-/usr/lib/$(gcc -print-multiarch)}" CARGO_PROFILE_DEV_OPT_LEVEL=1 \
     CARGO_PROFILE_DEV_DEBUG=line-tables-only CARGO_PROFILE_DEV_INCREMENTAL=false \
     cargo build --locked -p bulkhead-fuzz --features libfuzzer --target "$host" --target-dir "$directory"
-program=$directory/$host/debug/bulkhead-fuzz
+binary=$directory/$host/debug/bulkhead-fuzz
 mkdir -p "$directory/findings"
-names=${ONLY:-$("$program" --names)}
+names=${ONLY:-$("$binary" --names)}
 failed=()
 for name in ${names//,/ }; do
     corpus=$directory/corpus/$name
     mkdir -p "$corpus"
-    FUZZ_TARGET=$name "$program" --seeds "$corpus"
-    if ! FUZZ_TARGET=$name "$program" "$corpus" -max_total_time="$seconds" -timeout=5 -rss_limit_mb=1024 -max_len=65536 \
+    FUZZ_TARGET=$name "$binary" --seeds "$corpus"
+    if ! FUZZ_TARGET=$name "$binary" "$corpus" -max_total_time="$seconds" -timeout=5 -rss_limit_mb=1024 -max_len=65536 \
         -artifact_prefix="$directory/findings/$name-" -print_final_stats=1 >"$directory/$name.log" 2>&1; then
         failed+=("$name")
     fi

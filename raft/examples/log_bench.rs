@@ -44,9 +44,10 @@ async fn main() -> io::Result<()> {
     let result = run(&directory).await;
     std::fs::remove_dir_all(&directory)?;
     let (log, file) = result?;
-    match options.iter().any(|option| option == "--json") {
-        true => print_json(log, file),
-        false => print(log, file),
+    if options.iter().any(|option| option == "--json") {
+        print_json(log, file);
+    } else {
+        print(log, file);
     }
     Ok(())
 }

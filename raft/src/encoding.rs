@@ -45,9 +45,10 @@ pub(crate) fn from_vote(vote: &Vote) -> Option<LeaderVote> {
 /// Decodes a vote. A missing vote decodes as term 0 with no candidate.
 pub(crate) fn to_vote(vote: Option<LeaderVote>) -> Vote {
     let vote = vote.unwrap_or_default();
-    match vote.committed {
-        true => Vote::new_committed(vote.term, vote.member),
-        false => Vote::new(vote.term, vote.member),
+    if vote.committed {
+        Vote::new_committed(vote.term, vote.member)
+    } else {
+        Vote::new(vote.term, vote.member)
     }
 }
 

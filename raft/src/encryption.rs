@@ -25,11 +25,11 @@ use zeroize::Zeroizing;
 
 use bulkhead_platform::environment::Entropy;
 
-/// Bytes of a frame before its content.
+/// Size of a frame's header, which precedes the content.
 pub(crate) const HEADER_BYTES: usize = POSITION_BYTES + 24;
 /// Size of the header's length and position fields, which precede the nonce.
 const POSITION_BYTES: usize = 4 + 8 + 16;
-/// Bytes of a frame after its content.
+/// Size of a frame's authentication tag, which follows the content.
 pub(crate) const TAG_BYTES: usize = 16;
 /// Maximum size of a frame's content. A transaction and its envelope fit many times over.
 const MAX_CONTENT_BYTES: usize = 8 << 20;
@@ -73,7 +73,7 @@ impl FramePosition {
     }
 }
 
-/// A parsed frame that has not been authenticated yet; see [`FrameCipher::open`].
+/// A parsed frame that has not been authenticated yet. `FrameCipher::open` authenticates it.
 #[derive(Debug)]
 pub struct Frame<'a> {
     pub(crate) position: FramePosition,
@@ -83,13 +83,13 @@ pub struct Frame<'a> {
 /// An error from reading or decrypting a frame.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum FrameError {
-    /// Zeros: nothing was written here.
+    /// The bytes are all zero, so no frame was written at this offset.
     #[error("nothing was written here")]
     Blank,
     /// The data ends inside the frame.
     #[error("the frame is truncated")]
     Truncated,
-    /// The length exceeds the limit.
+    /// The length in the frame's header exceeds the limit.
     #[error("frame too large: {0} bytes")]
     Length(u32),
     /// Authentication failed. The cipher does not reveal why.
@@ -124,7 +124,9 @@ impl<'a> Frame<'a> {
         let position = FramePosition {
             part,
             number: u64::from_le_bytes(bytes[4..12].try_into().expect("eight bytes")),
-            previous: bytes[12..POSITION_BYTES].try_into().expect("the length of a tag"),
+            previous: bytes[12..POSITION_BYTES]
+                .try_into()
+                .expect("the slice has the length of a tag"),
         };
         Ok(Self { position, bytes })
     }
@@ -193,9 +195,9 @@ impl DataKeys {
 pub struct FrameCipher {
     /// This manager's data keys.
     pub keys: Arc<DataKeys>,
-    /// The store's own random id.
+    /// The store's random id.
     pub store: [u8; 16],
-    /// Incremented by restore and recover.
+    /// The cluster epoch, which `cluster restore` and `cluster recover` increment.
     pub cluster_epoch: u64,
     /// The Raft member that owns the store.
     pub member: u64,
@@ -225,7 +227,7 @@ impl FrameCipher {
         let sealed = keys
             .current
             .encrypt_in_place_detached(XNonce::from_slice(nonce), &bound, content);
-        let tag = sealed.expect("far below the cipher's bound");
+        let tag = sealed.expect("a frame is far below the cipher's size limit");
         buffer.extend_from_slice(&tag);
         Ok(position.after(tag.into()))
     }
@@ -267,14 +269,14 @@ mod tests {
     use super::*;
     use crate::log_store::tests::{CountingEntropy, sealing};
 
-    fn with_key(key: u8) -> FrameCipher {
+    fn cipher_with_key(key: u8) -> FrameCipher {
         FrameCipher {
             keys: Arc::new(DataKeys::new(&[key; 32], None)),
             ..sealing()
         }
     }
 
-    fn sealed(sealing: &FrameCipher, content: &[u8]) -> Vec<u8> {
+    fn encrypt_frame(sealing: &FrameCipher, content: &[u8]) -> Vec<u8> {
         let mut buffer = vec![0; HEADER_BYTES];
         buffer.extend_from_slice(content);
         let position = FramePosition::first(StorePart::Log).after([4; TAG_BYTES]);
@@ -284,55 +286,58 @@ mod tests {
         buffer
     }
 
-    fn opened(sealing: &FrameCipher, part: StorePart, bytes: &[u8]) -> Result<Vec<u8>, FrameError> {
+    fn decrypt_frame(sealing: &FrameCipher, part: StorePart, bytes: &[u8]) -> Result<Vec<u8>, FrameError> {
         Ok(sealing.open(&Frame::read(part, bytes)?)?.to_vec())
     }
 
     #[test]
     fn frame_is_bound_to_store_part_and_key() {
-        let frame = sealed(&with_key(1), b"entry");
+        let frame = encrypt_frame(&cipher_with_key(1), b"entry");
         assert_eq!(
-            opened(&with_key(1), StorePart::Log, &frame),
+            decrypt_frame(&cipher_with_key(1), StorePart::Log, &frame),
             Ok(b"entry".to_vec())
         );
         let elsewhere = [
             FrameCipher {
                 store: [8; 16],
-                ..with_key(1)
+                ..cipher_with_key(1)
             },
             FrameCipher {
                 cluster_epoch: 99,
-                ..with_key(1)
+                ..cipher_with_key(1)
             },
             FrameCipher {
                 member: 99,
-                ..with_key(1)
+                ..cipher_with_key(1)
             },
-            with_key(2),
+            cipher_with_key(2),
         ];
         for sealing in elsewhere {
-            assert_eq!(opened(&sealing, StorePart::Log, &frame), Err(FrameError::Decrypt));
+            assert_eq!(
+                decrypt_frame(&sealing, StorePart::Log, &frame),
+                Err(FrameError::Decrypt)
+            );
         }
         assert_eq!(
-            opened(&with_key(1), StorePart::Snapshot, &frame),
+            decrypt_frame(&cipher_with_key(1), StorePart::Snapshot, &frame),
             Err(FrameError::Decrypt)
         );
     }
 
     #[test]
-    fn bit_flips_and_truncation_are_detected() {
-        let frame = sealed(&with_key(1), b"entry");
+    fn flipped_bit_or_truncation_in_frame_is_detected() {
+        let frame = encrypt_frame(&cipher_with_key(1), b"entry");
         for bit in 0..frame.len() * 8 {
-            let mut damaged = frame.clone();
-            damaged[bit / 8] ^= 1 << (bit % 8);
+            let mut corrupted = frame.clone();
+            corrupted[bit / 8] ^= 1 << (bit % 8);
             assert!(
-                opened(&with_key(1), StorePart::Log, &damaged).is_err(),
+                decrypt_frame(&cipher_with_key(1), StorePart::Log, &corrupted).is_err(),
                 "bit {bit}"
             );
         }
         for bytes in 0..frame.len() {
             assert_eq!(
-                opened(&with_key(1), StorePart::Log, &frame[..bytes]),
+                decrypt_frame(&cipher_with_key(1), StorePart::Log, &frame[..bytes]),
                 Err(FrameError::Truncated)
             );
         }
@@ -349,40 +354,43 @@ mod tests {
                 .seal(&CountingEntropy::default(), position, &mut buffer)
                 .is_err()
         );
-        let mut frame = sealed(&with_key(1), b"entry");
+        let mut frame = encrypt_frame(&cipher_with_key(1), b"entry");
         frame[..4].copy_from_slice(&u32::MAX.to_le_bytes());
-        let refused = Frame::read(StorePart::Log, &frame).expect_err("too long");
-        assert_eq!(refused, FrameError::Length(u32::MAX));
+        let rejected = Frame::read(StorePart::Log, &frame).expect_err("too long");
+        assert_eq!(rejected, FrameError::Length(u32::MAX));
     }
 
     #[test]
     fn previous_key_decrypts_until_forgotten() {
-        let both = with_key(1);
-        let old = sealed(&both, b"entry");
+        let both = cipher_with_key(1);
+        let old = encrypt_frame(&both, b"entry");
         assert!(both.keys.rotate(&[2; 32]));
         assert!(!both.keys.rotate(&[3; 32]), "the previous key is still needed");
-        let new = sealed(&both, b"entry");
+        let new = encrypt_frame(&both, b"entry");
         assert!(
-            opened(&with_key(2), StorePart::Log, &new).is_ok()
-                && opened(&with_key(1), StorePart::Log, &new).is_err()
+            decrypt_frame(&cipher_with_key(2), StorePart::Log, &new).is_ok()
+                && decrypt_frame(&cipher_with_key(1), StorePart::Log, &new).is_err()
         );
         for frame in [&old, &new] {
-            assert_eq!(opened(&both, StorePart::Log, frame), Ok(b"entry".to_vec()));
+            assert_eq!(decrypt_frame(&both, StorePart::Log, frame), Ok(b"entry".to_vec()));
         }
         both.keys.forget_previous();
-        assert_eq!(opened(&both, StorePart::Log, &old), Err(FrameError::Decrypt));
-        assert!(opened(&both, StorePart::Log, &new).is_ok() && both.keys.rotate(&[3; 32]));
+        assert_eq!(
+            decrypt_frame(&both, StorePart::Log, &old),
+            Err(FrameError::Decrypt)
+        );
+        assert!(decrypt_frame(&both, StorePart::Log, &new).is_ok() && both.keys.rotate(&[3; 32]));
     }
 
     #[test]
-    fn keys_do_not_print() {
-        assert_eq!(format!("{:?}", with_key(0xAB).keys), "DataKeys(…)");
+    fn debug_output_hides_data_keys() {
+        assert_eq!(format!("{:?}", cipher_with_key(0xAB).keys), "DataKeys(…)");
     }
 
     proptest! {
         #[test]
-        fn arbitrary_bytes_never_panic(bytes in proptest::collection::vec(any::<u8>(), 0..200)) {
-            let _refused = opened(&with_key(1), StorePart::Log, &bytes);
+        fn frame_parser_never_panics_on_arbitrary_bytes(bytes in proptest::collection::vec(any::<u8>(), 0..200)) {
+            let _error = decrypt_frame(&cipher_with_key(1), StorePart::Log, &bytes);
         }
     }
 }

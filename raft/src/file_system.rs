@@ -43,7 +43,7 @@ pub trait FileSystem: fmt::Debug + Send + Sync + 'static {
     fn rename_directory(&self, from: &Path, to: &Path) -> io::Result<()>;
     /// Returns the sorted names in a directory.
     fn list(&self, directory: &Path) -> io::Result<Vec<String>>;
-    /// Makes the names in a directory durable.
+    /// Makes a directory's entries durable (`fsync` on the directory).
     fn sync_directory(&self, directory: &Path) -> io::Result<()>;
     /// Returns the free space on the file system that contains `path`.
     fn free_bytes(&self, path: &Path) -> io::Result<u64>;
@@ -66,9 +66,9 @@ pub trait File: fmt::Debug + Send + Sync {
     /// Makes the content and size durable (`fdatasync`). After an error the state of the written data is
     /// unknown, even if a later sync succeeds, so stop using the file.
     fn sync_data(&self) -> io::Result<()>;
-    /// The file's size.
+    /// Returns the file's size in bytes.
     fn len(&self) -> io::Result<u64>;
-    /// Whether it has no bytes.
+    /// Returns whether the file is empty.
     fn is_empty(&self) -> io::Result<bool> {
         Ok(self.len()? == 0)
     }
@@ -105,7 +105,7 @@ fn ignore_not_found(done: io::Result<()>) -> io::Result<()> {
 /// Reads a whole file that may have at most `limit` bytes.
 ///
 /// # Errors
-/// [`io::ErrorKind::FileTooLarge`] past the limit.
+/// Returns [`io::ErrorKind::FileTooLarge`] if the file exceeds the limit.
 pub fn read_file(fs: &dyn FileSystem, path: &Path, limit: usize) -> io::Result<Vec<u8>> {
     let file = fs.open(path, OpenMode::Read)?;
     let bytes = usize::try_from(file.len()?).ok().filter(|bytes| *bytes <= limit);

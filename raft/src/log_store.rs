@@ -3,8 +3,8 @@
 //!
 //! Each batch is one frame, one write and one flush. `append` returns once its entries are readable. A writer
 //! flushes them, and entries that arrive in the meantime share the next flush. After a failed write, nothing
-//! more is accepted. [`recovery`] distinguishes torn writes from corruption. The state machine's snapshot is
-//! in [`crate::snapshot`].
+//! more is accepted. The `recovery` module distinguishes torn writes from corruption. The crate's `snapshot` module
+//! stores the state machine's snapshot.
 
 mod disk;
 mod files;
@@ -65,20 +65,20 @@ pub enum OpenError {
         /// The store's directory.
         directory: PathBuf,
     },
-    /// It belongs to another member, cluster or epoch.
+    /// The store belongs to another member, cluster or epoch.
     #[error("{} belongs to a different manager, cluster or epoch than the key file next to it; restore the \
      matching files", file.display())]
     Foreign {
         /// The store's header file.
         file: PathBuf,
     },
-    /// It was encrypted with another key.
+    /// The store was encrypted with another data key.
     #[error("{} was encrypted with another data key; restore the matching key file", file.display())]
     Key {
         /// The file that failed to decrypt.
         file: PathBuf,
     },
-    /// Its format is of another version.
+    /// The store's format version is not supported.
     #[error("{} has an unsupported format; start the version that wrote it", file.display())]
     Format {
         /// The file.
@@ -94,7 +94,7 @@ pub enum OpenError {
         file: PathBuf,
         /// The offset in the file.
         offset: u64,
-        /// The problem.
+        /// A description of the corruption.
         what: String,
     },
     /// The store was created earlier but no longer exists.
@@ -244,16 +244,17 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         self.flushed().await
     }
 
-    /// Persisted with the next frame.
+    /// Records the commit index, which is persisted with the next frame.
     async fn save_committed(&mut self, committed: Option<LogId>) -> Result<(), io::Error> {
         self.shared().queue()?.set_committed(committed)
     }
 
     async fn read_committed(&mut self) -> Result<Option<LogId>, io::Error> {
         let now = self.checkpoint();
-        Ok(match is_injected(Bug::TreatsLogAsCommitted) {
-            true => now.last,
-            false => now.committed,
+        Ok(if is_injected(Bug::TreatsLogAsCommitted) {
+            now.last
+        } else {
+            now.committed
         })
     }
 
@@ -279,7 +280,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         self.flushed().await
     }
 
-    /// Persisted with the next frame, after which the disk space is reclaimed.
+    /// Purges the entries up to `log_id`. The next frame persists the purge and frees the disk space.
     async fn purge(&mut self, log_id: LogId) -> Result<(), io::Error> {
         self.shared().queue()?.purge(log_id);
         Ok(())

@@ -145,7 +145,7 @@ mod tests {
         check(&[&[1, 2, 3]], &[], &[1, 2], Some(Step::Remove(3)));
         check(&[&[1, 2, 3]], &[], &[2, 3], Some(Step::Remove(1)));
         check(&[&[1, 2, 3]], &[], &[2], Some(Step::Remove(3)));
-        // Replacing 3 by 4: 4 first.
+        // To replace member 3 with member 4, member 4 is promoted first.
         check(
             &[&[1, 2, 3]],
             &[(4, caught_up)],
@@ -160,7 +160,7 @@ mod tests {
     }
 
     #[test]
-    fn steps_converge_on_desired_voters() {
+    fn membership_steps_converge_on_desired_voters() {
         for desired in [vec![1], vec![2, 3], vec![1, 2, 3, 4, 5], vec![4], vec![3, 4, 5]] {
             let wanted: BTreeSet<u64> = desired.iter().copied().collect();
             let mut voters = BTreeSet::from([1, 2, 3]);

@@ -1,8 +1,8 @@
 //! This manager's Raft replica: the handle through which all other components read the state and propose
 //! changes.
 
+mod config;
 mod leadership;
-mod parts;
 mod reseal;
 #[cfg(test)]
 mod tests;
@@ -38,8 +38,8 @@ use crate::{Command, LogId, Member, TypeConfig};
 use bulkhead_platform::environment::random;
 use bulkhead_proto::mutants::{Bug, is_injected};
 
+pub use config::{ReplicaConfig, StartError};
 pub use leadership::Leadership;
-pub use parts::{ReplicaConfig, StartError};
 
 /// Maximum number of in-flight proposals. Each can hold a 1 MiB transaction until it is committed, so twice
 /// this limit would let clients pin 2 GiB on a leader that has lost quorum.
@@ -63,7 +63,7 @@ pub enum ProposeError {
     /// Too many proposals are in flight; nothing was proposed.
     #[error("too many proposals are in flight; try again")]
     Busy,
-    /// Free disk space is down to the reserve; nothing was proposed.
+    /// Free disk space has fallen to the reserved minimum; nothing was proposed.
     #[error("the leader's disk is full; free some space")]
     Full,
     /// The transaction exceeds the size limit; nothing was proposed.
@@ -116,7 +116,7 @@ pub enum MembershipError {
 pub enum ReconcileProgress {
     /// The voters are as desired, or no further step is possible yet.
     Settled,
-    /// One step was made; call again.
+    /// One membership change was made. Call `reconcile_voters` again.
     Moved,
 }
 
@@ -166,23 +166,25 @@ impl Replica {
     ///
     /// # Errors
     /// See [`StartError`].
-    pub fn start(parts: ReplicaConfig) -> BoxFuture<'static, Result<Self, StartError>> {
+    pub fn start(replica_config: ReplicaConfig) -> BoxFuture<'static, Result<Self, StartError>> {
         // Boxed, so that openraft is compiled once here and not in each crate that starts a replica.
         Box::pin(async move {
-            let seed = u64::from_le_bytes(random(&*parts.store.entropy)?);
-            let store = parts.store.clone();
-            let opened = parts.blocking.run(move || Ok(LogStore::open(&store)));
+            let seed = u64::from_le_bytes(random(&*replica_config.store.entropy)?);
+            let store = replica_config.store.clone();
+            let opened = replica_config.blocking.run(move || Ok(LogStore::open(&store)));
             let log = opened.await.map_err(StartError::Thread)??;
-            seeded(seed, Self::assemble(parts, log)).await
+            seeded(seed, Self::assemble(replica_config, log)).await
         })
     }
 
-    async fn assemble(parts: ReplicaConfig, log: LogStore) -> Result<Self, StartError> {
-        let ReplicaConfig { store, timing, .. } = parts;
+    async fn assemble(replica_config: ReplicaConfig, log: LogStore) -> Result<Self, StartError> {
+        let ReplicaConfig { store, timing, .. } = replica_config;
         let member = store.sealing.member;
-        parts.rollback_detector.register_store(member, log.durable());
+        replica_config
+            .rollback_detector
+            .register_store(member, log.durable());
         let config = Arc::new(timing.config()?);
-        let machine = StateMachine::load(store.clone(), parts.blocking, &timing);
+        let machine = StateMachine::load(store.clone(), replica_config.blocking, &timing);
         let machine = machine.map_err(StartError::Snapshot)?;
         // The snapshot must cover all purged entries.
         if let Some(purged) = log
@@ -194,7 +196,7 @@ impl Replica {
         }
         let view = machine.view.clone();
         let keeper = machine.snapshots.clone();
-        let raft = Raft::new(member, config, parts.network, log.clone(), machine).await;
+        let raft = Raft::new(member, config, replica_config.network, log.clone(), machine).await;
         let leadership = Sender::new(Leadership::default());
         let replica = Self(Arc::new(Inner {
             member,
@@ -206,7 +208,7 @@ impl Replica {
             proposals: Semaphore::new(MAX_PENDING_PROPOSALS),
             watcher: Mutex::default(),
             snapshots: keeper,
-            rollback_detector: parts.rollback_detector,
+            rollback_detector: replica_config.rollback_detector,
             log: Mutex::new(Some(log)),
         }));
         let watcher = replica.clone().watch(leadership, timing.heartbeat);
@@ -237,7 +239,7 @@ impl Replica {
         self.0.lease
     }
 
-    /// Returns how long a read index keeps this replica fresh.
+    /// Returns how long this replica's state counts as up to date after it has obtained a read index.
     pub fn freshness(&self) -> Duration {
         Timeouts::freshness(self.election_timeout())
     }

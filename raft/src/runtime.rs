@@ -39,7 +39,7 @@ fn next_random() -> u64 {
     .unwrap_or_else(|_| RandomState::new().build_hasher().finish())
 }
 
-/// SplitMix64's output function: a bijection, so seeds do not collide.
+/// Applies SplitMix64's output function. It is a bijection, so seeds do not collide.
 fn mix(seed: u64, gamma: u64) -> u64 {
     let z = seed.wrapping_add(gamma);
     let z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
@@ -120,10 +120,10 @@ impl AsyncRuntime for Runtime {
 /// The executor for blocking work, such as writing a snapshot file.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum BlockingExecutor {
-    /// On tokio's blocking threads.
+    /// Runs the work on tokio's blocking threads.
     #[default]
     Threads,
-    /// In the calling task. Used by simulations, whose event order must not depend on thread scheduling.
+    /// Runs the work in the calling task. For simulations, whose event order must not depend on thread scheduling.
     Inline,
 }
 
@@ -154,7 +154,7 @@ mod tests {
         let own = Runtime::thread_rng().next_u64();
         vec![
             own,
-            child.await.expect("it does not panic"),
+            child.await.expect("the task does not panic"),
             Runtime::thread_rng().next_u64(),
         ]
     }

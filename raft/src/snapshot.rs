@@ -134,9 +134,10 @@ impl Reader<'_> {
             let chunk = self.read_frame()?;
             if self.offset == self.end {
                 // The last frame holds its own number.
-                return match chunk[..] == number.to_le_bytes() {
-                    true => Ok((meta, decoder.finish()?)),
-                    false => Err(LoadError::TrailingData),
+                return if chunk[..] == number.to_le_bytes() {
+                    Ok((meta, decoder.finish()?))
+                } else {
+                    Err(LoadError::TrailingData)
                 };
             }
             decoder.push(&chunk)?;

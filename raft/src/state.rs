@@ -43,7 +43,7 @@ pub struct State {
     /// Index from a public key to the node that owns it.
     keys: OrdSet<(KeyId, Key)>,
     digest: StateDigest,
-    /// In an `Arc` because most transactions write no record.
+    /// The audit log. It is in an `Arc` because most transactions write no record.
     audit: Arc<AuditLog>,
     /// The key of the cluster object, cached because every request needs it.
     cluster: Option<Key>,
@@ -220,7 +220,7 @@ impl State {
     }
 }
 
-/// Replaces `owner`'s index entries `was` with `is`.
+/// Replaces `owner`'s old entries in an index (`was`) with its new ones (`is`).
 fn relink<T: Ord + Copy>(index: &mut OrdSet<(T, Key)>, owner: Key, was: &[T], is: &[T]) {
     for gone in was.iter().filter(|entry| !is.contains(entry)) {
         index.remove(&(*gone, owner));

@@ -150,7 +150,7 @@ impl LogGrowth {
     }
 }
 
-/// The state machine that applies committed entries. openraft owns it; other components read the [`View`].
+/// The state machine that applies committed entries. openraft owns it; other components read the published `View`.
 #[derive(Debug)]
 pub struct StateMachine {
     state: State,
@@ -283,9 +283,10 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
 
     async fn try_create_snapshot_builder(&mut self, force: bool) -> Option<StateSnapshotBuilder> {
         let wanted = self.snapshots.force_next.swap(false, Ordering::Relaxed);
-        match force || wanted || self.log_growth.is_snapshot_due(self.snapshots.bytes()) {
-            true => Some(self.get_snapshot_builder().await),
-            false => None,
+        if force || wanted || self.log_growth.is_snapshot_due(self.snapshots.bytes()) {
+            Some(self.get_snapshot_builder().await)
+        } else {
+            None
         }
     }
 
@@ -303,17 +304,18 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
             purge_earlier_entries: heavy,
             meta: SnapshotMeta {
                 last_log_id: self.last,
-                last_membership: match is_injected(Bug::SavesOldMembers) {
-                    true => before().last_membership,
-                    false => self.membership.clone(),
+                last_membership: if is_injected(Bug::SavesOldMembers) {
+                    before().last_membership
+                } else {
+                    self.membership.clone()
                 },
             },
-            state: match is_injected(Bug::SavesOldState) {
-                true => self
-                    .snapshots
+            state: if is_injected(Bug::SavesOldState) {
+                self.snapshots
                     .newest()
-                    .map_or_else(State::default, |newest| newest.snapshot),
-                false => self.state.clone(),
+                    .map_or_else(State::default, |newest| newest.snapshot)
+            } else {
+                self.state.clone()
             },
             snapshots: self.snapshots.clone(),
         }
@@ -391,7 +393,7 @@ mod tests {
             };
             machine.apply_one(entry).expect("applied");
         }
-        unreachable!("it becomes due")
+        unreachable!("a snapshot becomes due")
     }
 
     #[tokio::test]
@@ -415,6 +417,9 @@ mod tests {
             entries: MAX_ENTRIES_BETWEEN_SNAPSHOTS,
             bytes: 0,
         };
-        assert!(many.is_snapshot_due(u64::MAX), "however large the last one is");
+        assert!(
+            many.is_snapshot_due(u64::MAX),
+            "the entry limit applies regardless of the last snapshot's size"
+        );
     }
 }

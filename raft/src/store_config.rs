@@ -73,12 +73,12 @@ impl Default for Options {
 /// The strategy for writing batches.
 #[derive(Clone, Default)]
 pub enum FlushMode {
-    /// On a dedicated thread, for production.
+    /// Flushes on a dedicated thread, for production.
     #[default]
     Thread,
-    /// Before `append` returns: simple simulations.
+    /// Flushes before `append` returns, for simple simulations.
     Inline,
-    /// On a task of the current runtime, each after a delay, for simulations that explore orderings.
+    /// Flushes in a task of the current runtime after a delay, for simulations that explore orderings.
     Delayed(Arc<Delay>),
 }
 
@@ -92,5 +92,5 @@ impl fmt::Debug for FlushMode {
     }
 }
 
-/// Creates the future that a delayed flush waits for.
+/// A function that creates the future that a delayed flush waits for.
 pub type Delay = dyn Fn() -> BoxFuture<'static, ()> + Send + Sync;

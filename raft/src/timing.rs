@@ -9,7 +9,7 @@ use bulkhead_proto::timeouts::{Timeouts, as_millis};
 /// Raft timeouts, and snapshot and retention thresholds.
 #[derive(Clone, Debug)]
 pub struct Timing {
-    /// Random election timeout, in milliseconds.
+    /// The range from which the election timeout is drawn, in milliseconds.
     pub election_ms: Range<u64>,
     /// Interval between the leader's heartbeats.
     pub heartbeat: Duration,

@@ -63,10 +63,10 @@ struct LocalPeer {
 }
 
 impl LocalPeer {
-    fn new(binding: Binding, witness: RollbackDetector) -> Self {
+    fn new(binding: Binding, detector: RollbackDetector) -> Self {
         Self {
             binding,
-            rollback_detector: witness,
+            rollback_detector: detector,
             log_throttle: LogThrottle::default(),
         }
     }

@@ -63,7 +63,7 @@ pub struct ApplyResponse(pub Outcome);
 pub struct Member {
     /// The manager node, as 16 id bytes.
     pub node: bulkhead_proto::NodeId,
-    /// `host:port` of its listener.
+    /// The `host:port` on which the member listens.
     pub address: String,
 }
 

@@ -123,21 +123,20 @@ impl TestCluster {
 
     /// Returns a command for a binary of this build, in the environment of the cluster's operator.
     pub fn binary(&self, name: &str) -> Command {
-        let programs = bin_dir();
+        let binary_dir = bin_dir();
         let path = std::env::var("PATH").unwrap_or_default();
-        let program = programs.join(name);
-        let mut command = match self.rootless {
-            false => Command::new(program),
-            true => {
-                let mut command = Command::new(Path::new(env!("CARGO_MANIFEST_DIR")).join("as-non-root.sh"));
-                command.arg(program);
-                command
-            }
+        let binary = binary_dir.join(name);
+        let mut command = if self.rootless {
+            let mut command = Command::new(Path::new(env!("CARGO_MANIFEST_DIR")).join("as-non-root.sh"));
+            command.arg(binary);
+            command
+        } else {
+            Command::new(binary)
         };
         command
             .current_dir(self.directory())
             .env_clear()
-            .env("PATH", format!("{}:{path}", programs.display()))
+            .env("PATH", format!("{}:{path}", binary_dir.display()))
             .env("HOME", self.directory())
             .env("XDG_CONFIG_HOME", self.directory().join("config"))
             .env("BULKHEAD_DEV_DIR", self.dev())
@@ -181,7 +180,7 @@ impl TestCluster {
         }
     }
 
-    /// Stores the probe as an image.
+    /// Packs the `bulkhead-probe` binary into an image and stores it in the cluster as `tag`.
     pub fn pack(&self, tag: &str) {
         let probe = bin_dir().join("bulkhead-probe");
         let probe = probe.display();
@@ -205,9 +204,10 @@ impl TestCluster {
     pub fn until_running(&self, service: &str, count: usize) -> Vec<Value> {
         eventually(&format!("{count} tasks of {service} run"), || {
             let tasks = self.running(service);
-            match tasks.len() == count {
-                true => Ok(tasks),
-                false => Err(self.run(&format!("service ps {service}")).describe()),
+            if tasks.len() == count {
+                Ok(tasks)
+            } else {
+                Err(self.run(&format!("service ps {service}")).describe())
             }
         })
     }
@@ -227,16 +227,17 @@ impl TestCluster {
     /// Returns a node's entry in `dev status`.
     pub fn status(&self, node: &str) -> Value {
         let nodes = self.list(&format!("dev status --filter name={node}"));
-        nodes.into_iter().next().expect("a node of this name")
+        nodes.into_iter().next().expect("a node with this name exists")
     }
 
     /// Waits until a node is in this state.
     pub fn until(&self, node: &str, state: &str) {
         eventually(&format!("{node} is {state}"), || {
             let status = self.status(node);
-            match status["state"] == state {
-                true => Ok(()),
-                false => Err(status.to_string()),
+            if status["state"] == state {
+                Ok(())
+            } else {
+                Err(status.to_string())
             }
         });
     }
@@ -256,12 +257,12 @@ impl TestCluster {
             .collect()
     }
 
-    /// Waits until a node runs the binary `program`, and returns its PID.
-    pub fn pid(&self, node: &str, program: &str) -> i32 {
-        eventually(&format!("{program} of {node} runs"), || {
+    /// Waits until a node runs a process named `binary`, and returns its PID.
+    pub fn pid(&self, node: &str, binary: &str) -> i32 {
+        eventually(&format!("{binary} of {node} runs"), || {
             let status = self.status(node);
-            let programs = status["processes"].as_array().cloned().unwrap_or_default();
-            let found = programs.iter().find(|one| one["name"] == program);
+            let processes = status["processes"].as_array().cloned().unwrap_or_default();
+            let found = processes.iter().find(|one| one["name"] == binary);
             let pid = found
                 .and_then(|one| one["pid"].as_i64())
                 .ok_or(status.to_string())?;
@@ -301,9 +302,10 @@ impl TestCluster {
 
     /// Returns the path of a node's local socket.
     pub fn socket(&self, node: &str) -> PathBuf {
-        match node.starts_with("manager") || node.starts_with("standby") {
-            true => self.data(node).join("manager.sock"),
-            false => self.data(node).join("worker/worker.sock"),
+        if node.starts_with("manager") || node.starts_with("standby") {
+            self.data(node).join("manager.sock")
+        } else {
+            self.data(node).join("worker/worker.sock")
         }
     }
 
@@ -383,9 +385,10 @@ fn request(method: &str, address: &str, path: &str) -> Result<String, String> {
     };
     let response = exchange().map_err(|e| format!("{address}: {e}"))?;
     let (head, body) = response.split_once("\r\n\r\n").ok_or("truncated response")?;
-    match head.starts_with("HTTP/1.1 200 ") {
-        true => Ok(body.to_owned()),
-        false => Err(head.to_owned()),
+    if head.starts_with("HTTP/1.1 200 ") {
+        Ok(body.to_owned())
+    } else {
+        Err(head.to_owned())
     }
 }
 

@@ -13,11 +13,11 @@ use tempfile::TempDir;
 
 use crate::wait::within;
 
-/// Waiting for a slot means waiting for other tests to finish.
+/// The time limit for acquiring a test slot. It is long because other tests have to finish first.
 const SLOT_TIMEOUT: Duration = Duration::from_secs(600);
 /// The limit on concurrent clusters, regardless of the number of CPUs.
 const MAX_CLUSTERS: usize = 8;
-/// Slot N uses the networks from 127.(140 + N).0 upward.
+/// The second octet of the first slot's network. Slot N uses the networks from 127.(140 + N).0 upward.
 const FIRST_NETWORK: u8 = 140;
 
 /// A directory and a network that no other test uses.
@@ -38,7 +38,7 @@ impl TestSlot {
             let free = (0..slots).find_map(|number| Some((number, try_lock_slot(number)?)));
             free.ok_or_else(|| "all slots are in use by other tests".into())
         });
-        let second = FIRST_NETWORK + u8::try_from(number).expect("at most 8");
+        let second = FIRST_NETWORK + u8::try_from(number).expect("there are at most 8 slots");
         // A cluster left by a killed test may still be listening.
         let network = (0..=u8::MAX)
             .map(|third| format!("127.{second}.{third}"))
@@ -85,11 +85,11 @@ pub fn may_run() -> bool {
 }
 
 /// Returns whether a required binary is in `PATH`. Prints a skip message if not.
-pub fn installed(program: &str) -> bool {
+pub fn installed(binary: &str) -> bool {
     let path = std::env::var_os("PATH").unwrap_or_default();
-    let found = std::env::split_paths(&path).any(|directory| directory.join(program).is_file());
+    let found = std::env::split_paths(&path).any(|directory| directory.join(binary).is_file());
     if !found {
-        eprintln!("skipped: '{program}' is not installed");
+        eprintln!("skipped: '{binary}' is not installed");
     }
     found
 }

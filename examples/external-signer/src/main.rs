@@ -11,9 +11,9 @@
 //!
 //! Each certificate is logged to standard output, with its requester and subject, before it is returned.
 
-mod callers;
+mod client_auth;
 mod policy;
-mod question;
+mod sign_request;
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -44,9 +44,9 @@ use self::policy::Policy;
 
 /// The time limit for a connection, from handshake to response. A manager waits 5 s.
 const CONNECTION_TIMEOUT: Duration = Duration::from_secs(10);
-/// Further connections wait until one closes.
+/// The limit on concurrent connections. Further connections wait until one closes.
 const MAX_CONNECTIONS: usize = 64;
-/// A typical request has about 1 KiB.
+/// The size limit of a request body. A typical request has about 1 KiB.
 const MAX_REQUEST_BYTES: usize = 64 << 10;
 const MAX_HEADER_BYTES: usize = 16 << 10;
 
@@ -122,7 +122,7 @@ async fn serve(options: Options) -> anyhow::Result<()> {
     }
     let bundle = Bundle::from_ders(roots).context("invalid trusted roots")?;
     let server_key = PrivateKeyDer::from_pem_slice(&read(&options.server_key)?).context("--server-key")?;
-    let config = callers::config(
+    let config = client_auth::config(
         bundle,
         options.refuse,
         certificates(&options.server_cert)?,
@@ -209,7 +209,7 @@ async fn sign_request(
         .collect()
         .await;
     let body = body.map_err(|error| bad(error.to_string()))?.to_bytes();
-    let (root, template) = question::read(&body).map_err(|error| bad(format!("{error:#}")))?;
+    let (root, template) = sign_request::parse(&body).map_err(|error| bad(format!("{error:#}")))?;
     let forbidden = |why: &str| (StatusCode::FORBIDDEN, why.to_owned());
     let now = policy::now_ms().map_err(|error| bad(error.to_string()))?;
     signer
@@ -219,6 +219,6 @@ async fn sign_request(
     let signed = signer.authority.sign(&template);
     let der = signed.map_err(|error| bad(error.to_string()))?;
     // Log the certificate before returning it.
-    println!("signed for {caller}: {}", question::line(&template));
+    println!("signed for {caller}: {}", sign_request::describe(&template));
     Ok(der)
 }

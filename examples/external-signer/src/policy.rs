@@ -30,16 +30,16 @@ impl Policy {
         template: &CertificateTemplate,
         now_ms: i64,
     ) -> Result<(), &'static str> {
-        let own = Root::from_der(authority.root_der())
+        let signer_root = Root::from_der(authority.root_der())
             .map_err(|_| "the signer's own root certificate is invalid")?;
-        if root != own.key_id().to_string() {
+        if root != signer_root.key_id().to_string() {
             return Err("the signer holds the key of another root");
         }
         let cluster = match template.kind() {
             CertificateKind::Leaf { subject, .. } => subject.cluster,
             CertificateKind::Cross(next) => next.cluster(),
         };
-        if cluster != own.cluster() {
+        if cluster != signer_root.cluster() {
             return Err("the signer's root belongs to another cluster");
         }
         if (template.not_before_ms() - now_ms).abs() > millis(MAX_CLOCK_SKEW) {
@@ -91,7 +91,7 @@ mod tests {
         Authority::generate(ClusterId::from_bytes([cluster; 16]), NOW - DAY).expect("a root")
     }
 
-    fn own(authority: &Authority) -> Root {
+    fn root_of(authority: &Authority) -> Root {
         Root::from_der(authority.root_der()).expect("a root")
     }
 
@@ -109,7 +109,7 @@ mod tests {
     #[test]
     fn policy_allows_only_configured_requests() {
         let (authority, next) = (root(7), root(7));
-        let id = own(&authority).key_id().to_string();
+        let id = root_of(&authority).key_id().to_string();
         let usual = Policy {
             allow_cross: false,
             only: Vec::new(),
@@ -118,7 +118,7 @@ mod tests {
             |policy: &Policy, order: &CertificateTemplate| policy.authorize(&authority, &id, order, NOW);
         let good = leaf(7, Role::Manager, NOW, NOW + 90 * DAY);
         assert_eq!(judged(&usual, &good), Ok(()));
-        let cross = CertificateTemplate::cross(&own(&authority), &own(&next), NOW).expect("ordered");
+        let cross = CertificateTemplate::cross(&root_of(&authority), &root_of(&next), NOW).expect("ordered");
         for (order, expected) in [
             (leaf(8, Role::Worker, NOW, NOW + DAY), "another cluster"),
             (leaf(7, Role::Worker, NOW - DAY, NOW + DAY), "begin now"),
@@ -129,7 +129,7 @@ mod tests {
             let why = judged(&usual, &order).expect_err(expected);
             assert!(why.contains(expected), "{why}");
         }
-        let other = own(&next).key_id().to_string();
+        let other = root_of(&next).key_id().to_string();
         let why = usual
             .authorize(&authority, &other, &good, NOW)
             .expect_err("another root");

@@ -51,7 +51,7 @@ impl FileSystem for RealFileSystem {
     fn list(&self, directory: &Path) -> io::Result<Vec<String>> {
         let mut names = Vec::new();
         for entry in fs::read_dir(directory)? {
-            // Our own names are ASCII, so a name that is not UTF-8 is not ours.
+            // The store's file names are ASCII, so a name that is not UTF-8 belongs to another file.
             if let Ok(name) = entry?.file_name().into_string() {
                 names.push(name);
             }

@@ -20,7 +20,7 @@ use super::{File, FileSystem, Lock, OpenMode};
 /// The unit of atomic writes. A torn write ends at a multiple of it.
 const SECTOR_BYTES: usize = 512;
 
-/// Picks a number below its argument.
+/// A callback that decides each outcome of a simulated crash. Given `n`, it returns a number in `0..n`.
 pub type Chooser<'a> = &'a mut dyn FnMut(usize) -> usize;
 
 /// A disk fault to inject.
@@ -39,8 +39,8 @@ pub enum Fault {
 #[derive(Clone, Default)]
 pub struct SimFileSystem {
     disk: Arc<Mutex<Disk>>,
-    /// The process lifetime that this handle belongs to. After a kill or power loss, operations on the handle
-    /// fail.
+    /// The run of the simulated process that created this handle. After a kill or power loss, operations on
+    /// the handle fail.
     boot: Option<u64>,
 }
 
@@ -120,7 +120,7 @@ struct Directory {
     pending: Vec<NameChange>,
 }
 
-/// A creation, a removal, or both in one step: a rename.
+/// A change to a directory's entries: a creation, a removal, or a rename (both in one step).
 #[derive(Clone)]
 struct NameChange {
     inode: usize,
@@ -144,7 +144,7 @@ impl fmt::Debug for SimFileSystem {
 }
 
 impl SimFileSystem {
-    /// An empty disk.
+    /// Creates an empty disk.
     pub fn new() -> Self {
         Self::default()
     }
@@ -156,9 +156,10 @@ impl SimFileSystem {
     /// Returns the disk, or an error if this handle's process is dead.
     fn alive(&self) -> io::Result<MutexGuard<'_, Disk>> {
         let disk = self.disk();
-        match self.boot.is_none_or(|boot| boot == disk.boots) {
-            true => Ok(disk),
-            false => Err(Errno::STALE.into()),
+        if self.boot.is_none_or(|boot| boot == disk.boots) {
+            Ok(disk)
+        } else {
+            Err(Errno::STALE.into())
         }
     }
 
@@ -236,7 +237,8 @@ impl SimFileSystem {
 }
 
 impl Inode {
-    /// Keeps any subset of the unsynced writes, each cut to a range of whole sectors, in any size between.
+    /// Simulates a power loss for this file: keeps any subset of the unsynced writes, each cut to a range of
+    /// whole sectors.
     fn crash(&mut self, choose: Chooser<'_>) {
         for same in std::mem::take(&mut self.pending).chunk_by(Write::is_replaced_by) {
             let survivor = match same {
@@ -382,14 +384,15 @@ impl FileSystem for SimFileSystem {
         disk.change_name(inode, Some(path), None)
     }
 
-    /// Immediately durable, because no code relies on the crash behavior of whole-directory operations.
+    /// Removes the directory durably, because no code relies on the crash behavior of whole-directory
+    /// operations.
     fn remove_directory(&self, directory: &Path) -> io::Result<()> {
         let mut disk = self.alive()?;
         disk.directories.retain(|path, _| !path.starts_with(directory));
         Ok(())
     }
 
-    /// As [`SimFileSystem::remove_directory`].
+    /// Renames the directory durably, for the same reason as in `remove_directory`.
     fn rename_directory(&self, from: &Path, to: &Path) -> io::Result<()> {
         let mut disk = self.alive()?;
         if let Some(directory) = disk.directories.remove(from) {

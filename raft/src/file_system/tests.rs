@@ -2,10 +2,10 @@ use std::path::PathBuf;
 
 use super::*;
 
-/// Walks every sequence of choices, depth first: an exhaustive chooser.
+/// A chooser that enumerates every sequence of crash outcomes, depth first.
 #[derive(Default)]
 pub(crate) struct ExhaustiveChooser {
-    path: Vec<(usize, usize)>, // picked, of how many
+    path: Vec<(usize, usize)>, // (chosen option, number of options)
     at: usize,
 }
 
@@ -20,7 +20,7 @@ impl ExhaustiveChooser {
         picked
     }
 
-    /// Moves to the next sequence; false when all were walked.
+    /// Moves to the next sequence of choices. Returns `false` if none is left.
     pub(crate) fn advance(&mut self) -> bool {
         self.at = 0;
         while let Some((picked, of)) = self.path.pop() {
@@ -33,7 +33,7 @@ impl ExhaustiveChooser {
     }
 }
 
-/// A chooser that follows a seed (SplitMix64: Steele, Lea, Flood 2014).
+/// Returns a pseudorandom chooser for a seed (SplitMix64: Steele, Lea, Flood 2014).
 pub(crate) fn seeded_chooser(seed: u64) -> impl FnMut(usize) -> usize {
     let mut state = seed;
     move |below| {
@@ -79,7 +79,7 @@ fn crash_during_replace_leaves_old_or_new_content() {
         fs.rename(&store().join("key.new"), &store().join("key"))
             .expect("a rename");
         fs.crash(&mut |below| choices.pick(below));
-        let found = content(&fs, "key").expect("one of both is there");
+        let found = content(&fs, "key").expect("the old or the new content exists");
         assert!(found == old || found == new);
         olds += usize::from(found == old);
         states += 1;
@@ -109,7 +109,7 @@ fn unsynced_write_tears_at_sector_boundaries() {
         for sector in found.chunks(512) {
             assert!(
                 sector.iter().all(|byte| *byte == sector[0]),
-                "a sector is written as one"
+                "a sector is written atomically"
             );
         }
         seen.insert((found[0], found[1023]));
@@ -121,7 +121,7 @@ fn unsynced_write_tears_at_sector_boundaries() {
 }
 
 #[test]
-fn unsynced_name_can_be_lost() {
+fn unsynced_directory_entry_can_be_lost_in_crash() {
     let mut outcomes = [false; 2];
     for seed in 0..20 {
         let fs = SimFileSystem::new();
@@ -152,7 +152,7 @@ fn crash_invalidates_files_and_locks() {
 }
 
 #[test]
-fn full_disk_rejects_only_growth() {
+fn full_disk_rejects_only_writes_that_need_space() {
     let fs = SimFileSystem::new();
     fs.create_directory(&store()).expect("a directory");
     let file = create(&fs, "log", &[0; 100]);
@@ -184,9 +184,11 @@ fn space_is_freed_after_durable_unlink_and_close() {
     assert_eq!(content(&crashed, "first"), Some(vec![1; 600]));
 
     fs.sync_directory(&store()).expect("sync");
-    assert!(!fits(&*second), "it is open");
+    assert!(!fits(&*second), "the file is still open");
     let mut there = [0; 600];
-    first.read_exact_at(&mut there, 0).expect("it is open");
+    first
+        .read_exact_at(&mut there, 0)
+        .expect("the file is still open");
     assert_eq!(there, [1; 600]);
     drop(first);
     assert!(fits(&*second));
@@ -199,7 +201,8 @@ fn real_and_simulated_file_systems_agree() {
     let systems: [&dyn FileSystem; 2] = [&RealFileSystem, &sim];
     for fs in systems {
         fs.create_directory(&directory).expect("a directory");
-        fs.create_directory(&directory).expect("again is fine");
+        fs.create_directory(&directory)
+            .expect("the operation is idempotent");
         let path = directory.join("a");
         let missing = fs.open(&path, OpenMode::Write).expect_err("not there");
         assert_eq!(missing.kind(), io::ErrorKind::NotFound);
@@ -238,7 +241,7 @@ fn real_and_simulated_file_systems_agree() {
         assert_eq!(fs.list(&directory).expect("names"), Vec::<String>::new());
         assert!(fs.free_bytes(&directory).expect("a size") > 0);
     }
-    std::fs::remove_dir(&directory).expect("nothing was left in it");
+    std::fs::remove_dir(&directory).expect("the directory is empty");
 }
 
 #[test]
@@ -250,7 +253,7 @@ fn killed_process_cannot_rename() {
     disk.kill();
     before
         .rename(Path::new("/d/a"), Path::new("/d/b"))
-        .expect_err("it is dead");
+        .expect_err("the process was killed");
     let now = disk.mounted();
     assert_eq!(now.list(Path::new("/d")).expect("there"), ["a"]);
     now.rename(Path::new("/d/a"), Path::new("/d/b")).expect("alive");

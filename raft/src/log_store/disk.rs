@@ -19,10 +19,10 @@ use bulkhead_proto::mutants::{Bug, is_injected};
 /// A segment that is in use.
 #[derive(Debug)]
 pub(super) struct OpenSegment {
-    /// The number of its first frame.
+    /// The sequence number of the segment's first frame, which also names its file.
     pub(super) name: u64,
     pub(super) file: Arc<dyn File>,
-    /// An exclusive upper bound on the indexes of all entries that it has ever held.
+    /// An exclusive upper bound on the indexes of all entries that the segment has ever held.
     pub(super) end: u64,
 }
 
@@ -59,14 +59,14 @@ impl Tail {
 
     /// Returns the segment that is being written.
     pub(super) fn segment(&self) -> &OpenSegment {
-        self.segments.back().expect("a segment was begun")
+        self.segments.back().expect("the log has a segment")
     }
 
     /// Advances past a record's frame, which has `bytes` bytes and is followed by `next`. Returns the frame's
     /// location.
     pub(super) fn advance(&mut self, record: &LogRecord, bytes: usize, next: FramePosition) -> FrameRef {
         self.state = state_after(record);
-        let segment = self.segments.back_mut().expect("a segment was begun");
+        let segment = self.segments.back_mut().expect("the log has a segment");
         let first = record.entries.first().and_then(|entry| entry.id);
         let cut = index_after_entry(record.previous);
         let at = FrameRef {
@@ -127,8 +127,8 @@ impl Disk {
     /// still use the previous key. Returns the new segment's name.
     pub(super) fn begin_rekeyed_segment(&mut self) -> Result<u64, WriteError> {
         let name = self.tail.next.number;
-        let begun = self.spares.discard().and_then(|()| write_header(&self.store));
-        begun.map_err(|error| self.write_error(name, error))?;
+        let started = self.spares.discard().and_then(|()| write_header(&self.store));
+        started.map_err(|error| self.write_error(name, error))?;
         self.rotate()?;
         self.put(&self.tail.state.clone())?;
         Ok(name)
@@ -152,7 +152,8 @@ impl Disk {
         Ok(at)
     }
 
-    /// Writes, flushes and marks a frame. Returns its length and the next frame's position.
+    /// Writes and flushes a frame, and updates the acknowledgment marker. Returns the frame's length and the
+    /// next frame's position.
     fn put_frame(&self, record: &LogRecord) -> io::Result<(usize, FramePosition)> {
         let store = &self.store;
         let position = self.tail.next;

@@ -76,7 +76,7 @@ pub(super) fn write_header(store: &Store) -> io::Result<()> {
     replace_file(&*store.fs, &store.directory.join(STORE), &content)
 }
 
-/// Returns whether the directory holds a store. Fails if that store is not this one.
+/// Returns whether the directory holds a store. Fails if its header does not match `store`.
 pub(super) fn check_header(store: &Store) -> Result<bool, OpenError> {
     let file = store.directory.join(STORE);
     let content = match read_file(&*store.fs, &file, 4096) {
@@ -137,9 +137,10 @@ impl AckMarker {
         })?;
         let sequence = u64::from_le_bytes(bytes[4..12].try_into().expect("eight bytes"));
         let store = store.sealing.store;
-        match bytes[..] == Self::encode(&store, sequence) {
-            true => Ok((Self { file, store }, sequence)),
-            false => Err(corrupt()),
+        if bytes[..] == Self::encode(&store, sequence) {
+            Ok((Self { file, store }, sequence))
+        } else {
+            Err(corrupt())
         }
     }
 
@@ -194,7 +195,7 @@ impl SpareSegments {
         }
         let name = format!("{SPARE}{number:016x}");
         if let Err(error) = preallocate(&self.store, &name) {
-            let _ = self.store.unlink(&name); // any remains are removed at the next start
+            let _ = self.store.unlink(&name); // the next start removes any leftover file
             return Err(error);
         }
         self.sync_directory()?;
@@ -244,7 +245,7 @@ impl SpareSegments {
         }
         self.sync_directory()?;
         if spare.is_some() {
-            *lock(&self.ready) = spare; // only now: a rename that is not durable yet must not be followed by another
+            *lock(&self.ready) = spare; // set last: the rename must be durable before the spare is renamed again
         }
         Ok(())
     }

@@ -31,7 +31,7 @@ use crate::store_config::Store;
 use bulkhead_proto::mutants::{Bug, is_injected};
 
 /// Maximum size of a segment, which is either of normal size or a single frame.
-const SEGMENT_BYTES_MAX: u64 = 64 << 20;
+const MAX_SEGMENT_BYTES: u64 = 64 << 20;
 
 /// Opens the store in a directory, or creates it if there is none.
 pub(super) fn open(store: &Store) -> Result<(Disk, LogView), OpenError> {
@@ -150,9 +150,9 @@ fn create(store: &Store) -> io::Result<()> {
 fn read_segment(fs: &dyn FileSystem, path: &Path) -> Result<(Box<dyn File>, Vec<u8>), OpenError> {
     let file = fs.open(path, OpenMode::Write).map_err(OpenError::io(path))?;
     let bytes = file.len().map_err(OpenError::io(path))?;
-    if bytes > SEGMENT_BYTES_MAX {
+    if bytes > MAX_SEGMENT_BYTES {
         let what = "the segment is too large";
-        return Err(OpenError::corrupt(path, SEGMENT_BYTES_MAX, what));
+        return Err(OpenError::corrupt(path, MAX_SEGMENT_BYTES, what));
     }
     let mut content = vec![0; usize::try_from(bytes).unwrap_or(0)];
     file.read_exact_at(&mut content, 0).map_err(OpenError::io(path))?;
@@ -210,8 +210,8 @@ impl<'a> LogScanner<'a> {
 
     /// Reads one segment. Returns `false` if it is not part of the log.
     fn read(&mut self, segment: u64, file: Box<dyn File>, bytes: &[u8]) -> bool {
-        let begun = Frame::read(StorePart::Log, bytes).map_err(StopReason::from);
-        if let Err(stop) = begun.and_then(|frame| self.begin(segment, &frame)) {
+        let started = Frame::read(StorePart::Log, bytes).map_err(StopReason::from);
+        if let Err(stop) = started.and_then(|frame| self.begin(segment, &frame)) {
             if segment == self.tail.next.number || self.tail.segments.is_empty() {
                 self.stop = (segment, 0, stop);
             }
@@ -246,9 +246,10 @@ impl<'a> LogScanner<'a> {
             };
             self.tail.next = first.position;
         }
-        match first.position == self.tail.next {
-            true => Ok(()),
-            false => Err(StopReason::Chain),
+        if first.position == self.tail.next {
+            Ok(())
+        } else {
+            Err(StopReason::Chain)
         }
     }
 
@@ -272,9 +273,9 @@ impl<'a> LogScanner<'a> {
         Ok(LogRecord::decode(&**content).map_err(MalformedError::from)?)
     }
 
-    /// Checks that the data after the log's end can be discarded. `behind` holds the last segment and the
+    /// Checks that the data after the log's end can be discarded. `trailing_segments` holds the last segment and the
     /// stale ones after it.
-    fn check(&self, acknowledged: u64, behind: &[Vec<u8>]) -> Result<(), OpenError> {
+    fn check(&self, acknowledged: u64, trailing_segments: &[Vec<u8>]) -> Result<(), OpenError> {
         let corrupt = |(segment, offset, stop): StopPoint| {
             let path = self.store.directory.join(segment_name(segment));
             Err(OpenError::corrupt(&path, offset, stop.to_string()))
@@ -292,7 +293,7 @@ impl<'a> LogScanner<'a> {
         );
         if acknowledged >= self.tail.next.number
             || whole
-            || self.has_later_frame(behind)
+            || self.has_later_frame(trailing_segments)
             || (torn && is_injected(Bug::TreatsTornWriteAsCorruption))
         {
             return corrupt(self.stop);
@@ -301,13 +302,13 @@ impl<'a> LogScanner<'a> {
     }
 
     /// Returns whether a valid frame that is not older than the log's end exists anywhere after it.
-    fn has_later_frame(&self, behind: &[Vec<u8>]) -> bool {
+    fn has_later_frame(&self, trailing_segments: &[Vec<u8>]) -> bool {
         let is_later = |bytes: &[u8]| {
             let frame = Frame::read(StorePart::Log, bytes).ok();
             let frame = frame.filter(|frame| frame.position.number >= self.tail.next.number);
             frame.is_some_and(|frame| self.store.sealing.open(&frame).is_ok())
         };
-        behind.iter().enumerate().any(|(number, bytes)| {
+        trailing_segments.iter().enumerate().any(|(number, bytes)| {
             let from = if number == 0 { self.tail.offset } else { 0 };
             let from = usize::try_from(from).unwrap_or(usize::MAX);
             (from..bytes.len())

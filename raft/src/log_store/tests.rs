@@ -71,7 +71,7 @@ pub(super) fn open_with(fs: &SimFileSystem, sealing: FrameCipher) -> Result<LogS
 }
 
 pub(super) fn open(fs: &SimFileSystem) -> LogStore {
-    open_with(fs, sealing()).expect("a store that opens")
+    open_with(fs, sealing()).expect("the store opens")
 }
 
 pub(super) fn entry(term: u64, index: u64, bytes: usize) -> Entry {
@@ -121,14 +121,14 @@ async fn missing_store_is_not_recreated() {
         store.log.must_exist = true;
         store.create()
     };
-    let missing = again().expect_err("nothing is there");
+    let missing = again().expect_err("the store does not exist");
     assert!(matches!(missing, OpenError::Missing { .. }), "{missing}");
     drop(open(&fs));
     again().expect("it is there");
     for name in names(&fs) {
         fs.unlink(&directory().join(name)).expect("removed");
     }
-    let missing = again().expect_err("it was wiped");
+    let missing = again().expect_err("the store was wiped");
     assert!(matches!(missing, OpenError::Missing { .. }), "{missing}");
     assert!(names(&fs).is_empty(), "no new store is created");
 }
@@ -165,8 +165,8 @@ async fn flushed_data_survives_power_loss() {
 async fn commit_index_beyond_log_is_rejected() {
     let mut store = open(&SimFileSystem::new());
     for (index, last) in [(0, None), (1, Some(0)), (u64::MAX, Some(1))] {
-        let refused = store.save_committed(Some(log_id(1, index))).await;
-        assert!(refused.is_err(), "entry {index} of a log up to {last:?}");
+        let rejected = store.save_committed(Some(log_id(1, index))).await;
+        assert!(rejected.is_err(), "entry {index} of a log up to {last:?}");
         let next = last.map_or(0, |last| last + 1);
         append(&mut store, vec![entry(1, next, 10)])
             .await
@@ -192,7 +192,7 @@ async fn recycled_segments_do_not_expose_old_frames() {
     }
     append(&mut store, vec![entry(1, 201, 100)])
         .await
-        .expect("carries the last purge");
+        .expect("the append persists the last purge");
     drop(store);
     let mut store = open(&fs);
     let found: Vec<u64> = read_all(&mut store)
@@ -226,17 +226,17 @@ async fn locked_or_foreign_store_is_rejected() {
         },
     ];
     for other in others {
-        let refused = open_with(&fs, other).expect_err("not ours");
-        assert!(matches!(refused, OpenError::Foreign { .. }), "{refused}");
+        let rejected = open_with(&fs, other).expect_err("the store is foreign");
+        assert!(matches!(rejected, OpenError::Foreign { .. }), "{rejected}");
     }
     let keys = Arc::new(DataKeys::new(&[9; 32], None));
-    let refused = open_with(&fs, FrameCipher { keys, ..sealing() }).expect_err("another key");
-    assert!(matches!(refused, OpenError::Key { .. }), "{refused}");
+    let rejected = open_with(&fs, FrameCipher { keys, ..sealing() }).expect_err("another key");
+    assert!(matches!(rejected, OpenError::Key { .. }), "{rejected}");
     open(&fs);
 }
 
 #[tokio::test]
-async fn missing_spare_is_tolerated() {
+async fn missing_spare_segment_is_tolerated() {
     let fs = SimFileSystem::new();
     fs.create_directory(&directory()).expect("a directory");
     let mut store = open(&fs);

@@ -70,9 +70,9 @@ pub(super) fn index_after(last: Option<LogId>) -> u64 {
 #[derive(Debug, Default)]
 pub(super) struct LogView {
     pub(super) now: Checkpoint,
-    /// Frames that hold the live entries before `cache`, and more; ascending.
+    /// The frames on disk, in ascending order. They cover at least the live entries before `cache`.
     frames: VecDeque<FrameRef>,
-    /// The newest entries, up to the last one. All that is not on disk yet is here.
+    /// The newest entries, up to the last one. Includes every entry that is not on disk yet.
     cache: VecDeque<Entry>,
     pub(super) cache_bytes: usize,
 }

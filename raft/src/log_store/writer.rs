@@ -55,9 +55,10 @@ pub(super) struct Queue {
 impl Queue {
     pub(super) fn truncate_after(&mut self, last: Option<LogId>) -> io::Result<()> {
         self.view.truncate_after(last)?;
-        let kept = match is_injected(Bug::TruncatesOneTooFew) {
-            true => last.map(|last| LogId::new(*last.committed_leader_id(), last.index + 1)),
-            false => last,
+        let kept = if is_injected(Bug::TruncatesOneTooFew) {
+            last.map(|last| LogId::new(*last.committed_leader_id(), last.index + 1))
+        } else {
+            last
         };
         if index_after(self.written) > index_after(kept) && !is_injected(Bug::ForgetsTruncation) {
             self.written = kept;
@@ -83,9 +84,10 @@ impl Queue {
     }
 
     pub(super) fn purge(&mut self, upto: LogId) {
-        let upto = match is_injected(Bug::PurgesAboveSnapshot) {
-            true => self.view.now.last.unwrap_or(upto),
-            false => upto,
+        let upto = if is_injected(Bug::PurgesAboveSnapshot) {
+            self.view.now.last.unwrap_or(upto)
+        } else {
+            upto
         };
         self.changed = true;
         self.view.purge(upto);
@@ -97,9 +99,10 @@ impl Queue {
     /// Registers a callback that fires once the current contents of the log are durable.
     pub(super) fn wait(&mut self, flushed: IOFlushed<TypeConfig>) {
         self.changed = true;
-        match is_injected(Bug::AcknowledgesBeforeFlush) {
-            true => flushed.io_completed(Ok(())),
-            false => self.waiting.push_back((index_after(self.view.now.last), flushed)),
+        if is_injected(Bug::AcknowledgesBeforeFlush) {
+            flushed.io_completed(Ok(()));
+        } else {
+            self.waiting.push_back((index_after(self.view.now.last), flushed));
         }
     }
 
@@ -122,9 +125,10 @@ impl Queue {
         self.written = last;
         self.changed = index_after(last) < index_after(now.last);
         // The committed entry must exist after a restart, but this frame may not hold all pending entries.
-        let committed = match self.changed {
-            true => now.committed.min(last),
-            false => now.committed,
+        let committed = if self.changed {
+            now.committed.min(last)
+        } else {
+            now.committed
         };
         let record = LogRecord {
             vote: now.vote.as_ref().and_then(from_vote),
@@ -198,8 +202,8 @@ impl LogStore {
     /// Fails if a write fails. The store then rejects all further writes.
     pub(crate) fn start_new_segment(&self) -> io::Result<u64> {
         drop(self.shared().queue()?);
-        let begun = lock(&self.shared().disk).begin_rekeyed_segment();
-        begun.map_err(|error| {
+        let started = lock(&self.shared().disk).begin_rekeyed_segment();
+        started.map_err(|error| {
             let waiting = lock(&self.shared().queue).fail(&error);
             notify_flushed(waiting, || Err(error.io()));
             error.io()
@@ -258,11 +262,12 @@ impl LogStore {
                 let newest = queue.view.cached(from, budget.0);
                 let newest = newest.take_while(|entry| entry.log_id.index < to);
                 entries.extend(newest.cloned());
-                return match entries.iter().any(|entry| entry.log_id.index == from) {
-                    true => Ok(entries),
-                    false => Err(corruption_error(format_args!(
+                return if entries.iter().any(|entry| entry.log_id.index == from) {
+                    Ok(entries)
+                } else {
+                    Err(corruption_error(format_args!(
                         "entry {from} is neither in memory nor on disk"
-                    ))),
+                    )))
                 };
             };
             drop(queue);

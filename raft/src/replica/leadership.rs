@@ -44,13 +44,13 @@ struct LeadershipInputs {
     quorum: bool,
 }
 
-fn compute_leadership(facts: LeadershipInputs) -> Leadership {
-    let applied = facts.applied_term == Some(facts.term) || is_injected(Bug::LeadsBeforeApplied);
-    let leading = facts.is_leader && facts.quorum && applied;
+fn compute_leadership(inputs: LeadershipInputs) -> Leadership {
+    let applied = inputs.applied_term == Some(inputs.term) || is_injected(Bug::LeadsBeforeApplied);
+    let leading = inputs.is_leader && inputs.quorum && applied;
     Leadership {
-        term: facts.term,
-        leader: facts.leader,
-        leading: leading.then_some(facts.term),
+        term: inputs.term,
+        leader: inputs.leader,
+        leading: leading.then_some(inputs.term),
     }
 }
 
@@ -166,12 +166,12 @@ mod tests {
                 None,
             ),
         ];
-        for (facts, leading) in table {
-            let decided = compute_leadership(facts);
+        for (inputs, leading) in table {
+            let decided = compute_leadership(inputs);
             assert_eq!(
                 (decided.leading, decided.term, decided.leader),
                 (leading, 3, Some(1)),
-                "{facts:?}"
+                "{inputs:?}"
             );
         }
     }

@@ -15,7 +15,10 @@ async fn drain_proposals_waits_for_pending_proposals() {
         tokio::time::sleep(Duration::from_millis(300)).boxed()
     }));
     let replica = start(&slow).await;
-    replica.initialize(me()).await.expect("a cluster of one");
+    replica
+        .initialize(me())
+        .await
+        .expect("a single-member cluster initializes");
     wait_until_leading(&replica).await;
     assert!(
         replica.drain_proposals(Duration::ZERO).await,
@@ -42,7 +45,10 @@ async fn large_entries_trigger_snapshot_and_purge_by_size() {
     };
     let store = store(&SimFileSystem::new(), "/raft", 1, 1);
     let replica = start_with(&store, timing).await.expect("the replica starts");
-    replica.initialize(me()).await.expect("a cluster of one");
+    replica
+        .initialize(me())
+        .await
+        .expect("a single-member cluster initializes");
     wait_until_leading(&replica).await;
     for n in 0..=u8::MAX {
         replica.propose(secret(n)).await.expect("committed");

@@ -66,9 +66,12 @@ impl Gate {
     /// Runs a future, and every task that Raft spawns from it, behind this gate.
     pub async fn hold<F: Future>(self, future: F) -> F::Output {
         let mut future = pin!(GATE.scope(self.clone(), future));
-        poll_fn(|context| match self.admits(context) {
-            true => future.as_mut().poll(context),
-            false => Poll::Pending,
+        poll_fn(|context| {
+            if self.admits(context) {
+                future.as_mut().poll(context)
+            } else {
+                Poll::Pending
+            }
         })
         .await
     }

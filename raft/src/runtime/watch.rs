@@ -14,7 +14,7 @@ use tokio::sync::{Notify, watch};
 #[derive(Debug)]
 pub struct OrderedWatch;
 
-/// Wakes all waiters when dropped. Must be declared after the sender, so that the sender is dropped first.
+/// A guard that wakes all waiters when dropped. Declare it after the sender, so that the sender drops first.
 #[derive(Clone, Debug, Default)]
 struct WakeOnDrop(Arc<Notify>);
 
@@ -202,7 +202,7 @@ mod tests {
             assert_eq!(*order.lock().expect("the lock is not poisoned"), expected);
             drop(sender);
             for task in waiting {
-                task.await.expect("it does not panic");
+                task.await.expect("the task does not panic");
             }
         }
     }

@@ -117,7 +117,7 @@ fn save_is_atomic_under_crashes_and_failures() {
 }
 
 #[test]
-fn bit_flips_and_truncation_are_detected() {
+fn flipped_bit_or_truncation_in_snapshot_is_detected() {
     let fs = disk();
     store_on(&fs)
         .save_snapshot(&meta(3), &state(3))

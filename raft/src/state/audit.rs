@@ -123,7 +123,9 @@ impl AuditLog {
     fn evict(&mut self, oldest: &AuditRecord) {
         self.anchor = Head {
             sequence: oldest.sequence,
-            hash: oldest.hash[..].try_into().expect("append and follow set it"),
+            hash: oldest.hash[..]
+                .try_into()
+                .expect("a retained record has a complete hash"),
         };
         if let Some(request) = request_key(oldest)
             && self.requests.get(&request) == Some(&oldest.sequence)

@@ -19,7 +19,7 @@ pub struct Event {
     pub at: i64,
     /// The principal that requested the change.
     pub actor: Arc<str>,
-    /// The change itself.
+    /// The write or deletion of the object.
     pub change: ObjectChange,
 }
 
@@ -64,8 +64,8 @@ pub(super) struct RecentChanges {
     floor: u64,
 }
 
-/// Twice the changes of the largest transaction. Readers normally follow the state within milliseconds; one
-/// that falls further behind does a full diff.
+/// Number of changed keys to retain: twice those of the largest transaction. Readers normally follow the state
+/// within milliseconds; one that falls further behind does a full diff.
 const MAX_RECENT_CHANGES: usize = 2 * limits::MAX_CHANGES;
 
 impl RecentChanges {

@@ -22,14 +22,14 @@ pub(super) fn meta(object: &Object) -> Option<&Meta> {
     object.object.as_ref()?.meta()
 }
 
-pub(super) fn mentions(object: &Object) -> Vec<Reference<'_>> {
+pub(super) fn all_references(object: &Object) -> Vec<Reference<'_>> {
     object.object.as_ref().map_or_else(Vec::new, Any::references)
 }
 
 /// Returns the keys of the objects that `object` refers to.
 pub(super) fn references(object: &Object) -> Vec<Key> {
-    let mentions = mentions(object).into_iter();
-    mentions
+    let all_references = all_references(object).into_iter();
+    all_references
         .filter_map(|reference| Key::parse(reference.kind, reference.id))
         .collect()
 }
@@ -38,7 +38,7 @@ pub(super) fn references(object: &Object) -> Vec<Key> {
 pub(super) fn needs(object: &Object, target: Key) -> bool {
     let of_target =
         |reference: &Reference<'_>| reference.kind == target.kind() && reference.id == target.id();
-    mentions(object)
+    all_references(object)
         .iter()
         .any(|reference| reference.needed && of_target(reference))
 }

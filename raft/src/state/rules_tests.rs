@@ -62,12 +62,12 @@ struct ApplyOptions {
 }
 
 /// Applies a transaction at the next index in term 5, and returns the rejection code, if any.
-fn apply(state: &mut State, given: ApplyOptions, steps: Vec<Step>) -> Option<RejectionCode> {
+fn apply(state: &mut State, options: ApplyOptions, steps: Vec<Step>) -> Option<RejectionCode> {
     let transaction = Transaction {
         feature_version: 1,
-        at: given.at,
-        term: given.term,
-        preconditions: given
+        at: options.at,
+        term: options.term,
+        preconditions: options
             .preconditions
             .into_iter()
             .map(|condition| Precondition {
@@ -124,11 +124,11 @@ fn failed_or_malformed_precondition_rejects_transaction() {
     for (preconditions, expected) in table {
         let mut state = State::default();
         apply_ok(&mut state, vec![Step::Create(manager(1, false))]);
-        let given = ApplyOptions {
+        let options = ApplyOptions {
             preconditions: preconditions.clone(),
             ..Default::default()
         };
-        let rejection = apply(&mut state, given, vec![Step::Create(manager(9, false))]);
+        let rejection = apply(&mut state, options, vec![Step::Create(manager(9, false))]);
         assert_eq!(rejection, expected, "{preconditions:?}");
         let created = state.get(Key::new(Kind::Node, [9; 16])).is_some();
         assert_eq!(created, expected.is_none(), "{preconditions:?}");
@@ -144,13 +144,13 @@ fn transaction_from_another_term_is_rejected() {
         (4, Some(RejectionCode::Term)),
         (6, Some(RejectionCode::Term)),
     ] {
-        let given = ApplyOptions {
+        let options = ApplyOptions {
             term,
             ..Default::default()
         };
         let rejection = apply(
             &mut State::default(),
-            given,
+            options,
             vec![Step::Create(manager(1, false))],
         );
         assert_eq!(rejection, expected, "term {term}");
@@ -372,8 +372,8 @@ fn join_token_with_approval_rejects_unapproved_nodes() {
         ..ApplyOptions::default()
     };
     let mut state = join_token(|token| token.approve = true);
-    let mut check = |given, steps, want, what: &str| {
-        assert_eq!(apply(&mut state, given, steps), want, "{what}");
+    let mut check = |options, steps, want, what: &str| {
+        assert_eq!(apply(&mut state, options, steps), want, "{what}");
     };
     let join_token = Some(RejectionCode::JoinToken);
     check(
@@ -621,7 +621,7 @@ fn retry_is_recognized_after_leader_updates_cluster() {
         let applied = state.apply(index, 5, &transaction.encode_to_vec());
         assert_eq!(applied.expect("a known level").outcome.rejection, None);
         let Some(Any::Cluster(cluster)) = &state.list(Kind::Cluster).next().expect("made").object else {
-            unreachable!("the key says cluster")
+            unreachable!("a cluster key maps to a cluster")
         };
         (cluster.reseal, cluster.requests.clone())
     };
@@ -645,17 +645,17 @@ fn retry_is_recognized_after_leader_updates_cluster() {
 #[test]
 fn manager_with_new_store_gets_new_member_id() {
     let mut state = State::default();
-    let given = ApplyOptions::default;
+    let options = ApplyOptions::default;
     let create = |object| Step::Create(object);
     assert_eq!(
-        apply(&mut state, given(), vec![create(cluster(vec![epoch(1, &[2])]))]),
+        apply(&mut state, options(), vec![create(cluster(vec![epoch(1, &[2])]))]),
         None
     );
-    assert_eq!(apply(&mut state, given(), vec![create(manager(2, true))]), None);
+    assert_eq!(apply(&mut state, options(), vec![create(manager(2, true))]), None);
     assert_eq!(
         apply(
             &mut state,
-            given(),
+            options(),
             vec![create(node(3, Role::Worker, &[], false))]
         ),
         None
@@ -679,17 +679,17 @@ fn manager_with_new_store_gets_new_member_id() {
 
     // Only a manager can change its store, and the new store must not claim a decrypted epoch.
     let proved = vec![with_store(&state, 2, 7, 1)];
-    assert_eq!(apply(&mut state, given(), proved), Some(RejectionCode::Invalid));
+    assert_eq!(apply(&mut state, options(), proved), Some(RejectionCode::Invalid));
     let worker = vec![with_store(&state, 3, 7, 0)];
-    assert_eq!(apply(&mut state, given(), worker), Some(RejectionCode::Invalid));
+    assert_eq!(apply(&mut state, options(), worker), Some(RejectionCode::Invalid));
     assert_eq!(record(&state, 2).member_id, before);
 
     let lost = vec![with_store(&state, 2, 7, 0)];
-    assert_eq!(apply(&mut state, given(), lost), None);
+    assert_eq!(apply(&mut state, options(), lost), None);
     let after = record(&state, 2).member_id;
     assert!(after > before && after == state.index());
     // The member id stays the same as long as the store does.
     let proves = vec![with_store(&state, 2, 7, 1)];
-    assert_eq!(apply(&mut state, given(), proves), None);
+    assert_eq!(apply(&mut state, options(), proves), None);
     assert_eq!(record(&state, 2).member_id, after);
 }

@@ -118,7 +118,7 @@ fn apply(state: &mut State, request: u8, steps: Vec<Step>) -> Option<RejectionCo
 fn state_of(state: &State, n: u8) -> TaskState {
     match &state.get(Key::new(Kind::Task, [n; 16])).expect("created").object {
         Some(Any::Task(task)) => task.status.as_ref().expect("has one").state(),
-        _ => unreachable!("the key says task"),
+        _ => unreachable!("a task key maps to a task"),
     }
 }
 
@@ -498,9 +498,9 @@ proptest! {
             prop_assert_eq!(one.digest(), other.digest());
         }
         let mut parts = chunks(&one);
-        let mut decoder = Decoder::new(&parts.next().expect("a header")).expect("its own header");
+        let mut decoder = Decoder::new(&parts.next().expect("a header")).expect("the encoded header decodes");
         for part in parts {
-            decoder.push(&part).expect("its own record");
+            decoder.push(&part).expect("the encoded chunk decodes");
         }
         let restored = decoder.finish().expect("whole");
         prop_assert_eq!(restored.index(), one.index());
@@ -513,7 +513,7 @@ proptest! {
     /// The diff against every older state is correct, both from the recent changes and from a full
     /// comparison.
     #[test]
-    fn since_returns_exactly_the_changed_objects(
+    fn state_diff_returns_exactly_the_changed_objects(
         log in prop::collection::vec((0..20u8, prop::collection::vec(any_step(), 0..4)), 0..20),
     ) {
         let mut states = vec![State::default()];
@@ -541,7 +541,7 @@ proptest! {
     }
 
     #[test]
-    fn arbitrary_bytes_never_panic(bytes in prop::collection::vec(any::<u8>(), 0..200)) {
+    fn state_never_panics_on_arbitrary_bytes(bytes in prop::collection::vec(any::<u8>(), 0..200)) {
         let _applied_or_fatal = State::default().apply(1, 1, &bytes);
     }
 }
@@ -560,7 +560,7 @@ fn manager_gets_fresh_member_id_regardless_of_request() {
     let member = |state: &State, n: u8| match &state.get(Key::new(Kind::Node, [n; 16])).expect("there").object
     {
         Some(Any::Node(node)) => node.member_id,
-        _ => unreachable!("the key says node"),
+        _ => unreachable!("a node key maps to a node"),
     };
     let mut state = State::default();
     state.skip(1);

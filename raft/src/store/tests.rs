@@ -134,7 +134,10 @@ async fn purged_log_without_snapshot_is_data_loss() {
     replica.initialize(me()).await.expect("it runs");
     wait_until_leading(&replica).await;
     write(&replica, 1).await;
-    replica.reseal().await.expect("a snapshot, and no log before it");
+    replica
+        .reseal()
+        .await
+        .expect("a snapshot exists and the log before it is purged");
     replica.shutdown().await;
     drop(replica);
     read(&store).await;
@@ -205,7 +208,7 @@ async fn store_with_exhausted_terms_recovers_in_next_epoch() {
     let mut log = LogStore::open(&old).expect("the log is released");
     log.save_vote(&Vote::new(u64::MAX, 2))
         .await
-        .expect("it is stored");
+        .expect("the vote is stored");
     drop(log);
 
     let contents = read(&old).await;

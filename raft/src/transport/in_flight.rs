@@ -148,22 +148,23 @@ impl InFlight {
         response: AppendResponse,
     ) -> Result<Option<AppendResponse>, InvalidMessageError> {
         let mut state = self.state();
-        let asked = state
+        let oldest_append = state
             .pending
             .pop_front()
             .ok_or(InvalidMessageError::Contradiction)?;
         let fits = match &response {
-            Ok(matching) => *matching == asked.last,
+            Ok(matching) => *matching == oldest_append.last,
             Err(StreamAppendError::Conflict(previous)) => {
-                let had = self.acknowledged.has(self.member, asked.vote, *previous);
-                Some(*previous) == asked.previous && !had
+                let had = self.acknowledged.has(self.member, oldest_append.vote, *previous);
+                Some(*previous) == oldest_append.previous && !had
             }
             Err(StreamAppendError::HigherVote(vote)) => {
                 bounds.check_term(vote.leader_id().term)?;
-                let vote = votes::sanitize_vote(&asked.vote, self.member, *vote);
-                return match vote > asked.vote || is_injected(Bug::AcceptsAnyAppendResponse) {
-                    true => Ok(Some(Err(StreamAppendError::HigherVote(vote)))),
-                    false => Err(InvalidMessageError::ConflictingLeader),
+                let vote = votes::sanitize_vote(&oldest_append.vote, self.member, *vote);
+                return if vote > oldest_append.vote || is_injected(Bug::AcceptsAnyAppendResponse) {
+                    Ok(Some(Err(StreamAppendError::HigherVote(vote))))
+                } else {
+                    Err(InvalidMessageError::ConflictingLeader)
                 };
             }
         };
@@ -171,7 +172,7 @@ impl InFlight {
             return Err(InvalidMessageError::Contradiction);
         }
         if let Ok(matching) = &response {
-            self.acknowledged.add(self.member, asked.vote, *matching);
+            self.acknowledged.add(self.member, oldest_append.vote, *matching);
             state.delivering = state.pending.front().is_none_or(|next| next.last > *matching);
             return Ok(state.delivering.then_some(response));
         }
@@ -249,7 +250,7 @@ mod tests {
     }
 
     #[test]
-    fn conflict_is_always_delivered() {
+    fn conflict_response_is_never_withheld() {
         let in_flight = sent(&[(3, 5), (5, 5)]);
         let conflict = Err(StreamAppendError::Conflict(id(3)));
         assert_eq!(respond(&in_flight, conflict.clone()), Ok(Some(conflict)));
@@ -258,14 +259,14 @@ mod tests {
     #[test]
     fn response_must_match_request_and_cannot_name_a_leader() {
         let same = |response: AppendResponse| (response.clone(), Ok(Some(response)));
-        let refused = |response: AppendResponse| (response, Err(InvalidMessageError::Contradiction));
+        let rejected = |response: AppendResponse| (response, Err(InvalidMessageError::Contradiction));
         let higher = |vote| Err(StreamAppendError::HigherVote(vote));
         for (response, expected) in [
             same(Ok(Some(id(5)))),
-            refused(Ok(Some(id(6)))),
-            refused(Ok(Some(id(u64::MAX)))),
-            refused(Ok(None)),
-            refused(Err(StreamAppendError::Conflict(id(2)))),
+            rejected(Ok(Some(id(6)))),
+            rejected(Ok(Some(id(u64::MAX)))),
+            rejected(Ok(None)),
+            rejected(Err(StreamAppendError::Conflict(id(2)))),
             (
                 higher(Vote::new(0, 2)),
                 Err(InvalidMessageError::ConflictingLeader),

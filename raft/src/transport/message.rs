@@ -29,7 +29,7 @@ pub(super) fn to_append(wire: AppendEntries) -> Result<AppendEntriesRequest<Type
     })
 }
 
-pub(super) fn from_appended(result: &AppendResult) -> AppendEntriesResult {
+pub(super) fn from_append_result(result: &AppendResult) -> AppendEntriesResult {
     let mut wire = AppendEntriesResult::default();
     match result {
         Ok(matched) => wire.matched = matched.map(from_id),
@@ -39,7 +39,7 @@ pub(super) fn from_appended(result: &AppendResult) -> AppendEntriesResult {
     wire
 }
 
-pub(super) fn to_appended(wire: AppendEntriesResult) -> Result<AppendResult, MalformedError> {
+pub(super) fn to_append_result(wire: AppendEntriesResult) -> Result<AppendResult, MalformedError> {
     match (wire.matched, wire.conflict, wire.higher) {
         (matched, None, None) => Ok(Ok(matched.map(to_id))),
         (None, Some(id), None) => Ok(Err(StreamAppendError::Conflict(to_id(id)))),
@@ -100,7 +100,7 @@ mod tests {
     use crate::{StoredMembership, Vote, log_id};
 
     #[test]
-    fn all_messages_round_trip() {
+    fn raft_messages_round_trip_through_protobuf() {
         for previous in [None, Some(log_id(2, 6))] {
             let request = AppendEntriesRequest {
                 vote: Vote::new_committed(3, 1),
@@ -121,7 +121,7 @@ mod tests {
             Err(StreamAppendError::HigherVote(Vote::new(4, 2))),
         ];
         for result in appended {
-            assert_eq!(to_appended(from_appended(&result)), Ok(result));
+            assert_eq!(to_append_result(from_append_result(&result)), Ok(result));
         }
         let mut vote = VoteRequest::new(Vote::new(4, 2), Some(log_id(3, 9)));
         vote.leadership_transfer = true;

@@ -48,15 +48,15 @@ pub trait Dial: Send + Sync + 'static {
     fn channel(&self, id: u64, member: &Member) -> Result<Channel, DialError>;
 }
 
-/// Delivers an RPC to a member's [`super::RaftService`] and returns the responses. Implemented by gRPC over
-/// the channels of a [`Dial`], and by the simulated network.
+/// A transport that delivers an RPC to a member's [`super::RaftService`] and returns the responses.
+/// Implemented by gRPC over the channels of a [`Dial`], and by the simulated network.
 pub trait RaftTransport: Send + Sync + 'static {
     /// Calls a method of the `Raft` service. Most methods are unary.
     fn call(&self, to: u64, member: &Member, method: Method, requests: Requests) -> PendingCall;
 
     /// Called when a member's response is rejected, so that a simulation can check that the rejection was
     /// justified.
-    fn on_rejected(&self, _from: u64, _refused: InvalidMessageError) {}
+    fn on_rejected(&self, _from: u64, _error: InvalidMessageError) {}
 }
 
 /// The request stream of an RPC.
@@ -100,11 +100,11 @@ impl std::fmt::Debug for Network {
 }
 
 impl Network {
-    /// Creates a network that sends over `carrier` as the member in `binding`.
-    pub fn new(carrier: impl RaftTransport, binding: Binding, witness: RollbackDetector) -> Self {
+    /// Creates a network that sends over `transport` as the member in `binding`.
+    pub fn new(transport: impl RaftTransport, binding: Binding, detector: RollbackDetector) -> Self {
         Self {
-            transport: Arc::new(carrier),
-            local: LocalPeer::new(binding, witness),
+            transport: Arc::new(transport),
+            local: LocalPeer::new(binding, detector),
             acknowledged: AcknowledgedEntries::default(),
         }
     }
@@ -136,13 +136,13 @@ type RaftVoteResponse = VoteResponse<TypeConfig>;
 
 impl Peer {
     async fn call(&self, method: Method, requests: Requests) -> RpcResult<Messages> {
-        let carrier = &self.network.transport;
-        let calling = carrier.call(self.target, &self.member, method, requests);
+        let transport = &self.network.transport;
+        let calling = transport.call(self.target, &self.member, method, requests);
         calling.await.map_err(to_rpc_error)
     }
 
     /// Makes a call that has a single response.
-    async fn call_for_ballot(&self, method: Method, requests: Requests) -> RpcResult<VoteMessage> {
+    async fn call_for_vote_message(&self, method: Method, requests: Requests) -> RpcResult<VoteMessage> {
         let mut responses = self.call(method, requests).await?;
         let response = responses.try_next().await.map_err(to_rpc_error)?;
         // Drain the stream, because the call's status comes last.
@@ -161,9 +161,9 @@ impl Peer {
 
     /// Converts a failed validation of the member's response into an RPC error, and reports it.
     fn require_valid<T>(&self, checked: Result<T, InvalidMessageError>) -> RpcResult<T> {
-        checked.map_err(|refused| {
-            self.network.transport.on_rejected(self.target, refused);
-            Unreachable::new(&self.network.local.log_throttle.warn_once(self.target, refused)).into()
+        checked.map_err(|rejected| {
+            self.network.transport.on_rejected(self.target, rejected);
+            Unreachable::new(&self.network.local.log_throttle.warn_once(self.target, rejected)).into()
         })
     }
 
@@ -188,7 +188,7 @@ impl Peer {
             _ => RPCTypes::Vote,
         };
         let request = stream::iter([self.network.local.encode_message(self.target, &request)]);
-        let response = timeout(limit, self.call_for_ballot(method, request.boxed())).await;
+        let response = timeout(limit, self.call_for_vote_message(method, request.boxed())).await;
         response.map_err(|_| self.timeout_error(action, limit))?
     }
 
@@ -222,7 +222,7 @@ impl Peer {
     ) -> RpcResult<Option<AppendResult>> {
         in_flight.on_response_polled();
         while let Some(response) = self.unless_overdue(in_flight, responses.next()).await? {
-            let result = message::to_appended(self.decode_response(response.map_err(to_rpc_error)?)?);
+            let result = message::to_append_result(self.decode_response(response.map_err(to_rpc_error)?)?);
             let result = result.map_err(|error| NetworkError::new(&error))?;
             // A response is withheld if a later one supersedes it.
             if let Some(delivered) = self.require_valid(in_flight.on_response(&Bounds::now(), result))? {
@@ -245,7 +245,7 @@ fn to_rpc_error(status: Status) -> RPCError<TypeConfig> {
 impl RaftNetworkV2<TypeConfig> for Peer {
     type SnapshotData = State;
 
-    /// Never called: openraft uses `stream_append`.
+    /// Always fails. openraft never calls this method, because it uses `stream_append`.
     async fn append_entries(
         &mut self,
         _request: AppendEntriesRequest<TypeConfig>,
@@ -254,7 +254,7 @@ impl RaftNetworkV2<TypeConfig> for Peer {
         Err(Unreachable::from_string("only streaming appends are supported").into())
     }
 
-    /// Pipelined: each request is sent without waiting for earlier responses.
+    /// Streams appends to the member. Each request is sent without waiting for earlier responses.
     fn stream_append<'s, S>(
         &'s mut self,
         input: S,
@@ -321,7 +321,7 @@ impl RaftNetworkV2<TypeConfig> for Peer {
                 voice.wrap_payload(target, payload.into())
             });
         let messages = stream::iter(messages).boxed();
-        let mut sending = pin!(self.call_for_ballot(Method::RaftInstallSnapshot, messages));
+        let mut sending = pin!(self.call_for_vote_message(Method::RaftInstallSnapshot, messages));
         let mut cancel = pin!(cancel);
         let mut deadline = pin!(sleep(option.hard_ttl()));
         loop {

@@ -83,8 +83,8 @@ impl WatermarkKey {
     }
 }
 
-/// Tracks the watermarks of all members to detect a rollback of this member's store. Clones share the same
-/// state.
+/// A detector for rollbacks of this member's store. It tracks each member's watermark (its latest durable vote
+/// and log entry). Clones share the same state.
 #[derive(Debug, Clone, Default)]
 pub struct RollbackDetector(Arc<Inner>);
 
@@ -127,7 +127,7 @@ impl LocalWatermark {
                 now.last_tag = key.sign_last_entry(&now);
             }
         }
-        raise(&mut self.highest, &now);
+        merge_watermark(&mut self.highest, &now);
         self.highest
     }
 
@@ -164,7 +164,7 @@ impl WatermarkTable {
             member: mark.member,
             ..Watermark::default()
         });
-        self.changed |= raise(known, mark);
+        self.changed |= merge_watermark(known, mark);
     }
 
     /// Returns the watermark that each member reported for its own store.
@@ -175,7 +175,7 @@ impl WatermarkTable {
 
 /// Merges `mark` into `known`, taking each part that is later, or equal and tagged. Returns whether `known`
 /// changed.
-fn raise(known: &mut Watermark, mark: &Watermark) -> bool {
+fn merge_watermark(known: &mut Watermark, mark: &Watermark) -> bool {
     let before = *known;
     if mark.vote_term > known.vote_term || (mark.vote_term == known.vote_term && mark.vote_tag != 0) {
         (known.vote_term, known.vote_tag) = (mark.vote_term, mark.vote_tag);

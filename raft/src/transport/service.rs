@@ -15,7 +15,7 @@ use tokio::time::timeout;
 use tonic::{Extensions, Request, Response, Status, Streaming};
 
 use super::bounds::{Bounds, InvalidMessageError};
-use super::message::{from_appended, from_vote_response, to_append, to_transfer, to_vote_request};
+use super::message::{from_append_result, from_vote_response, to_append, to_transfer, to_vote_request};
 use super::{
     Binding, CHUNK_TIMEOUT, LocalPeer, MAX_SNAPSHOT_BYTES, Messages, PendingCall, RollbackDetector, votes,
 };
@@ -28,7 +28,7 @@ type Append = AppendEntriesRequest<TypeConfig>;
 type MessageResult = Result<RaftMessage, Status>;
 type Reply<T> = Result<Response<T>, Status>;
 
-/// Maps the identity from the TLS handshake to a Raft member.
+/// A mapping from the identity in the TLS handshake to a Raft member.
 pub trait BindPeer: Send + Sync + 'static {
     /// Returns whether the client authenticated as `member`, with the current key of a listed manager.
     fn is_authenticated_as(&self, extensions: &Extensions, member: u64) -> bool;
@@ -52,10 +52,10 @@ impl std::fmt::Debug for RaftService {
 
 impl RaftService {
     /// Creates the service for the Raft instance of a replica.
-    pub fn new(raft: &Raft, binding: Binding, peers: Arc<dyn BindPeer>, witness: RollbackDetector) -> Self {
+    pub fn new(raft: &Raft, binding: Binding, peers: Arc<dyn BindPeer>, detector: RollbackDetector) -> Self {
         Self {
             raft: raft.clone(),
-            local: LocalPeer::new(binding, witness),
+            local: LocalPeer::new(binding, detector),
             peers,
             installing: Arc::new(Semaphore::new(1)),
         }
@@ -78,7 +78,7 @@ impl RaftService {
                 _ => {
                     let message = next(&mut messages, "timed out waiting for the request").await?;
                     service
-                        .handle_ballot(method, &caller, message.unwrap_or_default())
+                        .handle_vote_message(method, &caller, message.unwrap_or_default())
                         .await?
                 }
             };
@@ -100,17 +100,17 @@ impl RaftService {
                 "a removed manager must rejoin with a join token and an empty data directory",
             ));
         }
-        let heard = self.local.rollback_detector.check_watermarks(message);
-        heard.map_err(|found| Status::failed_precondition(found.to_string()))
+        let verified = self.local.rollback_detector.check_watermarks(message);
+        verified.map_err(|found| Status::failed_precondition(found.to_string()))
     }
 
     /// Rejects and reports a message that failed validation, even though its sender is authenticated.
     fn require_valid(&self, from: u64, checked: Result<(), InvalidMessageError>) -> Result<(), Status> {
-        checked.map_err(|refused| self.local.log_throttle.warn_once(from, refused).into())
+        checked.map_err(|rejected| self.local.log_throttle.warn_once(from, rejected).into())
     }
 
     /// Handles a vote, pre-vote or leadership transfer request.
-    async fn handle_ballot(
+    async fn handle_vote_message(
         &self,
         method: Method,
         caller: &Extensions,
@@ -143,7 +143,7 @@ impl RaftService {
 
     async fn unary(&self, method: Method, request: Request<RaftMessage>) -> Reply<RaftMessage> {
         let (_, caller, message) = request.into_parts();
-        self.handle_ballot(method, &caller, message)
+        self.handle_vote_message(method, &caller, message)
             .await
             .map(Response::new)
     }
@@ -167,19 +167,19 @@ impl RaftService {
         let first = self.decode_append(&caller, first)?;
         let first_error = Arc::new(OnceLock::new());
         let service = self.clone();
-        let refuse = first_error.clone();
+        let error_slot = first_error.clone();
         let rest = messages.scan((), move |(), message| {
             // A stream error means that the client is gone, so no response is needed.
             let opened = message
                 .ok()
                 .map(|message| service.decode_append(&caller, message));
-            ready(opened.and_then(|opened| opened.map_err(|status| refuse.set(status)).ok()))
+            ready(opened.and_then(|opened| opened.map_err(|status| error_slot.set(status)).ok()))
         });
         let responses = self.raft.stream_append(stream::iter([first]).chain(rest));
         let responses =
-            responses.map_ok(move |result| self.local.encode_message(leader, &from_appended(&result)));
-        let refused = stream::once(async move { first_error.get().cloned().map(Err) }).filter_map(ready);
-        Ok(responses.map_err(stopped).chain(refused).boxed())
+            responses.map_ok(move |result| self.local.encode_message(leader, &from_append_result(&result)));
+        let rejected = stream::once(async move { first_error.get().cloned().map(Err) }).filter_map(ready);
+        Ok(responses.map_err(stopped).chain(rejected).boxed())
     }
 
     async fn handle_snapshot(&self, caller: &Extensions, mut messages: Messages) -> MessageResult {

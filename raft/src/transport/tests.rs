@@ -38,10 +38,10 @@ use crate::{Entry, Member, ReconcileProgress, Replica, ReplicaConfig, Timing, Ty
 
 const CLUSTER: ClusterId = ClusterId::from_bytes([7; 16]);
 
-/// Authentication without certificates: any client may act as any member except 666.
-struct AnyButOne;
+/// A test authenticator without certificates: any client may act as any member except member 666.
+struct TestAuthenticator;
 
-impl BindPeer for AnyButOne {
+impl BindPeer for TestAuthenticator {
     fn is_authenticated_as(&self, _extensions: &Extensions, member: u64) -> bool {
         member != 666
     }
@@ -69,20 +69,21 @@ impl Manager {
         Self::start_with(id, timing, RollbackDetector::default()).await
     }
 
-    async fn start_with(id: u64, timing: Timing, witness: RollbackDetector) -> Self {
+    async fn start_with(id: u64, timing: Timing, detector: RollbackDetector) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
         let address = listener.local_addr().expect("bound").to_string();
         let binding = binding(id);
         let replica = Replica::start(ReplicaConfig {
             store: store(&SimFileSystem::new(), "/raft", 1, id),
-            network: Network::new(PlaintextDialer, binding, witness.clone()),
+            network: Network::new(PlaintextDialer, binding, detector.clone()),
             timing,
             blocking: BlockingExecutor::Threads,
-            rollback_detector: witness.clone(),
+            rollback_detector: detector.clone(),
         })
         .await
         .expect("a new replica starts");
-        let service = RaftService::new(replica.raft(), binding, Arc::new(AnyButOne), witness).into_server();
+        let service =
+            RaftService::new(replica.raft(), binding, Arc::new(TestAuthenticator), detector).into_server();
         let stop = CancellationToken::new();
         let stopped = stop.clone().cancelled_owned();
         let server = tokio::spawn(async move {
@@ -181,10 +182,14 @@ async fn learner_catches_up_by_snapshot_becomes_voter_and_takes_leadership() {
     one.replica
         .initialize(one.member.clone())
         .await
-        .expect("the first time");
+        .expect("the cluster initializes");
     wait_until_leading(&one.replica).await;
     for n in 0..120 {
-        let outcome = one.replica.propose(transaction(n)).await.expect("it leads alone");
+        let outcome = one
+            .replica
+            .propose(transaction(n))
+            .await
+            .expect("the sole voter is the leader");
         assert_eq!(outcome.rejection, None);
         assert!(
             one.replica.index() >= outcome.index,
@@ -202,13 +207,13 @@ async fn learner_catches_up_by_snapshot_becomes_voter_and_takes_leadership() {
     one.replica
         .add_learner(2, two.member.clone())
         .await
-        .expect("it catches up");
+        .expect("the learner catches up");
     let desired = BTreeSet::from([1, 2]);
     while one
         .replica
         .reconcile_voters(&desired)
         .await
-        .expect("both are there")
+        .expect("both members exist")
         == ReconcileProgress::Moved
     {}
     assert_eq!(one.replica.members().voters, desired);
@@ -221,15 +226,15 @@ async fn learner_catches_up_by_snapshot_becomes_voter_and_takes_leadership() {
     );
     let read = one.replica.read_index().await.expect("a quorum responds");
     assert!(read >= last.index);
-    let refused = two.replica.propose(transaction(1_001)).await;
-    assert_eq!(refused, Err(crate::ProposeError::NotLeader { leader: Some(1) }));
+    let rejected = two.replica.propose(transaction(1_001)).await;
+    assert_eq!(rejected, Err(crate::ProposeError::NotLeader { leader: Some(1) }));
 
     one.replica.transfer_leadership(Some(2)).await;
     wait_until_leading(&two.replica).await;
     two.replica
         .propose(transaction(1_002))
         .await
-        .expect("it leads now");
+        .expect("the new leader accepts the request");
     let alone = BTreeSet::from([2]);
     within("removal", async {
         while two.replica.reconcile_voters(&alone).await != Ok(ReconcileProgress::Settled) {}
@@ -240,7 +245,7 @@ async fn learner_catches_up_by_snapshot_becomes_voter_and_takes_leadership() {
     two.replica
         .propose(transaction(1_003))
         .await
-        .expect("alone it is a quorum");
+        .expect("a sole voter is a quorum");
     two.stop().await;
 }
 
@@ -279,7 +284,11 @@ async fn misaddressed_or_spoofed_message_is_rejected() {
             client.vote(message.clone()).await,
             client.pre_vote(message.clone()).await,
         ] {
-            assert_eq!(result.expect_err("refused").code(), code, "{message:?}");
+            assert_eq!(
+                result.expect_err("the message is rejected").code(),
+                code,
+                "{message:?}"
+            );
         }
         let appended = client.append(tokio_stream::once(message.clone())).await;
         assert!(appended.is_err(), "{message:?}");
@@ -291,7 +300,7 @@ async fn misaddressed_or_spoofed_message_is_rejected() {
     let response = client
         .vote(good)
         .await
-        .expect("it is for this member")
+        .expect("the message is addressed to this member")
         .into_inner();
     assert_eq!((response.from, response.to), (1, 2));
     manager.stop().await;
@@ -303,14 +312,14 @@ async fn rolled_back_member_rejects_all_messages_and_reports_it() {
         let (fs, directory) = (SimFileSystem::new(), Path::new("/data"));
         fs.create_directory(directory).expect("the directory is created");
         let key = WatermarkKey::new(&[3; 32], &[5; 16], 1, 1);
-        let witness = RollbackDetector::open(&fs, &directory.join("members"), key).expect("a file");
+        let detector = RollbackDetector::open(&fs, &directory.join("members"), key).expect("a file");
         let durable = DurableWatermark::default();
         durable.set(&log_state_with(5, (5, last_index)));
-        witness.register_store(1, durable);
-        witness
+        detector.register_store(1, durable);
+        detector
     };
-    let witness = store(8);
-    let manager = Manager::start_with(1, timing(), witness.clone()).await;
+    let detector = store(8);
+    let manager = Manager::start_with(1, timing(), detector.clone()).await;
     let channel = PlaintextDialer.channel(1, &manager.member).expect("an address");
     let mut client = raft_client::RaftClient::new(channel);
     let mut message = message_from(2, &from_vote_request(&VoteRequest::new(Vote::new(9, 2), None)));
@@ -320,12 +329,12 @@ async fn rolled_back_member_rejects_all_messages_and_reports_it() {
             .held
     };
     message.known = known(9).into_iter().collect();
-    let refused = client
+    let rejected = client
         .vote(message.clone())
         .await
-        .expect_err("it had entry 9 before");
-    assert_eq!(refused.code(), Code::FailedPrecondition);
-    let found = within("rollback detection", witness.rolled_back()).await;
+        .expect_err("the member had entry 9 before the rollback");
+    assert_eq!(rejected.code(), Code::FailedPrecondition);
+    let found = within("rollback detection", detector.rolled_back()).await;
     assert!(found.to_string().contains("entry 9 of term 5"), "{found}");
     // The state is permanent: messages without a newer watermark are rejected too.
     message.known = known(8).into_iter().collect();
@@ -353,12 +362,15 @@ async fn every_append_in_stream_is_authenticated() {
     let mut responses = client
         .append(tokio_stream::iter([good.clone(), other, good]))
         .await
-        .expect("the first is good")
+        .expect("the first append is valid")
         .into_inner();
     let first = within("an answer", responses.message()).await;
     assert_eq!(first.expect("answered").map(|response| response.to), Some(2));
-    let second = within("a refusal", responses.message()).await;
-    assert_eq!(second.expect_err("refused").code(), Code::PermissionDenied);
+    let second = within("a rejection", responses.message()).await;
+    assert_eq!(
+        second.expect_err("the message is rejected").code(),
+        Code::PermissionDenied
+    );
     manager.stop().await;
 }
 
@@ -388,7 +400,7 @@ async fn implausible_term_or_index_is_rejected_and_not_stored() {
         };
         let snapshot = message_from(2, &from_head(Some(&Vote::new_committed(term, 2)), &head));
         let transfer = TransferLeaderRequest::new(Vote::new_committed(term, 2), 1, last);
-        let refused = [
+        let rejected = [
             client.vote(vote.clone()).await.map(drop),
             client.pre_vote(vote).await.map(drop),
             client.append(tokio_stream::once(append)).await.map(drop),
@@ -401,9 +413,9 @@ async fn implausible_term_or_index_is_rejected_and_not_stored() {
                 .await
                 .map(drop),
         ];
-        for refused in refused {
+        for rejected in rejected {
             assert_eq!(
-                refused.expect_err("refused").code(),
+                rejected.expect_err("the message is rejected").code(),
                 Code::OutOfRange,
                 "{term} {last:?}"
             );
@@ -436,19 +448,19 @@ async fn append_with_gap_is_rejected_and_replica_keeps_running() {
         let mut responses = client
             .append(tokio_stream::iter([append(&[0]), append(broken)]))
             .await
-            .expect("the first is good")
+            .expect("the first append is valid")
             .into_inner();
         let first = within("an answer", responses.message()).await;
         assert!(first.expect("answered").is_some());
-        let second = within("a refusal", responses.message()).await;
+        let second = within("a rejection", responses.message()).await;
         assert_eq!(
-            second.expect_err("refused").code(),
+            second.expect_err("the message is rejected").code(),
             Code::FailedPrecondition,
             "{broken:?}"
         );
         let only = client.append(tokio_stream::iter([append(broken)])).await;
         assert_eq!(
-            only.expect_err("refused").code(),
+            only.expect_err("the message is rejected").code(),
             Code::FailedPrecondition,
             "{broken:?}"
         );
@@ -463,7 +475,7 @@ async fn start_single_member(fs: &SimFileSystem) -> Replica {
     store.log.segment_bytes = 1 << 20; // avoids starting a segment while the disk is full, which would stop the replica
     let replica = start_with(&store, timing()).await;
     let replica = replica.expect("a new replica starts");
-    replica.initialize(me()).await.expect("the first time");
+    replica.initialize(me()).await.expect("the cluster initializes");
     replica
 }
 
@@ -491,8 +503,8 @@ async fn full_disk_rejects_proposals_until_space_is_freed() {
     })
     .await;
     let too_large = vec![0; bulkhead_proto::limits::MAX_TRANSACTION_BYTES + 1];
-    let refused = replica.propose(too_large.into()).await;
-    assert!(matches!(refused, Err(crate::ProposeError::TooLarge { .. })));
+    let rejected = replica.propose(too_large.into()).await;
+    assert!(matches!(rejected, Err(crate::ProposeError::TooLarge { .. })));
     replica.shutdown().await;
     assert_eq!(replica.stopped().await, crate::FatalError::Stopped);
     assert_eq!(
@@ -509,8 +521,8 @@ async fn entry_with_newer_feature_version_stops_replica() {
         feature_version: 99,
         ..Default::default()
     };
-    let refused = replica.propose(newer.encode_to_vec().into()).await;
-    assert!(refused.is_err(), "{refused:?}");
+    let rejected = replica.propose(newer.encode_to_vec().into()).await;
+    assert!(rejected.is_err(), "{rejected:?}");
     let fatal = within("stopping", replica.stopped()).await;
     assert!(
         matches!(&fatal, crate::FatalError::Store(why) if why.contains("feature version 99")),
@@ -544,6 +556,6 @@ async fn unreachable_peer_is_dialed_only_after_polling_requests() {
     assert!(matches!(sent.map(drop), Err(RPCError::Unreachable(_))));
     assert!(
         polled.load(Ordering::Relaxed),
-        "it failed before anything was to be sent"
+        "the stream failed before a request was polled"
     );
 }

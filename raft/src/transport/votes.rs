@@ -7,12 +7,13 @@ use bulkhead_proto::mutants::{Bug, is_injected};
 
 /// Returns the request to pass to a voter. It is unchanged unless a mutant is active.
 pub(super) fn adjust_request(request: VoteRequest<TypeConfig>) -> VoteRequest<TypeConfig> {
-    match is_injected(Bug::VotesForStaleLog) {
-        true => VoteRequest {
+    if is_injected(Bug::VotesForStaleLog) {
+        VoteRequest {
             last_log_id: Some(log_id(u64::MAX, u64::MAX)),
             ..request
-        },
-        false => request,
+        }
+    } else {
+        request
     }
 }
 
@@ -23,9 +24,10 @@ pub(super) fn adjust_request(request: VoteRequest<TypeConfig>) -> VoteRequest<Ty
 /// otherwise it would follow the named member, which may never have been a candidate.
 pub(super) fn sanitize_vote(sent: &Vote, by: u64, vote: Vote) -> Vote {
     let term = vote.leader_id().term;
-    match term > sent.leader_id().term && !is_injected(Bug::AcceptsAnyLeader) {
-        true => Vote::new(term, by),
-        false => vote,
+    if term > sent.leader_id().term && !is_injected(Bug::AcceptsAnyLeader) {
+        Vote::new(term, by)
+    } else {
+        vote
     }
 }
 
@@ -35,15 +37,16 @@ pub(super) fn adjust_response(
     by: u64,
     response: VoteResponse<TypeConfig>,
 ) -> VoteResponse<TypeConfig> {
-    match is_injected(Bug::CountsDeniedVotes) {
-        true => VoteResponse {
+    if is_injected(Bug::CountsDeniedVotes) {
+        VoteResponse {
             vote: sent,
             vote_granted: true,
             ..response
-        },
-        false => VoteResponse {
+        }
+    } else {
+        VoteResponse {
             vote: sanitize_vote(&sent, by, response.vote),
             ..response
-        },
+        }
     }
 }

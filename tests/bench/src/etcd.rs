@@ -124,18 +124,18 @@ pub(crate) fn find(named: Option<&Path>) -> anyhow::Result<PathBuf> {
             let path = std::env::var("PATH").unwrap_or_default();
             std::env::split_paths(&path)
                 .map(|directory| directory.join("etcd"))
-                .find(|program| program.is_file())
+                .find(|binary| binary.is_file())
         }
     };
     found.context("etcd is not installed; install it with `apt-get install etcd-server`")
 }
 
 impl Etcd {
-    /// Starts the members on the first three addresses of `subnet`, with their data in `below`.
-    pub(crate) async fn start(program: &Path, below: &Path, subnet: &str) -> anyhow::Result<Self> {
+    /// Starts the members on the first three addresses of `subnet`, with their data in `parent_dir`.
+    pub(crate) async fn start(binary: &Path, parent_dir: &Path, subnet: &str) -> anyhow::Result<Self> {
         let directory = tempfile::Builder::new()
             .prefix("bulkhead-bench-etcd.")
-            .tempdir_in(below)?;
+            .tempdir_in(parent_dir)?;
         let names: Vec<(String, String)> = (1..=3)
             .map(|number| (format!("e{number}"), format!("{subnet}.{number}")))
             .collect();
@@ -152,7 +152,7 @@ impl Etcd {
         for (name, ip) in &names {
             let directory = etcd._directory.path();
             let log = fs::File::create(directory.join(format!("{name}.log")))?;
-            let member = Command::new(program)
+            let member = Command::new(binary)
                 .args(["--name", name, "--data-dir"])
                 .arg(directory.join(name))
                 .args(["--listen-client-urls", &format!("http://{ip}:2379")])
@@ -171,7 +171,7 @@ impl Etcd {
                 .stdout(log.try_clone()?)
                 .stderr(log)
                 .spawn()
-                .with_context(|| format!("could not start {}", program.display()))?;
+                .with_context(|| format!("could not start {}", binary.display()))?;
             etcd.members.push(member);
         }
         let mut probe = Client::new(&etcd.addresses[0], b"x".to_vec())?;

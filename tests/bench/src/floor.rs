@@ -18,7 +18,7 @@ use tokio_rustls::{TlsAcceptor, TlsConnector};
 
 const REQUEST_BYTES: usize = 1_024;
 const RESPONSE_BYTES: usize = 64;
-/// One block, which is what a 1 KiB write occupies on disk.
+/// The size of each disk write: one block, which is what a 1 KiB write occupies.
 const WRITE_BYTES: usize = 4_096;
 const FILE_BYTES: usize = 4 << 20;
 const NAME: &str = "floor.invalid";

@@ -47,7 +47,7 @@ impl Round {
 
 /// The delay before retrying a request that failed with a transient error.
 const RETRY_DELAY: Duration = Duration::from_millis(5);
-/// The round fails if a request is still failing after this time.
+/// The time limit for retrying one request, after which the round fails.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Runs one round over established connections. Transient errors are retried and counted. Any other error
@@ -104,7 +104,7 @@ mod tests {
 
     use super::*;
 
-    /// Fails the n-th request, counted from 0, with the given status code.
+    /// A sender that fails the n-th request, counted from 0, with the given status code.
     #[derive(Clone)]
     struct FailingSender(Arc<AtomicUsize>, usize, Code);
 

@@ -92,9 +92,9 @@ fn start(arguments: Arguments) -> anyhow::Result<bool> {
 
 /// Runs the benchmarks. Returns whether all of them completed.
 async fn run(arguments: Arguments) -> anyhow::Result<bool> {
-    let own_dir = || {
-        let own = std::env::current_exe().context("could not find the path of this executable")?;
-        Ok::<_, anyhow::Error>(own.parent().map(PathBuf::from).unwrap_or_default())
+    let executable_dir = || {
+        let executable = std::env::current_exe().context("could not find the path of this executable")?;
+        Ok::<_, anyhow::Error>(executable.parent().map(PathBuf::from).unwrap_or_default())
     };
     let mut parts = arguments.only;
     if parts.is_empty() {
@@ -103,7 +103,7 @@ async fn run(arguments: Arguments) -> anyhow::Result<bool> {
     parts.sort_unstable();
     parts.dedup();
     let mut bench = Bench::new(parts::Options {
-        programs: arguments.bin.map_or_else(own_dir, Ok)?,
+        bin_dir: arguments.bin.map_or_else(executable_dir, Ok)?,
         directory: arguments.directory.unwrap_or_else(std::env::temp_dir),
         subnet: arguments.subnet,
         etcd: arguments.etcd,

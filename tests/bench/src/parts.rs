@@ -105,7 +105,7 @@ async fn fleet(
 /// The command-line options.
 #[derive(Debug)]
 pub(crate) struct Options {
-    pub(crate) programs: PathBuf,
+    pub(crate) bin_dir: PathBuf,
     pub(crate) directory: PathBuf,
     pub(crate) subnet: String,
     pub(crate) etcd: Option<PathBuf>,
@@ -180,9 +180,9 @@ impl Bench {
         self.cluster = None;
     }
 
-    fn place(&self) -> TestClusterConfig {
+    fn cluster_config(&self) -> TestClusterConfig {
         TestClusterConfig {
-            bin_dir: self.options.programs.clone(),
+            bin_dir: self.options.bin_dir.clone(),
             parent_dir: self.options.directory.clone(),
             prefix: "bulkhead-bench.",
             network: Network::Loopback(self.options.subnet.clone()),
@@ -198,7 +198,7 @@ impl Bench {
     /// Returns the current cluster, or starts one with three managers and two workers.
     async fn cluster(&mut self) -> anyhow::Result<&mut TestCluster> {
         if self.cluster.is_none() {
-            self.cluster = Some(TestCluster::up(&self.place(), 3, 2).await?.0);
+            self.cluster = Some(TestCluster::up(&self.cluster_config(), 3, 2).await?.0);
         }
         self.cluster
             .as_mut()

@@ -1,11 +1,11 @@
-//! The table, as text and as JSON.
+//! The table of benchmark results, as text and as JSON.
 
 use serde::Serialize;
 
 use crate::samples::Summary;
 use crate::system::Machine;
 
-/// One line of the table.
+/// One row of the results table.
 #[derive(Debug, Clone, Default, Serialize)]
 pub(crate) struct Row {
     /// The name of the measurement.
@@ -15,7 +15,7 @@ pub(crate) struct Row {
     pub(crate) n: String,
     /// CPU time, with its unit.
     pub(crate) cpu: String,
-    /// etcd in the same run.
+    /// etcd's result in the same run.
     pub(crate) etcd: String,
     /// SwarmKit's result from an earlier measurement.
     pub(crate) swarmkit: &'static str,
@@ -188,7 +188,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn units_are_formatted() {
+    fn values_are_formatted_with_their_unit() {
         for (value, unit, shown) in [
             (1234567.0, Unit::PerSecond, "1,234,567/s"),
             (999.6, Unit::PerSecond, "1,000/s"),

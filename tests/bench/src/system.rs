@@ -152,7 +152,7 @@ pub(crate) fn peak_memory(pid: u32) -> anyhow::Result<u64> {
     Ok(kib.with_context(|| format!("/proc/{pid}/status has no VmHWM"))? * 1024)
 }
 
-/// Measures the CPU usage of processes outside this process tree.
+/// A meter for the CPU usage of processes outside this process tree.
 #[derive(Debug)]
 pub(crate) struct BackgroundLoad {
     since: Instant,
@@ -164,8 +164,8 @@ impl BackgroundLoad {
     pub(crate) fn start() -> Self {
         Self {
             since: Instant::now(),
-            busy: busy(),
-            own: own(),
+            busy: busy_cpu_time(),
+            own: own_cpu_time(),
         }
     }
 
@@ -173,14 +173,14 @@ impl BackgroundLoad {
     pub(crate) fn percent(&self) -> f64 {
         let processors = std::thread::available_parallelism().map_or(1, usize::from);
         let all = self.since.elapsed().as_secs_f64() * processors as f64;
-        let others =
-            busy().saturating_sub(self.busy).as_secs_f64() - own().saturating_sub(self.own).as_secs_f64();
+        let others = busy_cpu_time().saturating_sub(self.busy).as_secs_f64()
+            - own_cpu_time().saturating_sub(self.own).as_secs_f64();
         (others / all * 100.0).clamp(0.0, 100.0)
     }
 }
 
 /// Returns the machine's busy CPU time (`proc_stat(5)`), which excludes idle, iowait and steal time.
-fn busy() -> Duration {
+fn busy_cpu_time() -> Duration {
     let text = fs::read_to_string("/proc/stat").unwrap_or_default();
     let line = text.lines().next().unwrap_or_default();
     let ticks: Vec<u32> = line
@@ -197,7 +197,7 @@ fn busy() -> Duration {
 }
 
 /// Returns the CPU time of this process tree, including exited children.
-fn own() -> Duration {
+fn own_cpu_time() -> Duration {
     tree(std::process::id())
         .into_iter()
         .filter_map(stat)

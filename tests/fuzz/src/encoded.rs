@@ -21,7 +21,7 @@ use bulkhead_proto::{ClusterId, NodeId, Role};
 use bulkhead_raft::state::State;
 use prost::Message;
 
-/// A day of the year 2026, in milliseconds.
+/// A fixed time in 2026, in milliseconds since 1970.
 const NOW_MS: i64 = 1_795_000_000_000;
 const CLUSTER: ClusterId = ClusterId::from_bytes([7; 16]);
 
@@ -42,7 +42,7 @@ fn issued(authority: &Authority, key: &Key) -> Vec<u8> {
 
 pub(crate) fn csr(bytes: &[u8]) {
     if let Ok(key) = request_file::public_key(bytes) {
-        let again = request_file::PublicKey::from_spki(key.spki_der()).expect("it was accepted");
+        let again = request_file::PublicKey::from_spki(key.spki_der()).expect("the input was accepted");
         assert_eq!(again.key_id(), key.key_id());
     }
 }
@@ -53,7 +53,7 @@ pub(crate) fn csrs() -> Vec<Vec<u8>> {
 
 pub(crate) fn certificate(bytes: &[u8]) {
     if let Ok(certificate) = Certificate::from_der(bytes) {
-        assert_eq!(certificate.der(), bytes, "nothing may follow it");
+        assert_eq!(certificate.der(), bytes, "trailing bytes must be rejected");
     }
 }
 
@@ -61,7 +61,8 @@ pub(crate) fn certificates() -> Vec<Vec<u8>> {
     vec![issued(&authority(), &Key::generate().expect("a key"))]
 }
 
-/// The first two bytes give the length of the first root. The remainder is the second root.
+/// Parses a trust bundle. The first two bytes give the length of the first root, and the bytes after that root
+/// are the second root.
 pub(crate) fn bundle(bytes: &[u8]) {
     let Some((length, rest)) = bytes.split_first_chunk() else {
         return;
@@ -141,12 +142,12 @@ pub(crate) fn backups() -> Vec<Vec<u8>> {
     vec![bytes]
 }
 
-/// The first byte selects the request type. The remainder is the message.
+/// Decodes an RPC request. The first byte selects its type. The remainder is the message.
 pub(crate) fn request(bytes: &[u8]) {
     let Some((kind, rest)) = bytes.split_first() else {
         return;
     };
-    let read = READ[usize::from(*kind) % READ.len()];
+    let read = REQUEST_DECODERS[usize::from(*kind) % REQUEST_DECODERS.len()];
     read(rest);
 }
 
@@ -165,7 +166,7 @@ macro_rules! every_request {
 }
 
 /// A decoder for each RPC request type.
-const READ: &[fn(&[u8])] = every_request!(
+const REQUEST_DECODERS: &[fn(&[u8])] = every_request!(
     StandbyHeartbeatRequest CancelRotationRequest ConfirmUnlockKeyRequest CreateBackupRequest CreateImageRequest CreateSecretRequest
     CreateServiceRequest CreateJoinTokenRequest EnrollRequest ExplainRequest FetchBlobRequest ForwardRequest
     GetClusterStatusRequest GetExposureRequest GetLocalStatusRequest GetRootRequest GetRotationRequest GetUnlockKeyRequest

@@ -1,8 +1,8 @@
 //! Fuzz targets for every parser of untrusted input. No input may cause a panic, a hang or unbounded memory
 //! use, and accepted input must survive a round trip.
 //!
-//! `make fuzz` runs them with coverage guidance. `tests/twins.rs` runs them with random and mutated input in
-//! every test run.
+//! `make fuzz` runs them with coverage guidance. `tests/random_input.rs` runs them with random and mutated
+//! input in every test run.
 
 mod encoded;
 mod text;
@@ -77,7 +77,7 @@ fn log_frames() -> Vec<Vec<u8>> {
     vec![[header, vec![5; 3 + 16]].concat()]
 }
 
-/// The first byte is the length of the header.
+/// Decodes a state snapshot. The first byte is the length of the header.
 fn snapshot(bytes: &[u8]) {
     let Some((length, rest)) = bytes.split_first() else {
         return;

@@ -29,7 +29,10 @@ pub(crate) fn join_token(bytes: &[u8]) {
         return;
     };
     // The token must round-trip, regardless of surrounding whitespace and case.
-    let again = join_token.to_text().parse::<JoinToken>().expect("its own text");
+    let again = join_token
+        .to_text()
+        .parse::<JoinToken>()
+        .expect("the formatted value parses");
     assert_eq!(again.secret().hash(), join_token.secret().hash());
 }
 
@@ -40,7 +43,10 @@ pub(crate) fn join_tokens() -> Vec<Vec<u8>> {
 
 pub(crate) fn unlock_key(bytes: &[u8]) {
     if let Some(key) = text(bytes).and_then(|input| input.parse::<UnlockKey>().ok()) {
-        let again = key.to_text().parse::<UnlockKey>().expect("its own text");
+        let again = key
+            .to_text()
+            .parse::<UnlockKey>()
+            .expect("the formatted value parses");
         assert_eq!(
             (again.generation(), again.expose()),
             (key.generation(), key.expose())
@@ -55,7 +61,7 @@ pub(crate) fn unlock_keys() -> Vec<Vec<u8>> {
 
 pub(crate) fn recovery_key(bytes: &[u8]) {
     if let Some(key) = text(bytes).and_then(|input| RecoveryKey::parse(input).ok()) {
-        let again = RecoveryKey::parse(&key.to_text()).expect("its own text");
+        let again = RecoveryKey::parse(&key.to_text()).expect("the formatted value parses");
         assert_eq!(again.expose(), key.expose());
     }
 }
@@ -171,7 +177,7 @@ pub(crate) fn pems() -> Vec<Vec<u8>> {
     ])
 }
 
-/// The input is a manifest, a zero byte, and the config.
+/// Parses an image manifest and its config, which a zero byte separates in the input.
 pub(crate) fn manifest(bytes: &[u8]) {
     let mut parts = bytes.splitn(2, |byte| *byte == 0);
     let manifest = parts.next().unwrap_or_default();
@@ -198,7 +204,7 @@ pub(crate) fn manifests() -> Vec<Vec<u8>> {
 
 pub(crate) fn launcher_request(bytes: &[u8]) {
     if let Ok(request) = serde_json::from_slice::<Envelope>(bytes) {
-        let again = serde_json::to_vec(&request).expect("it was read");
+        let again = serde_json::to_vec(&request).expect("the request was decoded");
         assert_eq!(serde_json::from_slice::<Envelope>(&again).ok(), Some(request));
     }
     let _result = serde_json::from_slice::<FromLauncher>(bytes);

@@ -16,9 +16,10 @@ pub fn dial(name: &str) -> String {
 /// Sends an HTTP request to `NAME:PORT`, `NAME:PORT/PATH` or the path of a Unix socket. Returns the last line
 /// of the response, or the error.
 pub fn call(method: &str, target: &str) -> String {
-    let response = match target.starts_with('/') {
-        true => UnixStream::connect(target).and_then(|stream| send_request(stream, method, "")),
-        false => call_by_name(method, target),
+    let response = if target.starts_with('/') {
+        UnixStream::connect(target).and_then(|stream| send_request(stream, method, ""))
+    } else {
+        call_by_name(method, target)
     };
     match response {
         Ok(response) => response.lines().last().unwrap_or("an empty answer").to_owned(),

@@ -56,12 +56,15 @@ pub fn inspect(descriptors: &[i32]) -> String {
         ("devices", devices()),
         (
             "write",
-            object(WRITES.map(|path| (path, string(&try_write(path))))),
+            object(WRITE_PATHS.map(|path| (path, string(&try_write(path))))),
         ),
-        ("read", object(READS.map(|path| (path, string(&try_read(path)))))),
+        (
+            "read",
+            object(READ_PATHS.map(|path| (path, string(&try_read(path))))),
+        ),
         (
             "connect",
-            object(CONNECTS.map(|address| (address, string(&try_connect(address))))),
+            object(CONNECT_ADDRESSES.map(|address| (address, string(&try_connect(address))))),
         ),
         ("bind_80", string(&result(TcpListener::bind("127.0.0.1:80")))),
         (
@@ -78,7 +81,7 @@ pub fn inspect(descriptors: &[i32]) -> String {
 }
 
 /// Directories to create a file in, and files to open for writing.
-const WRITES: [&str; 17] = [
+const WRITE_PATHS: [&str; 17] = [
     "/",
     "/etc",
     "/bin",
@@ -98,7 +101,7 @@ const WRITES: [&str; 17] = [
     "/dev/null",
 ];
 /// Files that would reveal information about the host.
-const READS: [&str; 14] = [
+const READ_PATHS: [&str; 14] = [
     "/proc/kcore",
     "/proc/cmdline",
     "/proc/keys",
@@ -114,7 +117,7 @@ const READS: [&str; 14] = [
     "/etc/shadow",
     "/proc/1/environ",
 ];
-const CONNECTS: [&str; 3] = ["127.0.0.1:1", "10.0.0.1:80", "169.254.169.254:80"];
+const CONNECT_ADDRESSES: [&str; 3] = ["127.0.0.1:1", "10.0.0.1:80", "169.254.169.254:80"];
 
 fn read(path: &str) -> String {
     fs::read_to_string(path).unwrap_or_default().trim().to_owned()

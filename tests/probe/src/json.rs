@@ -1,6 +1,6 @@
 //! A minimal JSON writer.
 
-/// Encodes a string.
+/// Encodes `text` as a JSON string.
 pub fn string(text: &str) -> String {
     let mut out = String::from("\"");
     for c in text.chars() {

@@ -53,9 +53,10 @@ fn show(directory: &Path) -> io::Result<()> {
     names.sort_by_key(|entry| entry.file_name());
     for entry in names {
         let facts = entry.metadata()?;
-        let content = match facts.is_file() {
-            true => fs::read_to_string(entry.path())?.replace('\n', " "),
-            false => String::new(),
+        let content = if facts.is_file() {
+            fs::read_to_string(entry.path())?.replace('\n', " ")
+        } else {
+            String::new()
         };
         let name = entry.file_name();
         println!(

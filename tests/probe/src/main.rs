@@ -63,7 +63,7 @@ fn main() {
         Some("exit") => std::process::exit(i32::try_from(number(2, 0)).unwrap_or(1)),
         Some("crash") => {
             // PID 1 of a namespace ignores signals that it sends itself, but not CPU faults.
-            // SAFETY: it is not safe; that is the point.
+            // SAFETY: none. The invalid access is deliberate, to crash the process.
             unsafe { std::ptr::null_mut::<u8>().write_volatile(1) }
         }
         Some("keep") => keep::keep(Path::new(&text(2)), &text(3)),

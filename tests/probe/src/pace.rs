@@ -13,7 +13,7 @@ const DISCARD_PORT: u16 = 9;
 /// The port on which each connection gets one byte and then stays open.
 const IDLE_PORT: u16 = 11;
 /// The duration of the throughput test.
-const STREAMING: Duration = Duration::from_secs(2);
+const THROUGHPUT_DURATION: Duration = Duration::from_secs(2);
 
 /// Serves echo on port 7 (RFC 862), discard with a final byte count on port 9 (RFC 863), and idle connections
 /// on port 11.
@@ -26,10 +26,10 @@ fn listen() -> [TcpListener; 3] {
         .map(|port| TcpListener::bind((Ipv4Addr::UNSPECIFIED, port)).expect("the port is free"))
 }
 
-fn serve([echo, discard, stay]: [TcpListener; 3]) {
+fn serve([echo, discard, idle]: [TcpListener; 3]) {
     std::thread::spawn(move || {
         let mut kept = Vec::new();
-        for mut client in stay.incoming().flatten() {
+        for mut client in idle.incoming().flatten() {
             let _ = client.write_all(&PAYLOAD[..1]); // a closed connection is kept like the others
             kept.push(client);
         }
@@ -57,9 +57,9 @@ fn serve([echo, discard, stay]: [TcpListener; 3]) {
 /// trip on a new connection, the same on an open connection, and the throughput in bits per second. For
 /// `localhost`, this process serves itself, which gives the baseline without a proxy.
 pub fn measure(name: &str, count: usize) -> std::io::Result<String> {
-    static HERE: Once = Once::new();
+    static LOCAL_SERVER: Once = Once::new();
     if name == "localhost" {
-        HERE.call_once(|| {
+        LOCAL_SERVER.call_once(|| {
             let listeners = listen();
             std::thread::spawn(move || serve(listeners));
         });
@@ -88,7 +88,7 @@ pub fn measure(name: &str, count: usize) -> std::io::Result<String> {
     }
     let mut bulk = call::connect(name, DISCARD_PORT)?;
     let (part, start) = (vec![7; 1 << 20], Instant::now());
-    while start.elapsed() < STREAMING {
+    while start.elapsed() < THROUGHPUT_DURATION {
         bulk.write_all(&part)?;
     }
     bulk.shutdown(std::net::Shutdown::Write)?;
@@ -102,8 +102,8 @@ pub fn measure(name: &str, count: usize) -> std::io::Result<String> {
 /// Opens `count` more idle connections to a service that runs [`run_server`], and reads one byte on each.
 /// Returns the total number kept open.
 pub fn open_idle_connections(name: &str, count: usize) -> std::io::Result<usize> {
-    static KEPT: Mutex<Vec<TcpStream>> = Mutex::new(Vec::new());
-    let mut kept = KEPT.lock().expect("the lock is not poisoned");
+    static IDLE_CONNECTIONS: Mutex<Vec<TcpStream>> = Mutex::new(Vec::new());
+    let mut kept = IDLE_CONNECTIONS.lock().expect("the lock is not poisoned");
     for _ in 0..count {
         let mut stream = call::connect(name, IDLE_PORT)?;
         stream.read_exact(&mut [0])?;

@@ -5,7 +5,7 @@ use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{Ipv4Addr, TcpListener, TcpStream, UdpSocket};
 use std::time::Duration;
 
-/// Only the request line matters, so the limit is small.
+/// The size limit of a request. It is small because only the request line is used.
 const MAX_REQUEST_BYTES: u64 = 8_192;
 
 /// Serves until the process is terminated.
@@ -71,9 +71,10 @@ fn handle_connection(mut connection: TcpStream, descriptors: &[i32]) -> std::io:
         path if path.starts_with("/pace/") || path.starts_with("/stay/") => {
             let (name, count) = path[6..].split_once('/').unwrap_or((&path[6..], ""));
             let count = count.parse().unwrap_or(100);
-            let result = match path.starts_with("/pace/") {
-                true => pace::measure(name, count),
-                false => pace::open_idle_connections(name, count).map(|kept| kept.to_string()),
+            let result = if path.starts_with("/pace/") {
+                pace::measure(name, count)
+            } else {
+                pace::open_idle_connections(name, count).map(|kept| kept.to_string())
             };
             (
                 "200 OK",

@@ -15,7 +15,8 @@ pub fn hex(message: &[u8]) -> String {
     state.iter().map(|word| format!("{word:08x}")).collect()
 }
 
-/// The fractional parts of the square and cube roots of the first primes, which is how the standard defines them.
+/// Computes the SHA-256 constants as the standard defines them: the fractional parts of the square and cube
+/// roots of the first primes.
 fn constants() -> ([u32; 8], [u32; 64]) {
     let primes: Vec<u128> = (2u128..312).filter(|n| (2..*n).all(|d| n % d != 0)).collect();
     let fraction = |power: u32, prime: u128| {

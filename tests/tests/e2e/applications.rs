@@ -5,13 +5,13 @@ use bulkhead_tests::{TestCluster, eventually, may_run};
 use serde_json::Value;
 
 const VOTE: &str = r#"
-x-program: &program {image: "web:1", deploy: {update_config: {monitor: 100ms}}}
+x-app: &app {image: "web:1", deploy: {update_config: {monitor: 100ms}}}
 services:
-  vote: {<<: *program, ports: ["5000:80"], networks: [frontend], depends_on: [redis]}
-  result: {<<: *program, ports: ["5001:80"], networks: [backend], depends_on: [db]}
-  worker: {<<: *program, ports: ["5002:80"], networks: [frontend, backend], depends_on: [db, redis]}
-  redis: {<<: *program, networks: [frontend]}
-  db: {<<: *program, networks: [backend], volumes: ["db-data:/var/lib/postgresql/data"]}
+  vote: {<<: *app, ports: ["5000:80"], networks: [frontend], depends_on: [redis]}
+  result: {<<: *app, ports: ["5001:80"], networks: [backend], depends_on: [db]}
+  worker: {<<: *app, ports: ["5002:80"], networks: [frontend, backend], depends_on: [db, redis]}
+  redis: {<<: *app, networks: [frontend]}
+  db: {<<: *app, networks: [backend], volumes: ["db-data:/var/lib/postgresql/data"]}
 networks: {frontend: {}, backend: {}}
 volumes: {db-data: {}}
 "#;
@@ -27,7 +27,7 @@ services:
   status: {environment: ["PASSWORD=canary-7a11"]}
 "#;
 
-/// Has the service at a published port connect to `target`, and returns the result.
+/// Makes the service at a published port send a request to `target`, and returns the result.
 fn fetch_via(cluster: &TestCluster, port: u16, target: &str) -> String {
     let response = cluster.get("worker-1", port, &format!("/call/{target}"));
     response.unwrap_or_else(|error| error).trim().to_owned()

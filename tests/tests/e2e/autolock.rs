@@ -117,7 +117,7 @@ fn locked_managers_wait_for_their_key_and_catch_up() {
             .contains("epoch 2, opened by 3 of 3 managers")
     );
     for manager in managers {
-        let keys = open(&cluster, manager, Some(&second)).expect("the newest key opens it");
+        let keys = open(&cluster, manager, Some(&second)).expect("the newest key decrypts the key file");
         let part = keys.manager.as_ref().expect("a manager's");
         assert!(
             part.former_data_key.is_none(),
@@ -172,8 +172,8 @@ fn disk_holds_no_plaintext_after_crash_at_any_time() {
         cluster.ok("dev kill manager-1");
         // A key may be in use once it has been printed, but never before.
         unlock_keys.extend(changes.finish().iter().filter_map(|line| line.parse().ok()));
-        scan(&cluster, &unlock_keys, kill);
-        let with = locked_with(&cluster, "manager-1").expect("it stays locked");
+        assert_disk_has_no_plaintext(&cluster, &unlock_keys, kill);
+        let with = locked_with(&cluster, "manager-1").expect("the key file stays locked");
         let key = unlock_keys.iter().rev().find(|key| key.generation() == with);
         let key = key.expect("only keys that an operator has seen are used").clone();
         cluster.ok("dev start manager-1");
@@ -185,7 +185,7 @@ fn disk_holds_no_plaintext_after_crash_at_any_time() {
 }
 
 /// Asserts that the manager's disk contains none of its own keys, no unlock key and no canary.
-fn scan(cluster: &TestCluster, unlock_keys: &[UnlockKey], kill: u32) {
+fn assert_disk_has_no_plaintext(cluster: &TestCluster, unlock_keys: &[UnlockKey], kill: u32) {
     let mut secrets: Vec<Vec<u8>> = vec![CANARY.to_vec()];
     for key in unlock_keys {
         secrets.push(key.expose().to_vec());

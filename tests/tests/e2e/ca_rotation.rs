@@ -71,12 +71,12 @@ fn root_rotates_under_load_and_offline_nodes_rejoin() {
     // Only the offline worker still has a long-lived certificate.
     let nodes = cluster.ok("node ls");
     assert_eq!(nodes.matches("in 47h").count(), 5, "{nodes}");
-    presents_the_new_root_only(&cluster, &after);
+    wait_until_only_new_root_is_presented(&cluster, &after);
 
     // The offline worker misses a second rotation.
     cluster.ok("cluster ca rotate");
     let after = issuer(&cluster);
-    presents_the_new_root_only(&cluster, &after);
+    wait_until_only_new_root_is_presented(&cluster, &after);
 
     // Both an idle operator and the offline worker regain access.
     assert!(cluster.ok("--context idle node ls").contains("worker-1"));
@@ -113,7 +113,7 @@ fn cert_expiry_is_configurable(cluster: &TestCluster) {
 }
 
 /// Waits until OpenSSL sees each manager present only a certificate from `root`.
-fn presents_the_new_root_only(cluster: &TestCluster, root: &str) {
+fn wait_until_only_new_root_is_presented(cluster: &TestCluster, root: &str) {
     for node in managers(cluster) {
         eventually(&format!("{node} presents a certificate of the new root"), || {
             let (leaf, intermediate) = presented(cluster, &node, "h2");
@@ -333,28 +333,28 @@ pub(crate) const VALID_ROOT: RootParams = RootParams {
 };
 
 /// Writes NAME.pem and NAME-key.pem.
-pub(crate) fn make_root(cluster: &TestCluster, name: &str, recipe: RootParams) {
+pub(crate) fn make_root(cluster: &TestCluster, name: &str, params: RootParams) {
     let cluster_id = text(&cluster.json("cluster status"), "cluster_id");
-    let subject = format!("/O={}/CN=our {name}", recipe.organisation.unwrap_or(&cluster_id));
+    let subject = format!("/O={}/CN=our {name}", params.organisation.unwrap_or(&cluster_id));
     let path = |name: &str| format!("{}/{name}.pem", cluster.directory().display());
     let (root, key) = (path(name), path(&format!("{name}-key")));
     openssl(&[
         "req",
         "-x509",
         "-newkey",
-        recipe.key,
+        params.key,
         "-pkeyopt",
-        recipe.kind,
-        recipe.digest,
+        params.kind,
+        params.digest,
         "-nodes",
         "-days",
-        recipe.days,
+        params.days,
         "-subj",
         &subject,
         "-addext",
-        recipe.basic,
+        params.basic,
         "-addext",
-        recipe.usage,
+        params.usage,
         "-keyout",
         &key,
         "-out",
@@ -369,7 +369,7 @@ fn invalid_roots_are_rejected(cluster: &TestCluster) {
             "cluster ca rotate --ca-cert {name}.pem --ca-key {key}.pem"
         ))
     };
-    let refused = |name: &str, expected: &str| {
+    let assert_rejected = |name: &str, expected: &str| {
         rotate(name, &format!("{name}-key"))
             .assert_error(1, "BH-E0092")
             .assert_contains(expected);
@@ -441,9 +441,9 @@ fn invalid_roots_are_rejected(cluster: &TestCluster) {
             "O=<cluster id>",
         ),
     ];
-    for (name, recipe, expected) in bad {
-        make_root(cluster, name, recipe);
-        refused(name, expected);
+    for (name, params, expected) in bad {
+        make_root(cluster, name, params);
+        assert_rejected(name, expected);
     }
     make_root(cluster, "good", VALID_ROOT);
     make_root(cluster, "another", VALID_ROOT);

@@ -10,7 +10,7 @@ const PORT: u16 = 8080;
 
 #[test]
 #[ignore = "takes minutes: make test-rotation"]
-fn ten_rotations_under_load_fail_no_call_and_restart_no_task() {
+fn ten_rotations_under_load_fail_no_request_and_restart_no_task() {
     assert!(may_run(), "this test requires root");
     let cluster = TestCluster::up(3, 2);
     cluster.pack("web:1");
@@ -24,10 +24,12 @@ fn ten_rotations_under_load_fail_no_call_and_restart_no_task() {
         let over = StopOnDrop(&load.over);
         for node in ["worker-1", "worker-2"] {
             let (cluster, load) = (&cluster, &load);
-            scope.spawn(move || load.until_over(&load.requests, || cluster.get(node, PORT, "/").map(drop)));
+            scope.spawn(move || {
+                load.repeat_until_stopped(&load.requests, || cluster.get(node, PORT, "/").map(drop))
+            });
         }
         scope.spawn(|| {
-            load.until_over(&load.commands, || {
+            load.repeat_until_stopped(&load.commands, || {
                 let stored = cluster.run_with_input(
                     &format!("secret create s{} -", load.commands.load(Relaxed)),
                     b"value",
@@ -61,8 +63,10 @@ fn rotate(cluster: &TestCluster, turn: usize) {
     let before = issuer(cluster);
     // The command fails until the previously killed manager is back with a certificate from the current root.
     eventually("a rotation begins", || {
-        let begun = cluster.run("cluster ca rotate -d");
-        (begun.code == 0).then_some(()).ok_or_else(|| begun.describe())
+        let started = cluster.run("cluster ca rotate -d");
+        (started.code == 0)
+            .then_some(())
+            .ok_or_else(|| started.describe())
     });
     let wanted = ["bundle", "issue"][turn % 2];
     // A phase may finish between polls, in which case the leader is killed in a later phase.
@@ -97,7 +101,7 @@ struct Load {
 
 impl Load {
     /// Runs `call` repeatedly, without retries, until the load is stopped.
-    fn until_over(&self, count: &AtomicU64, call: impl Fn() -> Result<(), String>) {
+    fn repeat_until_stopped(&self, count: &AtomicU64, call: impl Fn() -> Result<(), String>) {
         while !self.over.load(Relaxed) {
             if let Err(why) = call() {
                 eprintln!("failed: {why}");
@@ -108,7 +112,7 @@ impl Load {
     }
 }
 
-/// Stops the load when dropped, so that a failed assertion does not leave the test waiting for its threads.
+/// A guard that stops the load when dropped, so that a failed test does not wait for its threads forever.
 struct StopOnDrop<'a>(&'a AtomicBool);
 
 impl Drop for StopOnDrop<'_> {

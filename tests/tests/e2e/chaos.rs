@@ -136,7 +136,7 @@ fn cleanup_reverts_changes_of_killed_driver() {
     assert!(again.contains("0 journals done"), "{again}");
 }
 
-/// Kills the driver if the test fails before it has done so.
+/// A guard that kills the `bulkhead-chaos` process if the test fails before killing it.
 struct KillOnDrop(Child);
 
 impl Drop for KillOnDrop {
@@ -223,14 +223,14 @@ fn cluster_without_fault_injection_is_rejected() {
         context.trim(),
     ]);
     command.arg("--state").arg(cluster.directory().join("state"));
-    let refused = CommandOutput::run(&mut command, b"");
-    assert_eq!(refused.code, 3);
+    let rejected = CommandOutput::run(&mut command, b"");
+    assert_eq!(rejected.code, 3);
     assert!(
-        refused
+        rejected
             .describe()
             .contains("was not created with --allow-fault-injection"),
         "{}",
-        refused.describe()
+        rejected.describe()
     );
     let audit = cluster.ok("audit");
     assert!(
@@ -318,19 +318,19 @@ fn invalid_scenario_reports_all_errors() {
     for (text, parts) in cases {
         std::fs::write(&path, format!("name: x\nlength: 5s\n{text}\n")).expect("written");
         let line = format!("run {}", path.display());
-        let refused = CommandOutput::run(&mut campaign(directory.path(), &line), b"");
-        assert_eq!(refused.code, 3, "an invalid scenario is a harness error");
+        let rejected = CommandOutput::run(&mut campaign(directory.path(), &line), b"");
+        assert_eq!(rejected.code, 3, "an invalid scenario is a harness error");
         for part in parts {
             assert!(
-                refused.describe().contains(part),
+                rejected.describe().contains(part),
                 "{part}: {}",
-                refused.describe()
+                rejected.describe()
             );
         }
         assert!(
-            !refused.describe().contains("starting the cluster"),
+            !rejected.describe().contains("starting the cluster"),
             "{}",
-            refused.describe()
+            rejected.describe()
         );
     }
 }

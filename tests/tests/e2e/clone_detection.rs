@@ -110,7 +110,7 @@ fn outdated_key_raises_alarm_and_quarantines_only_workers() {
 
 fn node(cluster: &TestCluster, name: &str) -> Value {
     let mut all = cluster.list("node ls").into_iter();
-    all.find(|node| node["name"] == name).expect("it is listed")
+    all.find(|node| node["name"] == name).expect("the node is listed")
 }
 
 /// Returns the node name and detail of each clone alarm in the audit log.

@@ -10,7 +10,7 @@ use tonic::transport::Channel;
 
 use crate::openssl::key_file;
 
-/// More than the default open file limit on most systems.
+/// The number of unauthenticated connections, which exceeds the default open file limit on most systems.
 const ANONYMOUS_CLIENTS: usize = 1_200;
 
 #[test]
@@ -22,7 +22,7 @@ fn operators_and_joins_succeed_during_connection_flood() {
     let address = format!("{}:7443", cluster.address("manager-1"));
     let keys = key_file(&cluster, &cluster.data("manager-1").join("keys"));
     let most = getrlimit(Resource::RLIMIT_NOFILE).expect("a limit").1;
-    setrlimit(Resource::RLIMIT_NOFILE, most, most).expect("up to the hard limit");
+    setrlimit(Resource::RLIMIT_NOFILE, most, most).expect("the limit can be raised to the hard limit");
     let runtime = tokio::runtime::Runtime::new().expect("a runtime");
     let connections = runtime.block_on(open_anonymous_connections(&address, &keys.credentials.bundle));
 

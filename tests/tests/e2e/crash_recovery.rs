@@ -25,7 +25,7 @@ fn daemon_crashes_lose_no_acknowledged_write() {
     kill_launcher(&cluster);
 }
 
-/// `kill -9` of all managers while secrets are written.
+/// Kills all managers with SIGKILL while secrets are being written.
 fn kill_all_managers(cluster: &TestCluster) {
     let cluster_id = cluster.json("cluster status")["cluster_id"].clone();
     let tasks = cluster.pids("web");
@@ -91,7 +91,9 @@ fn kill_worker_daemon(cluster: &TestCluster) {
     cluster.ok("dev kill --agent-only worker-1");
     eventually("a new worker process runs", || {
         let now = cluster.pid("worker-1", "bulkhead-worker");
-        (now != before).then_some(()).ok_or("the old one".into())
+        (now != before)
+            .then_some(())
+            .ok_or("the old process is still running".into())
     });
     assert_same_tasks(cluster, &tasks);
 }
@@ -100,10 +102,12 @@ fn kill_worker_daemon(cluster: &TestCluster) {
 fn kill_launcher(cluster: &TestCluster) {
     let tasks = cluster.pids("web");
     let before = cluster.pid("worker-1", "bulkhead-launcher");
-    kill(Pid::from_raw(before), Signal::SIGKILL).expect("the launcher of this test");
+    kill(Pid::from_raw(before), Signal::SIGKILL).expect("the test's launcher can be killed");
     eventually("another launcher runs", || {
         let now = cluster.pid("worker-1", "bulkhead-launcher");
-        (now != before).then_some(()).ok_or("the old one".into())
+        (now != before)
+            .then_some(())
+            .ok_or("the old process is still running".into())
     });
     assert_same_tasks(cluster, &tasks);
 }

@@ -30,10 +30,10 @@ fn corrupt_or_shared_data_directory_is_never_used() {
 }
 
 fn second_process_is_rejected(cluster: &TestCluster) {
-    let of = |program: &str, node: &str| {
-        let mut command: Command = cluster.binary(program);
+    let of = |binary: &str, node: &str| {
+        let mut command: Command = cluster.binary(binary);
         command.arg("--data").arg(cluster.data(node));
-        if program == "bulkhead-manager" {
+        if binary == "bulkhead-manager" {
             let owner = fs::metadata(cluster.data(node))
                 .expect("stat the data directory")
                 .uid();
@@ -275,14 +275,14 @@ fn assert_serves(cluster: &TestCluster, name: &str) {
     assert!(cluster.ok("secret ls").contains("kept"));
 }
 
-/// Returns a follower that is not in `but`.
-fn follower(cluster: &TestCluster, but: &[&str]) -> String {
+/// Returns a follower that is not in `excluded`.
+fn follower(cluster: &TestCluster, excluded: &[&str]) -> String {
     let leader = cluster.leader();
     let managers = cluster
         .nodes()
         .into_iter()
         .filter(|node| node.starts_with("manager"));
-    let mut others = managers.filter(|node| *node != leader && !but.contains(&node.as_str()));
+    let mut others = managers.filter(|node| *node != leader && !excluded.contains(&node.as_str()));
     others.next().expect("another manager")
 }
 

@@ -141,10 +141,10 @@ fn backup_requires_recovery_key(cluster: &TestCluster) {
     cluster
         .run("cluster recovery-key show")
         .assert_error(1, "BH-E0113");
-    let refused = cluster
+    let rejected = cluster
         .run("cluster backup create -o none.backup")
         .assert_error(1, "BH-E0113");
-    refused.assert_contains("cluster recovery-key create");
+    rejected.assert_contains("cluster recovery-key create");
     assert!(!cluster.directory().join("none.backup").exists());
     // Setting the key gives access to every secret, so it is allowed only on a manager's local socket, not
     // for operators.
@@ -286,9 +286,10 @@ fn empty_dir(directory: &Path) {
         .flatten()
     {
         let path = entry.path();
-        match path.is_dir() {
-            true => fs::remove_dir_all(&path),
-            false => fs::remove_file(&path),
+        if path.is_dir() {
+            fs::remove_dir_all(&path)
+        } else {
+            fs::remove_file(&path)
         }
         .unwrap_or_else(|e| panic!("{}: {e}", path.display()));
     }

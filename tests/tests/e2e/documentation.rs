@@ -100,9 +100,12 @@ fn blocks(text: &str) -> Vec<(usize, String)> {
 fn documents(directory: &Path) -> Vec<PathBuf> {
     let entries = std::fs::read_dir(directory).expect("the documents").flatten();
     let mut all: Vec<PathBuf> = entries
-        .flat_map(|entry| match entry.path().is_dir() {
-            true => documents(&entry.path()),
-            false => vec![entry.path()],
+        .flat_map(|entry| {
+            if entry.path().is_dir() {
+                documents(&entry.path())
+            } else {
+                vec![entry.path()]
+            }
         })
         .filter(|path| path.extension().is_some_and(|extension| extension == "md"))
         .collect();

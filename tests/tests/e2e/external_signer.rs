@@ -1,5 +1,5 @@
-//! A root whose key no manager has. The example signer holds the key, and the cluster rotates to that root,
-//! uses it, and rotates away.
+//! Tests a root CA whose key no manager has. The example signer holds the key, and the cluster rotates to that
+//! root, uses it, and rotates away.
 
 use std::fs::File;
 use std::path::PathBuf;
@@ -96,13 +96,14 @@ fn status(cluster: &TestCluster) -> Value {
 }
 
 /// Waits until the responding manager reports the signer as failing or as working, according to `fails`.
-fn until_signer(cluster: &TestCluster, fails: bool) {
+fn wait_for_signer_state(cluster: &TestCluster, fails: bool) {
     eventually("the signer's state is known", || {
         let status = status(cluster);
         let signer = &status["signers"][0];
-        let known = match fails {
-            true => !signer["failing_since"].is_null(),
-            false => signer["failing_since"].is_null() && !signer["last_success_at"].is_null(),
+        let known = if fails {
+            !signer["failing_since"].is_null()
+        } else {
+            signer["failing_since"].is_null() && !signer["last_success_at"].is_null()
         };
         known.then_some(()).ok_or(status.to_string())
     });
@@ -124,8 +125,12 @@ fn external_root_signs_and_signer_outage_is_tolerated() {
         std::fs::write(cluster.directory().join("cluster.pem"), roots + "\n").expect("write the roots file");
     };
     kept_roots();
-    let there = format!("--external-signer https://{address}/sign --external-signer-ca server-ca.pem");
-    let rotate = |more: &str| cluster.run(&format!("cluster ca rotate --ca-cert outside.pem {there} {more}"));
+    let signer_flags = format!("--external-signer https://{address}/sign --external-signer-ca server-ca.pem");
+    let rotate = |more: &str| {
+        cluster.run(&format!(
+            "cluster ca rotate --ca-cert outside.pem {signer_flags} {more}"
+        ))
+    };
     let first = issuer(&cluster);
 
     // The rotation does not start until the signer has proved that it holds the key.
@@ -148,7 +153,7 @@ fn external_root_signs_and_signer_outage_is_tolerated() {
     until_presented(&cluster, "outside");
     let outside = issuer(&cluster);
     assert_ne!(outside, first);
-    until_signer(&cluster, false);
+    wait_for_signer_state(&cluster, false);
     nodes_join(&cluster);
 
     // Without the signer, no certificate is issued and the status reports the failure. Everything else keeps
@@ -158,14 +163,17 @@ fn external_root_signs_and_signer_outage_is_tolerated() {
         .run("operator issue late -o late.pem")
         .assert_error(1, "BH-E0096")
         .assert_contains("cannot connect to the signer");
-    until_signer(&cluster, true);
+    wait_for_signer_state(&cluster, true);
     assert!(cluster.ok("cluster status").contains("is failing (first failure"));
     cluster.secret("meanwhile", b"value");
     kept_roots();
     let signer = Signer::start(&cluster, &address, "outside", &[]);
-    until_signer(&cluster, false);
+    wait_for_signer_state(&cluster, false);
     cluster.ok("operator issue late -o late.pem");
-    cluster.ok(&format!("cluster ca move-signer {}", there.replace("/sign", "/")));
+    cluster.ok(&format!(
+        "cluster ca move-signer {}",
+        signer_flags.replace("/sign", "/")
+    ));
 
     // Rotate back to an internal root. The signer cross-signs it only with --allow-cross.
     cluster
@@ -180,7 +188,7 @@ fn external_root_signs_and_signer_outage_is_tolerated() {
     assert_eq!(status(&cluster)["signers"], serde_json::json!([]));
     drop(signer);
     kept_roots();
-    waits_for_its_signer(&cluster, &address);
+    rotation_waits_for_signer(&cluster, &address);
     drop(cluster);
 }
 
@@ -202,8 +210,8 @@ fn rotation_stuck_on_signer_can_be_canceled() {
     )
     .expect("write the roots file");
     let _signer = Signer::start(&cluster, &address, "half", &["--only", "worker"]);
-    let there = format!("--external-signer https://{address}/ --external-signer-ca server-ca.pem");
-    cluster.ok(&format!("cluster ca rotate -d --ca-cert half.pem {there}"));
+    let signer_flags = format!("--external-signer https://{address}/ --external-signer-ca server-ca.pem");
+    cluster.ok(&format!("cluster ca rotate -d --ca-cert half.pem {signer_flags}"));
     eventually("only the worker has renewed", || {
         let status = status(&cluster);
         let nodes = status["nodes"].as_array().cloned().unwrap_or_default();
@@ -252,11 +260,13 @@ fn nodes_join(cluster: &TestCluster) {
 
 /// Checks that a rotation pauses and reports why if its signer is down before the issue phase, and resumes
 /// when the signer is back.
-fn waits_for_its_signer(cluster: &TestCluster, address: &str) {
-    let there = format!("--external-signer https://{address}/ --external-signer-ca server-ca.pem");
+fn rotation_waits_for_signer(cluster: &TestCluster, address: &str) {
+    let signer_flags = format!("--external-signer https://{address}/ --external-signer-ca server-ca.pem");
     let signer = Signer::start(cluster, address, "other", &[]);
     block_key_writes(cluster, "worker-1", true);
-    cluster.ok(&format!("cluster ca rotate -d --ca-cert other.pem {there}"));
+    cluster.ok(&format!(
+        "cluster ca rotate -d --ca-cert other.pem {signer_flags}"
+    ));
     until_lagging(cluster, "bundle", &["worker-1"]);
     drop(signer);
     // Each manager detects the failure on its own, whichever is the leader.

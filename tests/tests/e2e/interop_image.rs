@@ -6,11 +6,11 @@ use std::process::Command;
 
 use bulkhead_tests::{CommandOutput, TestCluster, eventually, installed, may_run};
 
-const PROGRAMS: [&str; 2] = ["umoci", "busybox"];
+const REQUIRED_TOOLS: [&str; 2] = ["umoci", "busybox"];
 
 #[test]
 fn image_from_another_tool_runs() {
-    if !may_run() || !PROGRAMS.iter().all(|program| installed(program)) {
+    if !may_run() || !REQUIRED_TOOLS.iter().all(|tool| installed(tool)) {
         return;
     }
     let cluster = TestCluster::up(1, 1);

@@ -8,8 +8,8 @@ use bulkhead_tests::{TestCluster, eventually, get, installed, may_run, text};
 
 use crate::interop_image::{build, run};
 
-const PROGRAMS: [&str; 5] = ["umoci", "busybox", "skopeo", "docker-registry", "openssl"];
-/// `me` with the password `secret`, as `htpasswd -B` writes it.
+const REQUIRED_TOOLS: [&str; 5] = ["umoci", "busybox", "skopeo", "docker-registry", "openssl"];
+/// The registry's htpasswd file: user `me` with the password `secret`, as `htpasswd -B` writes it.
 const USERS: &str = "me:$2y$05$BYabf6rc6OMFOQQoCXdc5.GALaa4V0CSVHEc3Jl2OvOXB3kva/Z5K\n";
 
 struct KillOnDrop(Child);
@@ -63,7 +63,7 @@ fn registry(directory: &Path, address: &str) -> KillOnDrop {
 
 #[test]
 fn image_is_pulled_from_private_registry() {
-    if !may_run() || !PROGRAMS.iter().all(|program| installed(program)) {
+    if !may_run() || !REQUIRED_TOOLS.iter().all(|tool| installed(tool)) {
         return;
     }
     let cluster = TestCluster::up(3, 1);
@@ -75,9 +75,12 @@ fn image_is_pulled_from_private_registry() {
     build(cluster.directory(), &layout);
     // The registry uses TLS, so a plaintext request gets status 400.
     eventually("the registry responds", || {
-        get(&address, "/v2/").or_else(|response| match response.contains("400") {
-            true => Ok(response),
-            false => Err(response),
+        get(&address, "/v2/").or_else(|response| {
+            if response.contains("400") {
+                Ok(response)
+            } else {
+                Err(response)
+            }
         })
     });
     let from = format!("oci:{}:busybox", layout.display());

@@ -63,9 +63,9 @@ fn foreign_cluster_gets_no_token_and_its_operator_no_access() {
         return;
     }
     let cluster = TestCluster::up(1, 0);
-    let stranger = SpawnedManager::manager(&cluster, "stranger");
+    let foreign_manager = SpawnedManager::manager(&cluster, "stranger");
     let address = format!("{}.201:7443", cluster.network());
-    let socket = stranger.socket();
+    let socket = foreign_manager.socket();
     cluster.ok(&format!(
         "cluster init --context other --socket {} --listen {address} --advertise {address} --name stranger",
         socket.display()
@@ -82,7 +82,11 @@ fn foreign_cluster_gets_no_token_and_its_operator_no_access() {
         .assert_error(8, "BH-E0085");
     ours.as_manager_at(&ours.create("--role manager"), &address)
         .assert_error(8, "BH-E0085");
-    assert!(!stranger.log().contains("enroll"), "{}", stranger.log());
+    assert!(
+        !foreign_manager.log().contains("enroll"),
+        "{}",
+        foreign_manager.log()
+    );
     assert!(joiner.log().contains("root"), "{}", joiner.log());
     // The same token is valid in the cluster that created it.
     ours.operator(&join_token).success();
@@ -92,9 +96,9 @@ fn foreign_cluster_gets_no_token_and_its_operator_no_access() {
         .directory()
         .join("config/bulkhead/contexts/other/managers");
     std::fs::write(&managers, format!("{}:7443\n", cluster.address("manager-1"))).expect("write the context");
-    let refused = cluster.run("--context other node ls");
-    assert!([8, 9].contains(&refused.code), "{}", refused.describe());
-    assert!(!refused.out.contains("manager-1"), "{}", refused.describe());
+    let rejected = cluster.run("--context other node ls");
+    assert!([8, 9].contains(&rejected.code), "{}", rejected.describe());
+    assert!(!rejected.out.contains("manager-1"), "{}", rejected.describe());
 }
 
 #[test]
@@ -122,8 +126,8 @@ fn pending_approval_survives_restarts() {
         });
         cluster.run("node reject nobody").assert_error(3, "BH-E0060");
         cluster.ok("node reject second");
-        let refused = joining.join().expect("a thread");
-        refused
+        let rejected = joining.join().expect("a thread");
+        rejected
             .assert_error(8, "BH-E0095")
             .assert_contains("waiting for 'bulkhead node approve second'");
     });

@@ -44,7 +44,7 @@ impl Manager {
     }
 
     /// Runs `bulkhead --socket …` through `wrapper`, with contexts in this manager's directory.
-    fn command(&self, wrapper: &[&str], words: &[&str]) -> Output {
+    fn command(&self, wrapper: &[&str], arguments: &[&str]) -> Output {
         let bulkhead = bin_dir().join("bulkhead").into_os_string();
         let line: Vec<_> = wrapper
             .iter()
@@ -53,7 +53,7 @@ impl Manager {
             .collect();
         Command::new(&line[0])
             .args(&line[1..])
-            .args(words)
+            .args(arguments)
             .arg("--socket")
             .arg(self.socket())
             .env("XDG_CONFIG_HOME", self.directory.path().join("config"))
@@ -147,7 +147,11 @@ fn root_without_dac_override_can_check_health_as_user() {
         "{}",
         errors(&open)
     );
-    let nobody = ["setpriv", "--reuid=77082", "--regid=77082", "--clear-groups"];
-    let refused = manager.command(&nobody, &["health", "--user", "77083"]);
-    assert!(errors(&refused).contains("where: --user"), "{}", errors(&refused));
+    let as_other_user = ["setpriv", "--reuid=77082", "--regid=77082", "--clear-groups"];
+    let rejected = manager.command(&as_other_user, &["health", "--user", "77083"]);
+    assert!(
+        errors(&rejected).contains("where: --user"),
+        "{}",
+        errors(&rejected)
+    );
 }

@@ -12,7 +12,7 @@ use bulkhead_tests::{CommandOutput, TestCluster, bin_dir, eventually, may_run, t
 
 use crate::openssl::openssl;
 
-/// Has a replica of `web` send an HTTP request to `target`, and returns the result.
+/// Makes a replica of `web` send an HTTP request to `target`, and returns the result.
 fn call(cluster: &TestCluster, target: &str) -> String {
     query_web(cluster, &format!("/call/{target}"))
 }
@@ -104,7 +104,7 @@ fn connections_require_upstream_permission() {
     assert_eq!(cluster.pids("far"), before);
 }
 
-/// `near` runs on the same node as `api`, `far` on another one.
+/// Uses two clients: `near` runs on the same node as `api`, and `far` runs on another node.
 #[test]
 fn each_request_is_authorized_by_upstream_policy() {
     if !may_run() {
@@ -133,23 +133,23 @@ fn each_request_is_authorized_by_upstream_policy() {
         ));
         cluster.until_running(name, 1);
     }
-    let heard = |port, method: &str, target: &str| {
+    let send_request = |port, method: &str, target: &str| {
         let answer = cluster.request(method, &node, port, &format!("/call/{target}"));
         answer.map_or_else(|error| error, |answer| answer.trim().to_owned())
     };
     let until = |port, method: &str, path: &str, expected: &str| {
         eventually(&format!("{port} {method} {path}: '{expected}'"), || {
-            let heard = heard(port, method, &format!("api:80{path}"));
-            heard.starts_with(expected).then_some(()).ok_or(heard)
+            let response = send_request(port, method, &format!("api:80{path}"));
+            response.starts_with(expected).then_some(()).ok_or(response)
         });
     };
-    let refused = "denied by Bulkhead: the policy of 'api' does not allow this request (";
+    let denied = "denied by Bulkhead: the policy of 'api' does not allow this request (";
     for (port, method, path, expected) in [
         (8080, "GET", "/health", "ok"),
         (8081, "GET", "/health", "ok"),
         (8080, "DELETE", "/user/7", "nothing here"),
-        (8081, "DELETE", "/user/7", refused),
-        (8080, "GET", "/secret/key", refused),
+        (8081, "DELETE", "/user/7", denied),
+        (8080, "GET", "/secret/key", denied),
         (
             8080,
             "DELETE",
@@ -164,7 +164,7 @@ fn each_request_is_authorized_by_upstream_policy() {
     assert!(cluster.ok("service explain far").contains("to GET /health only"));
 
     // Denials appear in the traffic statistics, including connections that never left the task.
-    assert_eq!(heard(8080, "GET", "203.0.113.5:443"), "connection refused");
+    assert_eq!(send_request(8080, "GET", "203.0.113.5:443"), "connection refused");
     let of = |calls: &[serde_json::Value], from: &str, to: &str, request: &str| {
         let found = calls.iter().find(|row| {
             (text(row, "from"), text(row, "to"), text(row, "request"))
@@ -280,7 +280,7 @@ fn published_port_responds_on_every_worker() {
     }
     cluster.until(other, "ready");
     assert_eq!(cluster.pid(other, "bulkhead-proxy"), proxy);
-    kill(Pid::from_raw(proxy), Signal::SIGKILL).expect("the proxy of this test");
+    kill(Pid::from_raw(proxy), Signal::SIGKILL).expect("the test's proxy can be killed");
     answers(other, "/health", "ok");
     assert_ne!(cluster.pid(other, "bulkhead-proxy"), proxy);
 

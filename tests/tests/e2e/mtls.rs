@@ -26,7 +26,7 @@ fn traffic_is_tls_1_3_and_rpcs_are_limited_by_role() {
     let cluster = TestCluster::up(1, 1);
     rpcs_are_limited_by_role(&cluster);
     if installed("openssl") {
-        openssl_sees_tls_1_3_and_the_profile(&cluster);
+        openssl_sees_tls_1_3_and_certificate_profile(&cluster);
     }
 }
 
@@ -34,7 +34,7 @@ fn manager_address(cluster: &TestCluster) -> String {
     format!("{}:7443", cluster.address("manager-1"))
 }
 
-fn openssl_sees_tls_1_3_and_the_profile(cluster: &TestCluster) {
+fn openssl_sees_tls_1_3_and_certificate_profile(cluster: &TestCluster) {
     let worker = key_file(cluster, &cluster.data("worker-1").join("worker/node.key"));
     let manager = key_file(cluster, &cluster.data("manager-1").join("keys"));
     let roots = worker.credentials.bundle.ders();

@@ -13,8 +13,8 @@ use bulkhead_proto::wire::enrollment_client::EnrollmentClient;
 use bulkhead_tests::{CommandOutput, TestCluster};
 
 /// Runs `openssl` with these arguments.
-pub(crate) fn openssl(words: &[&str]) -> CommandOutput {
-    CommandOutput::run(Command::new("openssl").args(words), b"")
+pub(crate) fn openssl(arguments: &[&str]) -> CommandOutput {
+    CommandOutput::run(Command::new("openssl").args(arguments), b"")
 }
 
 /// Loads a daemon's key file, through a copy that the test owns.
@@ -28,9 +28,10 @@ pub(crate) fn key_file(cluster: &TestCluster, path: &Path) -> KeyFile {
 
 /// Loads a node's key file.
 pub(crate) fn key_file_of(cluster: &TestCluster, node: &str) -> KeyFile {
-    let file = match node.starts_with("manager") {
-        true => "keys",
-        false => "worker/node.key",
+    let file = if node.starts_with("manager") {
+        "keys"
+    } else {
+        "worker/node.key"
     };
     key_file(cluster, &cluster.data(node).join(file))
 }
@@ -81,12 +82,12 @@ pub(crate) fn presented(cluster: &TestCluster, manager: &str, protocol: &str) ->
 
 /// Returns whether OpenSSL verifies `leaf` against `root`, with an optional intermediate.
 pub(crate) fn verifies(root: &str, intermediate: Option<&str>, leaf: &str) -> bool {
-    let mut words = vec!["verify", "-CAfile", root];
+    let mut arguments = vec!["verify", "-CAfile", root];
     if let Some(intermediate) = intermediate {
-        words.extend(["-untrusted", intermediate]);
+        arguments.extend(["-untrusted", intermediate]);
     }
-    words.push(leaf);
-    let output = openssl(&words);
+    arguments.push(leaf);
+    let output = openssl(&arguments);
     let good = output.code == 0;
     assert!(
         good || output.err.contains("verification failed"),
@@ -114,7 +115,7 @@ pub(crate) fn accepts_client(
         .spawn()
         .expect("openssl runs");
     let mut lines = BufReader::new(server.stdout.take().expect("piped")).lines();
-    let mut until = |words: &str| lines.any(|line| line.expect("a pipe").contains(words));
+    let mut until = |arguments: &str| lines.any(|line| line.expect("a pipe").contains(arguments));
     assert!(until("ACCEPT"), "the server listens");
     let identity = Identity::new(client).expect("the key matches the certificate");
     let runtime = tokio::runtime::Runtime::new().expect("a runtime");

@@ -236,8 +236,8 @@ fn manager_leaves_and_rejoins(cluster: &TestCluster) {
 fn operators_are_issued_and_revoked(cluster: &TestCluster) {
     let file = cluster.directory().join("bob.key");
     let file = file.display();
-    let refused = cluster.run("operator issue bob -o /nonexistent/bob.key");
-    refused.assert_error(1, "BH-E0011");
+    let rejected = cluster.run("operator issue bob -o /nonexistent/bob.key");
+    rejected.assert_error(1, "BH-E0011");
     assert!(
         !cluster.ok("operator ls").contains("bob"),
         "no operator is created without a key file"
@@ -251,9 +251,9 @@ fn operators_are_issued_and_revoked(cluster: &TestCluster) {
     assert!(cluster.ok("--context bob node ls").contains("manager-1"));
     assert!(cluster.ok("operator ls").contains("bob"));
     cluster.ok("operator revoke -y bob");
-    let refused = cluster.run("--context bob node ls");
-    assert_eq!(refused.code, 8, "{}", refused.describe());
-    assert!(!refused.out.contains("worker"), "{}", refused.describe());
+    let rejected = cluster.run("--context bob node ls");
+    assert_eq!(rejected.code, 8, "{}", rejected.describe());
+    assert!(!rejected.out.contains("worker"), "{}", rejected.describe());
     cluster.ok("context rm -y bob");
     assert!(
         cluster.ok("node ls").contains("manager-1"),

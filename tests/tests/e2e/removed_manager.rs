@@ -72,7 +72,7 @@ fn offline_manager_rejects_manager_removed_meanwhile() {
         &key_file_of(&cluster, stays),
         &visited,
     ));
-    assert_eq!(control, Some("heard"));
+    assert_eq!(control, Some("processed"));
 }
 
 /// Sends a Raft message with these keys, and returns whether it was processed. Returns `None` if the manager
@@ -96,7 +96,7 @@ async fn send_raft_message(address: &str, keys: &KeyFile, to: &KeyFile) -> Optio
     let status = response.await.ok()?.expect_err("the payload is not a valid vote");
     match (code(&status), status.code()) {
         (Some(Code::UnknownCaller), _) => Some("unknown"),
-        (_, tonic::Code::InvalidArgument) => Some("heard"),
+        (_, tonic::Code::InvalidArgument) => Some("processed"),
         _ => None, // not listening, or the handshake failed
     }
 }

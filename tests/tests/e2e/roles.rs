@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use bulkhead_tests::{TestCluster, eventually, may_run, text};
 
 #[test]
-fn roles_change_and_no_write_fails() {
+fn promotion_and_demotion_under_load_fail_no_write() {
     if !may_run() {
         return;
     }
@@ -57,8 +57,8 @@ fn promoted_and_demoted(cluster: &TestCluster) {
 
     // A standby does not serve the manager API.
     let socket = data.join("manager.sock");
-    let refused = cluster.run(&format!("--socket {} secret ls", socket.display()));
-    assert_ne!(refused.code, 0, "{}", refused.describe());
+    let rejected = cluster.run(&format!("--socket {} secret ls", socket.display()));
+    assert_ne!(rejected.code, 0, "{}", rejected.describe());
 
     // After promotion, it rejoins with a new member ID.
     let before = members(cluster);
@@ -155,7 +155,7 @@ fn members(cluster: &TestCluster) -> BTreeSet<u64> {
 
 fn role(cluster: &TestCluster, node: &str) -> String {
     let found = cluster.list(&format!("node ls --filter name={node}"));
-    text(found.first().expect("it is listed"), "role")
+    text(found.first().expect("the node is listed"), "role")
 }
 
 fn names<const N: usize>(all: [&str; N]) -> BTreeSet<String> {

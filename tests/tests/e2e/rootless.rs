@@ -1,4 +1,4 @@
-//! A rootless cluster.
+//! Tests a cluster that runs as a non-root user.
 
 use bulkhead_tests::{TestCluster, eventually, installed, may_run};
 use nix::sys::signal::{Signal, kill};
@@ -50,8 +50,8 @@ fn rootless_cluster_works_and_reports_its_limits() {
         ),
         ("--limit-memory 64m", "the node cannot enforce a memory limit"),
     ] {
-        let refused = cluster.run(&format!("service create --name asks {flags} web:1"));
-        refused.assert_error(7, "BH-E0102").assert_contains(why);
+        let rejected = cluster.run(&format!("service create --name asks {flags} web:1"));
+        rejected.assert_error(7, "BH-E0102").assert_contains(why);
         cluster.ok("service rm asks");
     }
 }

@@ -37,11 +37,11 @@ fn secret_does_not_leak_to_disks_logs_or_other_processes() {
 
 /// Checks that each network-facing daemon has locked memory for its keys.
 fn keys_are_never_swapped_out(cluster: &TestCluster) {
-    for (node, program) in [("manager-1", "bulkhead-manager"), ("worker-1", "bulkhead-worker")] {
-        let status = std::fs::read_to_string(format!("/proc/{}/status", cluster.pid(node, program)));
-        let status = status.unwrap_or_else(|e| panic!("{program}: {e}"));
+    for (node, binary) in [("manager-1", "bulkhead-manager"), ("worker-1", "bulkhead-worker")] {
+        let status = std::fs::read_to_string(format!("/proc/{}/status", cluster.pid(node, binary)));
+        let status = status.unwrap_or_else(|e| panic!("{binary}: {e}"));
         let locked = status.lines().find_map(|line| line.strip_prefix("VmLck:"));
-        assert_ne!(locked.map(str::trim), Some("0 kB"), "{program}");
+        assert_ne!(locked.map(str::trim), Some("0 kB"), "{binary}");
         assert!(locked.is_some(), "proc_pid_status(5) has it: {status}");
     }
 }
@@ -96,14 +96,14 @@ fn in_memory(cluster: &TestCluster, needles: &Needles) -> Vec<Finding> {
         cluster.pid("worker-1", "bulkhead-worker"),
         cluster.pid(dispatcher, "bulkhead-manager"),
     ];
-    let programs: BTreeMap<i32, String> = cluster
+    let processes: BTreeMap<i32, String> = cluster
         .processes()
         .into_iter()
         .filter(|pid| !needs.contains(pid))
         .map(|pid| (pid, name(pid)))
         .filter(|(_, name)| name != "bulkhead-probe")
         .collect();
-    let mut seen: Vec<&str> = programs.values().map(String::as_str).collect();
+    let mut seen: Vec<&str> = processes.values().map(String::as_str).collect();
     seen.sort_unstable();
     let count = |wanted: &str| seen.iter().filter(|name| **name == wanted).count();
     // Process names are truncated to 15 characters. Expect the other worker, both launchers, two managers and
@@ -126,7 +126,7 @@ fn in_memory(cluster: &TestCluster, needles: &Needles) -> Vec<Finding> {
         };
         found.into_iter().map(named).collect::<Vec<_>>()
     };
-    programs.iter().flat_map(search).collect()
+    processes.iter().flat_map(search).collect()
 }
 
 fn name(pid: i32) -> String {

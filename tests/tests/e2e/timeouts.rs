@@ -6,7 +6,8 @@ use bulkhead_tests::{TestCluster, eventually, may_run};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
-/// Longer than the shortest node timeout, and much shorter than the timeouts that the test sets.
+/// How long a daemon is paused: longer than the shortest node timeout, and much shorter than the timeouts that
+/// the test sets.
 const STALL: Duration = Duration::from_secs(4);
 
 #[test]

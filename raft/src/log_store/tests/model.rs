@@ -70,7 +70,7 @@ impl Model {
 }
 
 /// A store, its model, and the states that the store may have after a crash.
-struct Run {
+struct ModelRun {
     fs: SimFileSystem,
     store: Option<LogStore>,
     model: Model,
@@ -118,7 +118,7 @@ impl Keys {
     }
 }
 
-impl Run {
+impl ModelRun {
     fn start(fs: SimFileSystem) -> Self {
         let mut keys = Keys::first();
         Self {
@@ -291,7 +291,7 @@ const SCENARIO: [Step; 15] = [
     Step::Append { count: 1, bytes: 40 },
 ];
 
-/// Returns the same scenario with three data keys.
+/// Returns `SCENARIO` with key rotations added, so that it uses three data keys.
 fn rekeyed() -> Vec<Step> {
     let mut scenario = SCENARIO.to_vec();
     for (after, step) in [(14, Step::Rekey), (13, Step::Forget), (5, Step::Rekey)] {
@@ -302,15 +302,15 @@ fn rekeyed() -> Vec<Step> {
 
 /// Runs the scenario on a disk that fails after `changes` changes. The flag is `false` if the scenario
 /// finished first.
-fn run_until_fault(changes: u64, fault: Fault) -> (Run, bool) {
+fn run_until_fault(changes: u64, fault: Fault) -> (ModelRun, bool) {
     run_scenario(&rekeyed(), changes, fault)
 }
 
-fn run_scenario(scenario: &[Step], changes: u64, fault: Fault) -> (Run, bool) {
+fn run_scenario(scenario: &[Step], changes: u64, fault: Fault) -> (ModelRun, bool) {
     let fs = SimFileSystem::new();
     fs.create_directory(&directory()).expect("a directory");
     fs.set_fault_after(changes, fault);
-    let mut run = Run::start(fs);
+    let mut run = ModelRun::start(fs);
     let cut = !scenario.iter().all(|step| run.step(*step));
     (run, cut)
 }
@@ -389,7 +389,10 @@ fn frame_recovered_after_kill_survives_power_loss() {
         let fs = run.fs.fork();
         run.crash(&fs, &mut |_| 0);
     }
-    assert!(kept > 3, "{kept} times something unacknowledged was found whole");
+    assert!(
+        kept > 3,
+        "an unacknowledged frame was recovered intact {kept} times"
+    );
 }
 
 #[test]
@@ -404,8 +407,8 @@ fn write_failure_stops_log_and_restart_keeps_acknowledged_data() {
             if let Some(mut store) = run.store.take() {
                 failures += 1;
                 run.fs.set_fault(Fault::None); // repaired, but the disk's state is unknown, so writes still fail
-                let refused = block_on(append(&mut store, vec![entry(9, run.model.last_index() + 1, 1)]));
-                let error = refused.expect_err("nothing is accepted after a failed write");
+                let rejected = block_on(append(&mut store, vec![entry(9, run.model.last_index() + 1, 1)]));
+                let error = rejected.expect_err("nothing is accepted after a failed write");
                 let inner = error.get_ref().expect("a reason");
                 assert!(inner.downcast_ref::<WriteError>().is_some(), "{error}");
                 assert_eq!(error.kind() == io::ErrorKind::StorageFull, fault == Fault::Full);
@@ -417,7 +420,7 @@ fn write_failure_stops_log_and_restart_keeps_acknowledged_data() {
             let found = read_model(&mut store);
             assert!(run.possible.contains(&found), "{found:?}");
         }
-        assert!(failures > 0, "{fault:?} was met by a running store");
+        assert!(failures > 0, "{fault:?} must hit a running store");
     }
 }
 
@@ -499,7 +502,7 @@ fn corruption_error_names_file_and_offset() {
     }
     // Without the marker, a later frame still proves the acknowledgment of all but the last one.
     let copy = fs.fork();
-    Mark::write(&copy, 0);
+    StaleAckMarker::write(&copy, 0);
     let tail = *starts.last().expect("a frame");
     for at in &starts {
         let copy = copy.fork();
@@ -508,17 +511,17 @@ fn corruption_error_names_file_and_offset() {
         assert_eq!(
             opened.is_ok(),
             *at == tail,
-            "the documented limit, and no more: byte {at}"
+            "only the documented case may go undetected: byte {at}"
         );
     }
     // The unmodified store opens.
     assert_eq!(read_model(&mut open(&fs)), expected);
 }
 
-/// Sets the marker as if its last update had not reached the disk.
-struct Mark;
+/// A helper that rewinds the acknowledgment marker, as if its last update had not reached the disk.
+struct StaleAckMarker;
 
-impl Mark {
+impl StaleAckMarker {
     fn write(fs: &SimFileSystem, sequence: u64) {
         let (mark, _) = files::AckMarker::open(&store(fs, sealing())).expect("a mark");
         mark.set(sequence).and_then(|()| mark.sync()).expect("a write");
@@ -532,10 +535,10 @@ fn missing_files_are_detected() {
         let copy = fs.fork();
         copy.unlink(&directory().join(name)).expect("a file");
         copy.sync_directory(&directory()).expect("a sync");
-        let refused = open_with(&copy, sealing());
+        let rejected = open_with(&copy, sealing());
         assert!(
-            matches!(refused, Err(OpenError::Corrupt { .. })),
-            "without {name}: {refused:?}"
+            matches!(rejected, Err(OpenError::Corrupt { .. })),
+            "without {name}: {rejected:?}"
         );
     }
 }
@@ -558,12 +561,12 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 60, failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn any_scenario_agrees_with_model(life in steps(), end in 0..400_u64, seed in any::<u64>()) {
+    fn log_store_matches_model_after_random_operations(operations in steps(), end in 0..400_u64, seed in any::<u64>()) {
         let fs = SimFileSystem::new();
         fs.create_directory(&directory()).expect("a directory");
         fs.set_fault_after(end, Fault::WriteError);
-        let mut run = Run::start(fs.clone());
-        for step in life {
+        let mut run = ModelRun::start(fs.clone());
+        for step in operations {
             if !run.step(step) {
                 break;
             }

@@ -13,7 +13,7 @@ use crate::type_config::{ApplyResponse, Member, StoredMembership};
 type Meta = openraft::alias::SnapshotMetaOf<TypeConfig>;
 type Snapshot = openraft::alias::SnapshotOf<TypeConfig, ()>;
 
-/// The suite creates memberships of members without an address.
+/// A member without an address, which openraft's test suite needs to create memberships.
 impl Default for Member {
     fn default() -> Self {
         Self {
@@ -32,7 +32,7 @@ struct MinimalStateMachine {
 
 impl RaftStateMachine<TypeConfig> for MinimalStateMachine {
     type SnapshotData = ();
-    type SnapshotBuilder = Builder;
+    type SnapshotBuilder = MinimalSnapshotBuilder;
 
     async fn applied_state(&mut self) -> Result<(Option<LogId>, StoredMembership), io::Error> {
         Ok((self.last, self.membership.clone()))
@@ -55,13 +55,13 @@ impl RaftStateMachine<TypeConfig> for MinimalStateMachine {
         Ok(())
     }
 
-    async fn get_snapshot_builder(&mut self) -> Builder {
+    async fn get_snapshot_builder(&mut self) -> MinimalSnapshotBuilder {
         let meta = Meta {
             last_log_id: self.last,
             last_membership: self.membership.clone(),
         };
         self.snapshot = Some(meta.clone());
-        Builder(meta)
+        MinimalSnapshotBuilder(meta)
     }
 
     async fn install_snapshot(&mut self, meta: &Meta, (): ()) -> Result<(), io::Error> {
@@ -76,9 +76,9 @@ impl RaftStateMachine<TypeConfig> for MinimalStateMachine {
     }
 }
 
-struct Builder(Meta);
+struct MinimalSnapshotBuilder(Meta);
 
-impl RaftSnapshotBuilder<TypeConfig> for Builder {
+impl RaftSnapshotBuilder<TypeConfig> for MinimalSnapshotBuilder {
     type SnapshotData = ();
 
     async fn build_snapshot(&mut self) -> Result<Snapshot, io::Error> {
@@ -89,7 +89,7 @@ impl RaftSnapshotBuilder<TypeConfig> for Builder {
     }
 }
 
-/// Builds empty stores.
+/// A builder of empty stores for openraft's test suite.
 struct EmptyStoreBuilder(FlushMode);
 
 impl StoreBuilder<TypeConfig, LogStore, MinimalStateMachine> for EmptyStoreBuilder {
@@ -102,21 +102,21 @@ impl StoreBuilder<TypeConfig, LogStore, MinimalStateMachine> for EmptyStoreBuild
 }
 
 #[tokio::test]
-async fn openrafts_suite_passes_with_a_thread() {
+async fn openraft_suite_passes_with_writer_thread() {
     Suite::test_all(EmptyStoreBuilder(FlushMode::Thread))
         .await
         .expect("the suite");
 }
 
 #[tokio::test]
-async fn openrafts_suite_passes_inline() {
+async fn openraft_suite_passes_with_inline_flushes() {
     Suite::test_all(EmptyStoreBuilder(FlushMode::Inline))
         .await
         .expect("the suite");
 }
 
 #[tokio::test(start_paused = true)]
-async fn openrafts_suite_passes_with_delayed_flushes() {
+async fn openraft_suite_passes_with_delayed_flushes() {
     let delay = || tokio::time::sleep(Duration::from_millis(3)).boxed();
     Suite::test_all(EmptyStoreBuilder(FlushMode::Delayed(Arc::new(delay))))
         .await

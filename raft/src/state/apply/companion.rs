@@ -41,7 +41,8 @@ impl TransactionApplier<'_> {
         })
     }
 
-    /// Leaves the name and the labels of a machine with its other record after `removed` was deleted.
+    /// Unlinks the machine's other node record after `removed` was deleted. That record keeps the machine's
+    /// name and labels.
     pub(super) fn unlink_companion(&mut self, removed: &Node) -> Result<(), Rejection> {
         self.edit_companion(removed, |record| {
             record.companion_id.clear();

@@ -439,7 +439,7 @@ fn secret_access_changes_produce_one_record_each() {
     );
     let service = |secrets: &[u8], edit: fn(&mut ServiceSpec)| {
         let mut service = test_service(secrets);
-        edit(service.versions[0].spec.as_mut().expect("it has one"));
+        edit(service.versions[0].spec.as_mut().expect("the service has a spec"));
         replace(service)
     };
     let spy = Image {
@@ -463,7 +463,7 @@ fn secret_access_changes_produce_one_record_each() {
     let mut state = initial_state();
     let with = |tls_port| {
         let mut service = test_service(&[SECRET]);
-        let spec = service.versions[0].spec.as_mut().expect("it has one");
+        let spec = service.versions[0].spec.as_mut().expect("the service has a spec");
         spec.secrets[0].tls_port = tls_port;
         replace(service)
     };
@@ -473,7 +473,7 @@ fn secret_access_changes_produce_one_record_each() {
     assert_eq!(
         audit_lines(&mut state, vec![with(0)]).len(),
         1,
-        "now it is a file"
+        "the secret is now mounted as a file"
     );
     assert_eq!(
         audit_lines(&mut state, vec![with(443)]).len(),
@@ -735,18 +735,18 @@ fn notes_are_deduplicated_truncated_and_validated() {
 fn repeated_access_is_recorded_only_after_interval() {
     let mut state = initial_state();
     let mut n = 100;
-    let mut place = |at: i64| {
+    let mut assign = |at: i64| {
         n += 1;
         let before = state.audit().head().sequence;
         let steps = vec![create(test_task(n, Some(WORKER)))];
         assert_eq!(apply(&mut state, n, at, steps), None);
         state.audit().since(before).count()
     };
-    assert_eq!((place(0), place(1), place(HOUR - 1)), (1, 0, 0));
-    assert_eq!((place(HOUR), place(HOUR + 1)), (1, 0));
+    assert_eq!((assign(0), assign(1), assign(HOUR - 1)), (1, 0, 0));
+    assert_eq!((assign(HOUR), assign(HOUR + 1)), (1, 0));
     // A clock that ran ahead and was corrected does not suppress records.
     assert_eq!(
-        (place(1_000 * HOUR), place(2 * HOUR), place(2 * HOUR + 1)),
+        (assign(1_000 * HOUR), assign(2 * HOUR), assign(2 * HOUR + 1)),
         (1, 1, 0)
     );
 }

@@ -3,7 +3,7 @@ use openraft::EntryPayload;
 use super::*;
 use crate::{Entry, Membership, StoredMembership, log_id};
 
-/// 2026, in milliseconds since 1970.
+/// The test's current time: 2026-01-01, in milliseconds since 1970.
 const NOW_MS: u64 = 1_767_225_600_000;
 
 fn append(vote: Vote, previous: Option<LogId>, entries: &[LogId]) -> AppendEntriesRequest<TypeConfig> {

@@ -36,25 +36,29 @@ fn unsigned(mark: Watermark) -> Watermark {
 
 /// Returns a member whose store has this vote term and last entry.
 fn member(id: u64, vote_term: u64, last: (u64, u64)) -> (RollbackDetector, DurableWatermark) {
-    let (witness, durable) = (new_detector(id), DurableWatermark::default());
+    let (detector, durable) = (new_detector(id), DurableWatermark::default());
     durable.set(&log_state_with(vote_term, last));
-    witness.register_store(id, durable.clone());
-    (witness, durable)
+    detector.register_store(id, durable.clone());
+    (detector, durable)
 }
 
-fn message(from: u64, to: u64, witness: &RollbackDetector) -> RaftMessage {
+fn message(from: u64, to: u64, detector: &RollbackDetector) -> RaftMessage {
     let mut message = RaftMessage {
         from,
         to,
         ..RaftMessage::default()
     };
-    witness.attach_watermarks(&mut message);
+    detector.attach_watermarks(&mut message);
     message
 }
 
 /// Returns the watermarks that the detector sends to an unknown member.
-fn known(witness: &RollbackDetector) -> Vec<Watermark> {
-    message(1, 999, witness).known.into_iter().map(unsigned).collect()
+fn relayed_watermarks(detector: &RollbackDetector) -> Vec<Watermark> {
+    message(1, 999, detector)
+        .known
+        .into_iter()
+        .map(unsigned)
+        .collect()
 }
 
 #[test]
@@ -94,7 +98,7 @@ fn rollback_is_detected_from_direct_and_relayed_watermarks() {
     }
 }
 
-/// Otherwise one malicious manager could force all others to discard their stores.
+/// If forged watermarks were trusted, one malicious manager could force all others to discard their stores.
 #[test]
 fn forged_watermarks_are_ignored() {
     let (victim, _) = member(2, 5, (5, 900));
@@ -234,46 +238,46 @@ fn watermarks_survive_restart_and_corrupt_file_is_reset() {
         .expect("no rollback");
     first.persist().expect("written");
     drop(first);
-    assert_eq!(known(&open()), [mark(2, 5, (5, 7))]);
+    assert_eq!(relayed_watermarks(&open()), [mark(2, 5, (5, 7))]);
     let (again, _) = member(2, 5, (5, 6));
     again
         .check_watermarks(&message(1, 2, &open()))
         .expect_err("tags are persisted too");
     let file = fs.open(path, OpenMode::Write).expect("there");
     file.write_all_at(&[0xff; 3], 9).expect("written");
-    assert_eq!(known(&open()), []);
+    assert_eq!(relayed_watermarks(&open()), []);
 }
 
 #[test]
 fn tracked_members_are_bounded_and_newest_are_kept() {
-    let witness = new_detector(1_000);
+    let detector = new_detector(1_000);
     for id in 1..=200 {
         let (other, _) = member(id, u64::MAX, (u64::MAX, u64::MAX));
         let mut message = message(id, 1_000, &other);
         let invented = (10_000..10_100).map(|other| mark(other, u64::MAX, (u64::MAX, u64::MAX)));
         message.known = invented.collect();
-        witness.check_watermarks(&message).expect("no rollback");
+        detector.check_watermarks(&message).expect("no rollback");
     }
-    let known = known(&witness);
+    let known = relayed_watermarks(&detector);
     assert_eq!(
         (known.len(), known[0].member),
         (MAX_TRACKED_MEMBERS, 200 - MAX_TRACKED_MEMBERS as u64 + 1)
     );
-    let bytes = encode(&witness.memory().reported);
+    let bytes = encode(&detector.memory().reported);
     assert!(bytes.len() <= FILE_BYTES, "all fit into the file");
 }
 
 #[test]
 fn active_member_is_never_evicted() {
-    let witness = new_detector(1_000);
+    let detector = new_detector(1_000);
     for id in 2..=200 {
         for (who, entry) in [(1, id), (id, id - 1)] {
             let (other, _) = member(who, 1, (1, entry));
-            witness
+            detector
                 .check_watermarks(&message(who, 1_000, &other))
                 .expect("no rollback");
         }
     }
-    let known = known(&witness);
+    let known = relayed_watermarks(&detector);
     assert!(known.contains(&mark(1, 1, (1, 200))), "{known:?}");
 }

@@ -21,17 +21,17 @@ use crate::samples::Summary;
 use bulkhead_harness::client::{create, new_id, secret};
 use bulkhead_harness::{TestCluster, status};
 
-/// Enough clients to saturate the cluster.
+/// The number of clients, which is enough to saturate the cluster.
 const CLIENTS: u32 = 64;
 /// The number of secrets that exist at a time. Beyond it, the oldest is removed.
 const SECRETS: usize = 1_000;
 /// The load, as a percentage of the maximum rate.
 const LOAD_PERCENT: u32 = 90;
 
-/// Creates secrets and removes them, so that the state keeps its size.
+/// A request sender that creates and removes secrets, so that the size of the state stays constant.
 #[derive(Clone)]
-struct Turnover {
-    secrets: write::Secrets,
+struct SecretChurnSender {
+    secrets: write::SecretWriter,
     names: Arc<Mutex<VecDeque<String>>>,
 }
 
@@ -41,13 +41,13 @@ enum Request {
     Remove(RemoveRequest),
 }
 
-impl Turnover {
+impl SecretChurnSender {
     fn names(&self) -> std::sync::MutexGuard<'_, VecDeque<String>> {
         self.names.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-impl RequestSender for Turnover {
+impl RequestSender for SecretChurnSender {
     type Request = Request;
 
     fn next(&self) -> anyhow::Result<Request> {
@@ -87,7 +87,7 @@ struct ClientResult {
 /// Sends requests at a fixed rate, or as fast as responses arrive if that is slower. Failed requests are not
 /// retried.
 async fn run_paced_client(
-    mut sender: Turnover,
+    mut sender: SecretChurnSender,
     period: Duration,
     first: Duration,
     until: Instant,
@@ -96,9 +96,9 @@ async fn run_paced_client(
     let mut due = Instant::now() + first;
     while due < until {
         sleep_until(due).await;
-        let (begun, request) = (Instant::now(), sender.next()?);
+        let (started, request) = (Instant::now(), sender.next()?);
         match sender.send(request).await {
-            Ok(()) => part.latencies.push(begun.elapsed()),
+            Ok(()) => part.latencies.push(started.elapsed()),
             Err(_) => part.failed += 1,
         }
         due = (due + period).max(Instant::now());
@@ -109,11 +109,11 @@ async fn run_paced_client(
 pub(super) async fn measure(bench: &mut Bench) -> anyhow::Result<Vec<Row>> {
     let length = Duration::from_secs(bench.times(30 * 60, 30) as u64);
     bench.cluster = None;
-    let (cluster, _) = TestCluster::up(&bench.place(), 3, 0).await?;
+    let (cluster, _) = TestCluster::up(&bench.cluster_config(), 3, 0).await?;
     let leader = cluster.leader().await?;
     let names = Arc::default();
-    let senders: Vec<Turnover> = (connect(&cluster, leader).await?.into_iter())
-        .map(|secrets| Turnover {
+    let senders: Vec<SecretChurnSender> = (connect(&cluster, leader).await?.into_iter())
+        .map(|secrets| SecretChurnSender {
             secrets,
             names: Arc::clone(&names),
         })
@@ -130,8 +130,8 @@ pub(super) async fn measure(bench: &mut Bench) -> anyhow::Result<Vec<Row>> {
 
     let rate = ceiling * f64::from(LOAD_PERCENT) / 100.0;
     let period = Duration::from_secs_f64(f64::from(CLIENTS) / rate);
-    let begun = Instant::now();
-    let until = begun + length;
+    let started = Instant::now();
+    let until = started + length;
     let mut clients = JoinSet::new();
     for at in 0..CLIENTS {
         let first = period * at / CLIENTS;
@@ -148,7 +148,7 @@ pub(super) async fn measure(bench: &mut Bench) -> anyhow::Result<Vec<Row>> {
         whole.latencies.extend(part.latencies);
         whole.failed += part.failed;
     }
-    let took = begun.elapsed();
+    let took = started.elapsed();
     ensure!(
         self::pids(&cluster)? == pids,
         "a manager exited and was restarted"

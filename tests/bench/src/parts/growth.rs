@@ -17,7 +17,7 @@ const TASKS_PER_WORKER: usize = 30;
 pub(super) async fn measure(bench: &mut Bench) -> anyhow::Result<Vec<Row>> {
     let (count, runs) = (bench.times(FLEET, 30), bench.times(5, 1));
     bench.cluster = None;
-    let (cluster, _) = TestCluster::up(&bench.place(), 3, 0).await?;
+    let (cluster, _) = TestCluster::up(&bench.cluster_config(), 3, 0).await?;
     let each: Vec<Vec<String>> = cluster
         .managers
         .iter()
@@ -39,7 +39,7 @@ pub(super) async fn measure(bench: &mut Bench) -> anyhow::Result<Vec<Row>> {
         times.push(start.elapsed().as_secs_f64());
         remove(&mut control, "many").await?;
     }
-    let summary = Summary::of(times).context("at least one run")?;
+    let summary = Summary::of(times).context("there is at least one run")?;
     let row = Row {
         what: format!("{tasks} tasks on {count} simulated workers: request → all reported running"),
         goal: "≤ 8 s",

@@ -33,7 +33,7 @@ pub(super) async fn measure(bench: &mut Bench) -> anyhow::Result<Vec<Row>> {
     for _ in 0..count {
         gaps.push(hand_over(cluster).await?);
     }
-    let summary = Summary::of_times(&gaps).context("at least one run")?;
+    let summary = Summary::of_times(&gaps).context("there is at least one run")?;
     Ok(vec![
         Row {
             what: format!(

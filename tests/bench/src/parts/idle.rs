@@ -16,12 +16,12 @@ const MIB: f64 = (1 << 20) as f64;
 
 /// One kind of daemon.
 #[derive(Debug, Default)]
-struct Kind {
+struct DaemonKind {
     name: &'static str,
     pids: Vec<u32>,
     swarmkit: &'static str,
     goal: &'static str,
-    /// In MiB.
+    /// The target for resident memory, in MiB.
     bound: Option<f64>,
 }
 
@@ -45,24 +45,24 @@ pub(super) async fn measure(bench: &mut Bench) -> anyhow::Result<Vec<Row>> {
         launchers.push(worker.pid()?);
     }
     let kinds = [
-        Kind {
+        DaemonKind {
             name: "manager",
             pids: managers,
             swarmkit: "118 MiB",
             goal: "≤ 25 MiB",
             bound: Some(25.0),
         },
-        Kind {
+        DaemonKind {
             name: "worker",
             pids: workers,
             swarmkit: "84 MiB",
             goal: "≤ 8 MiB",
             bound: Some(8.0),
         },
-        Kind {
+        DaemonKind {
             name: "launcher",
             pids: launchers,
-            ..Kind::default()
+            ..DaemonKind::default()
         },
     ];
     let before: Vec<Duration> = kinds.iter().map(|kind| cpu_of(&kind.pids)).collect();
@@ -77,8 +77,8 @@ pub(super) async fn measure(bench: &mut Bench) -> anyhow::Result<Vec<Row>> {
             resident.push(memory.resident as f64 / MIB);
             proportional.push(memory.proportional as f64 / MIB);
         }
-        let resident = Summary::of(resident).context("at least one")?;
-        let proportional = Summary::of(proportional).context("at least one")?;
+        let resident = Summary::of(resident).context("there is at least one sample")?;
+        let proportional = Summary::of(proportional).context("there is at least one sample")?;
         rows.push(
             Row {
                 what: format!(

@@ -24,12 +24,12 @@ const FILES: usize = 200;
 const FILE_BYTES: usize = 100 << 10;
 const WORKERS: u8 = 10;
 
-/// Each round uses a new image, so that no layer is cached.
+/// Measures the time from archive to running task. Each round uses a new image, so that no layer is cached.
 pub(super) async fn measure(bench: &mut Bench) -> anyhow::Result<Vec<Row>> {
     bench.end().await;
     let rounds = bench.times(5, 1);
     let (mut ours, mut docker, mut peak) = (Vec::new(), Vec::new(), 0);
-    let cluster = TestCluster::up(&bench.place(), 1, 1).await?.0;
+    let cluster = TestCluster::up(&bench.cluster_config(), 1, 1).await?.0;
     for round in 0..rounds {
         let archive = cluster.path().join("image.tar");
         let name = format!("bench:{round}");
@@ -51,7 +51,7 @@ pub(super) async fn measure(bench: &mut Bench) -> anyhow::Result<Vec<Row>> {
     }
     drop(cluster);
 
-    let cluster = TestCluster::up(&bench.place(), 1, WORKERS).await?.0;
+    let cluster = TestCluster::up(&bench.cluster_config(), 1, WORKERS).await?.0;
     let archive = cluster.path().join("image.tar");
     write(
         &archive,
@@ -61,7 +61,7 @@ pub(super) async fn measure(bench: &mut Bench) -> anyhow::Result<Vec<Row>> {
     )?;
     let all = run(&cluster, &archive, "bench:all", WORKERS.into()).await?;
 
-    let ours = Summary::of(ours).context("at least one round")?;
+    let ours = Summary::of(ours).context("there is at least one round")?;
     let docker = Summary::of(docker);
     let against = docker.map_or("docker did not load it".into(), |docker| {
         format!("{:.1} × docker load: {:.2} s", docker.p50 / ours.p50, docker.p50)

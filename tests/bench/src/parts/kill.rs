@@ -28,7 +28,7 @@ pub(super) async fn measure(bench: &mut Bench) -> anyhow::Result<Vec<Row>> {
     for _ in 0..count {
         times.push(kill_leader(cluster).await?);
     }
-    let summary = Summary::of_times(&times).context("at least one run")?;
+    let summary = Summary::of_times(&times).context("there is at least one run")?;
     let all: Vec<f64> = times.iter().map(|time| time.as_secs_f64() * 1e3).collect();
     Ok(vec![
         Row {

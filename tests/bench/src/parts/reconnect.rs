@@ -32,7 +32,7 @@ const RECONNECT_TIMEOUT: Duration = Duration::from_secs(120);
 pub(super) async fn measure(bench: &mut Bench) -> anyhow::Result<Vec<Row>> {
     let count = bench.times(FLEET, 30);
     bench.cluster = None;
-    let (mut cluster, _) = TestCluster::up(&bench.place(), 3, 0).await?;
+    let (mut cluster, _) = TestCluster::up(&bench.cluster_config(), 3, 0).await?;
     let leader = cluster.leader().await?;
     let mut fleet = fleet_at_leader(&cluster, leader, count).await?;
     let mut control = outage::connect_to_others(&cluster, leader).await?.swap_remove(0);
@@ -40,8 +40,8 @@ pub(super) async fn measure(bench: &mut Bench) -> anyhow::Result<Vec<Row>> {
     let before: Vec<usize> = fleet.iter().map(SimulatedWorker::session_count).collect();
     let start = Instant::now();
     cluster.managers[leader].kill()?;
-    let back = fleet.iter_mut().zip(before).map(|(node, begun)| async move {
-        node.wait_for_new_session(begun).await?;
+    let back = fleet.iter_mut().zip(before).map(|(node, previous)| async move {
+        node.wait_for_new_session(previous).await?;
         Ok::<_, anyhow::Error>(start.elapsed())
     });
     let times = timeout(RECONNECT_TIMEOUT, try_join_all(back))
@@ -50,7 +50,7 @@ pub(super) async fn measure(bench: &mut Bench) -> anyhow::Result<Vec<Row>> {
     sleep(Timeouts::SHORTEST.node * 2).await; // by then, any worker that missed its heartbeats is marked down
     drop(all_back);
     let downs = downs.await??;
-    let summary = Summary::of_times(&times).context("at least one")?;
+    let summary = Summary::of_times(&times).context("there is at least one sample")?;
     let figures = serde_json::json!({ "milliseconds": summary, "called_down": downs });
     Ok(vec![
         Row {

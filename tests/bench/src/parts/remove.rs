@@ -55,19 +55,19 @@ pub(super) async fn measure(bench: &mut Bench) -> anyhow::Result<Vec<Row>> {
         };
         control.remove_object(request).await?;
         let start = Instant::now();
-        let refusals = probes.iter_mut().map(|probe| async {
+        let denials = probes.iter_mut().map(|probe| async {
             while !is_denied(probe).await {
                 sleep(POLL_INTERVAL).await;
             }
             Ok::<_, anyhow::Error>(())
         });
-        let both = async { tokio::try_join!(try_join_all(refusals), closed(&mut node)).map(drop) };
+        let both = async { tokio::try_join!(try_join_all(denials), closed(&mut node)).map(drop) };
         timeout(REVOCATION_TIMEOUT, both)
             .await
             .context("the removed node is still served")??;
         times.push(start.elapsed());
     }
-    let summary = Summary::of_times(&times).context("at least one run")?;
+    let summary = Summary::of_times(&times).context("there is at least one run")?;
     Ok(vec![
         Row {
             what: "`node rm` → denied by every manager, and its stream closed".into(),

@@ -21,7 +21,7 @@ const FLEET: usize = 1_000;
 pub(super) async fn measure(bench: &mut Bench) -> anyhow::Result<Vec<Row>> {
     let count = bench.times(FLEET, 30);
     bench.cluster = None;
-    let (cluster, _) = TestCluster::up(&bench.place(), 3, 0).await?;
+    let (cluster, _) = TestCluster::up(&bench.cluster_config(), 3, 0).await?;
     let each: Vec<Vec<String>> = cluster
         .managers
         .iter()
@@ -43,21 +43,21 @@ async fn renewals(fleet: &[SimulatedWorker]) -> anyhow::Result<Row> {
     let start = Instant::now();
     let all = channels.iter().map(|(node, channel)| async {
         let start = Instant::now();
-        let put_off = renew(&node.identity, channel).await?;
-        Ok::<_, anyhow::Error>((start.elapsed(), put_off))
+        let retries = renew(&node.identity, channel).await?;
+        Ok::<_, anyhow::Error>((start.elapsed(), retries))
     });
-    let (times, put_off): (Vec<Duration>, Vec<usize>) = try_join_all(all).await?.into_iter().unzip();
-    let put_off: usize = put_off.iter().sum();
+    let (times, retries): (Vec<Duration>, Vec<usize>) = try_join_all(all).await?.into_iter().unzip();
+    let retries: usize = retries.iter().sum();
     let rate = fleet.len() as f64 / start.elapsed().as_secs_f64();
-    let summary = Summary::of_times(&times).context("at least one")?;
+    let summary = Summary::of_times(&times).context("there is at least one sample")?;
     Ok(Row {
         what: format!(
-            "{} workers renew concurrently: certificates/s {rate:.0}, {put_off} retries; each",
+            "{} workers renew concurrently: certificates/s {rate:.0}, {retries} retries; each",
             fleet.len()
         ),
         goal: "≥ 5,000/s",
         reached: Some(rate >= 5_000.0),
-        figures: serde_json::json!({ "milliseconds": summary, "per_second": rate, "put_off": put_off }),
+        figures: serde_json::json!({ "milliseconds": summary, "per_second": rate, "put_off": retries }),
         ..Row::default()
     }
     .with_summary(&summary, Unit::Millis))

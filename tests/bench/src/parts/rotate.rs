@@ -13,7 +13,7 @@ use bulkhead_harness::TestCluster;
 pub(super) async fn measure(bench: &mut Bench) -> anyhow::Result<Vec<Row>> {
     let count = bench.times(10, 2);
     bench.cluster = None;
-    let (cluster, _) = TestCluster::up(&bench.place(), 3, 5).await?;
+    let (cluster, _) = TestCluster::up(&bench.cluster_config(), 3, 5).await?;
     let mut times = Vec::new();
     for _ in 0..count {
         let start = Instant::now();
@@ -22,7 +22,7 @@ pub(super) async fn measure(bench: &mut Bench) -> anyhow::Result<Vec<Row>> {
             .await?;
         times.push(start.elapsed().as_secs_f64());
     }
-    let summary = Summary::of(times).context("at least one run")?;
+    let summary = Summary::of(times).context("there is at least one run")?;
     Ok(vec![
         Row {
             what: "root rotation, 3 managers and 5 workers: command → previous root removed".into(),

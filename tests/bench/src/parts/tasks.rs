@@ -15,14 +15,14 @@ use bulkhead_harness::{TestCluster, nodes};
 
 const TASKS: u32 = 100;
 
-struct Run {
+struct RunResult {
     took: Duration,
     worker_cpu: Duration,
     managers_cpu: Duration,
 }
 
-/// A first service with one task unpacks the image on the node beforehand. A constraint pins the service to
-/// that node, and three managers commit.
+/// Measures the time to start the tasks on one node, in a cluster with three managers. A warm-up service with
+/// one task unpacks the image first, and a constraint pins the service to that node.
 pub(super) async fn measure(bench: &mut Bench) -> anyhow::Result<Vec<Row>> {
     let count = bench.times(5, 1);
     let cluster = bench.cluster().await?;
@@ -32,11 +32,13 @@ pub(super) async fn measure(bench: &mut Bench) -> anyhow::Result<Vec<Row>> {
     for _ in 0..count {
         runs.push(run(cluster, TASKS).await?);
     }
-    let took = Summary::of(runs.iter().map(|run| run.took.as_secs_f64())).context("at least one run")?;
+    let took =
+        Summary::of(runs.iter().map(|run| run.took.as_secs_f64())).context("there is at least one run")?;
     let per_task = |cpu: Duration| cpu.as_secs_f64() / f64::from(TASKS);
-    let cpu = Summary::of(runs.iter().map(|run| per_task(run.worker_cpu))).context("at least one run")?;
-    let managers =
-        Summary::of(runs.iter().map(|run| per_task(run.managers_cpu))).context("at least one run")?;
+    let cpu =
+        Summary::of(runs.iter().map(|run| per_task(run.worker_cpu))).context("there is at least one run")?;
+    let managers = Summary::of(runs.iter().map(|run| per_task(run.managers_cpu)))
+        .context("there is at least one run")?;
     let all = Row {
         what: format!("{TASKS} tasks on one node: request → all running"),
         swarmkit: "7.3 s",
@@ -60,7 +62,7 @@ pub(super) async fn measure(bench: &mut Bench) -> anyhow::Result<Vec<Row>> {
     Ok(vec![all.with_summary(&took, Unit::Seconds), each])
 }
 
-async fn run(cluster: &TestCluster, replicas: u32) -> anyhow::Result<Run> {
+async fn run(cluster: &TestCluster, replicas: u32) -> anyhow::Result<RunResult> {
     let leader = cluster.leader().await?;
     let mut control = cluster.operator()?.control(&cluster.managers[leader].address)?;
     let worker = &cluster.workers[0];
@@ -82,7 +84,7 @@ async fn run(cluster: &TestCluster, replicas: u32) -> anyhow::Result<Run> {
     control.create_service(request).await?;
     watch.wait_for_running(replicas as usize, |_| true).await?;
     let took = start.elapsed();
-    let run = Run {
+    let run = RunResult {
         took,
         worker_cpu: cpu_of_tree(launcher).saturating_sub(worker_before),
         managers_cpu: cpu_of(&managers).saturating_sub(managers_before),

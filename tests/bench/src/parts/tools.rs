@@ -12,14 +12,14 @@ use super::Bench;
 use crate::report::{Row, Unit};
 
 #[derive(Deserialize)]
-struct Log {
+struct LogStoreResults {
     n: usize,
-    log_store: Times,
-    plain_file: Times,
+    log_store: Latencies,
+    plain_file: Latencies,
 }
 
 #[derive(Deserialize)]
-struct Times {
+struct Latencies {
     p50_ms: f64,
     p99_ms: f64,
 }
@@ -39,7 +39,7 @@ pub(super) async fn log_store(bench: &Bench) -> anyhow::Result<Vec<Row>> {
         "--json",
         &directory,
     ];
-    let (log, figures): (Log, _) = cargo(&line).await?;
+    let (log, figures): (LogStoreResults, _) = cargo(&line).await?;
     let ratio = log.plain_file.p50_ms / log.log_store.p50_ms;
     Ok(vec![Row {
         what: "log store alone, 64 × 1 KiB per batch, encrypted".into(),
@@ -59,7 +59,7 @@ pub(super) async fn log_store(bench: &Bench) -> anyhow::Result<Vec<Row>> {
 }
 
 #[derive(Deserialize)]
-struct Start {
+struct TaskStartResults {
     n: usize,
     p50_ms: f64,
     p99_ms: f64,
@@ -74,7 +74,7 @@ pub(super) async fn task_start() -> anyhow::Result<Vec<Row>> {
         "the sandbox benchmark requires root"
     );
     let line = ["bench", "-q", "-p", "bulkhead-launcher", "--bench", "start"];
-    let (start, figures): (Start, _) = cargo(&line).await?;
+    let (start, figures): (TaskStartResults, _) = cargo(&line).await?;
     let network = Row {
         what: "additional time for the service network".into(),
         median: Unit::Millis.format(start.network_adds_ms),
@@ -101,11 +101,11 @@ pub(super) async fn task_start() -> anyhow::Result<Vec<Row>> {
 
 #[derive(Deserialize)]
 struct SchedulerResults {
-    sizes: Vec<Size>,
+    sizes: Vec<ClusterSizeResults>,
 }
 
 #[derive(Deserialize)]
-struct Size {
+struct ClusterSizeResults {
     nodes: u32,
     placements_per_s: f64,
     idle_pass_ms: f64,

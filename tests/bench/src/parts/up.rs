@@ -7,16 +7,17 @@ use crate::report::{Row, Unit};
 use crate::samples::Summary;
 use bulkhead_harness::TestCluster;
 
-/// All daemons start concurrently, and join as soon as the first manager issues join tokens.
+/// Measures cluster startup. All daemons start concurrently, and join as soon as the first manager issues join
+/// tokens.
 pub(super) async fn measure(bench: &mut Bench) -> anyhow::Result<Vec<Row>> {
     let mut times = Vec::new();
     for _ in 0..bench.times(10, 2) {
         bench.cluster = None;
-        let (cluster, took) = TestCluster::up(&bench.place(), 3, 2).await?;
+        let (cluster, took) = TestCluster::up(&bench.cluster_config(), 3, 2).await?;
         bench.cluster = Some(cluster);
         times.push(took.as_secs_f64());
     }
-    let summary = Summary::of(times).context("at least one run")?;
+    let summary = Summary::of(times).context("there is at least one run")?;
     Ok(vec![
         Row {
             what: "cluster of 3 managers and 2 workers: first daemon started → all ready".into(),

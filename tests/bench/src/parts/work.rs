@@ -12,7 +12,7 @@ use tonic::Streaming;
 
 use bulkhead_harness::client::{Control, new_id, poll_until};
 
-/// Far longer than tasks take to start or stop.
+/// The time limit for tasks to start or stop, which is far longer than they need.
 const TASK_TIMEOUT: Duration = Duration::from_secs(60);
 /// The image of the probe.
 pub(super) const IMAGE: &str = "bench:1";

@@ -16,8 +16,8 @@ use bulkhead_harness::TestCluster;
 use bulkhead_harness::client::poll_until;
 
 const TASKS: u32 = 12;
-/// A new leader gives workers two extra seconds, so the measurement waits until the leader has been stable
-/// for this long.
+/// How long the leader must be stable before a measurement, because a new leader gives workers two extra
+/// seconds before it marks them down.
 const LEADER_SETTLE_TIME: Duration = Duration::from_secs(5);
 
 /// Kills a node's launcher, worker, supervisors and tasks simultaneously, and measures the time until the
@@ -32,8 +32,8 @@ pub(super) async fn measure(bench: &mut Bench) -> anyhow::Result<Vec<Row>> {
         times.push(lost.as_secs_f64());
         starts.push(started);
     }
-    let summary = Summary::of(times).context("at least one run")?;
-    let started = Summary::of_times(&starts).context("at least one run")?;
+    let summary = Summary::of(times).context("there is at least one run")?;
+    let started = Summary::of_times(&starts).context("there is at least one run")?;
     Ok(vec![
         Row {
             what: "a worker's start, launcher included → session with a manager".into(),

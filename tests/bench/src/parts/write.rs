@@ -20,12 +20,12 @@ use bulkhead_harness::{TestCluster, status};
 pub(super) const VALUE_BYTES: usize = 1_024;
 pub(super) const CONNECTIONS: usize = 16;
 
-/// Writes 1 KiB secrets. Each write is authorized, encrypted, committed on a majority and applied, all over
-/// mTLS. No other kind of write does more work per byte.
+/// A client that writes 1 KiB secrets. Each write is authorized, encrypted, committed on a majority and
+/// applied, all over mTLS. No other kind of write does more work per byte.
 #[derive(Clone)]
-pub(super) struct Secrets(pub(super) Control);
+pub(super) struct SecretWriter(pub(super) Control);
 
-impl RequestSender for Secrets {
+impl RequestSender for SecretWriter {
     type Request = CreateSecretRequest;
 
     fn next(&self) -> anyhow::Result<CreateSecretRequest> {
@@ -114,16 +114,16 @@ impl Figures {
 }
 
 /// The etcd cluster to compare with, or the reason why it is unavailable.
-struct Peer {
+struct EtcdBaseline {
     etcd: Result<(Etcd, Vec<etcd::Client>), String>,
 }
 
-impl Peer {
+impl EtcdBaseline {
     async fn start(bench: &Bench) -> Self {
         let started = async {
-            let program = etcd::find(bench.options.etcd.as_deref())?;
-            let subnet = next_network(&bench.options.subnet)?;
-            let etcd = Etcd::start(&program, &bench.options.directory, &subnet).await?;
+            let binary = etcd::find(bench.options.etcd.as_deref())?;
+            let subnet = next_subnet(&bench.options.subnet)?;
+            let etcd = Etcd::start(&binary, &bench.options.directory, &subnet).await?;
             let clients = etcd.connect_to_leader(CONNECTIONS, &[0xA5; VALUE_BYTES]).await?;
             Ok::<_, anyhow::Error>((etcd, clients))
         };
@@ -140,12 +140,12 @@ impl Peer {
 pub(super) async fn measure(bench: &mut Bench) -> anyhow::Result<Vec<Row>> {
     let (rounds, warm_up) = (bench.times(5, 1), bench.times(8_000, 500));
     let share = bench.times(1, 10);
-    let peer = Peer::start(bench).await;
+    let peer = EtcdBaseline::start(bench).await;
     let floor_count = bench.times(2_000, 200);
     let directory = bench.options.directory.clone();
     // Use no workers, because their heartbeats would add noise.
     bench.cluster = None;
-    let (cluster, _) = TestCluster::up(&bench.place(), 3, 0).await?;
+    let (cluster, _) = TestCluster::up(&bench.cluster_config(), 3, 0).await?;
     let mut leader = cluster.leader().await?;
     let mut connections = connect(&cluster, leader).await?;
     let mut servers = Vec::new();
@@ -195,25 +195,30 @@ pub(super) async fn measure(bench: &mut Bench) -> anyhow::Result<Vec<Row>> {
 }
 
 /// Returns the subnet after `subnet`.
-fn next_network(subnet: &str) -> anyhow::Result<String> {
+fn next_subnet(subnet: &str) -> anyhow::Result<String> {
     let (start, last) = subnet.rsplit_once('.').context("--subnet is not A.B.C")?;
     let last: u8 = last.parse().context("--subnet is not A.B.C")?;
     Ok(format!("{start}.{}", last.wrapping_add(1)))
 }
 
 /// Opens the connections to the leader.
-pub(super) async fn connect(cluster: &TestCluster, leader: usize) -> anyhow::Result<Vec<Secrets>> {
+pub(super) async fn connect(cluster: &TestCluster, leader: usize) -> anyhow::Result<Vec<SecretWriter>> {
     let leader = &cluster.managers[leader].address;
     let mut connections = Vec::with_capacity(CONNECTIONS);
     for _ in 0..CONNECTIONS {
         let mut control = cluster.operator()?.control(leader)?;
         status(&mut control).await?;
-        connections.push(Secrets(control));
+        connections.push(SecretWriter(control));
     }
     Ok(connections)
 }
 
-fn throughput(load: Load, ours: &Measurements, theirs: &Measurements, peer: &Peer) -> anyhow::Result<Row> {
+fn throughput(
+    load: Load,
+    ours: &Measurements,
+    theirs: &Measurements,
+    peer: &EtcdBaseline,
+) -> anyhow::Result<Row> {
     let figures = ours.figures()?;
     let mut row = Row {
         what: format!(
@@ -259,7 +264,7 @@ fn throughput(load: Load, ours: &Measurements, theirs: &Measurements, peer: &Pee
 fn one_client(
     ours: &Measurements,
     theirs: &Measurements,
-    peer: &Peer,
+    peer: &EtcdBaseline,
     (trips, flushes): (&[Duration], &[Duration]),
 ) -> anyhow::Result<[Row; 2]> {
     let figures = ours.figures()?;
@@ -325,9 +330,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn next_network_increments_last_octet() {
-        assert_eq!(next_network("127.83.0").expect("a network"), "127.83.1");
-        assert_eq!(next_network("127.83.255").expect("a network"), "127.83.0");
-        assert!(next_network("127").is_err() && next_network("127.83.x").is_err());
+    fn next_subnet_increments_last_octet() {
+        assert_eq!(next_subnet("127.83.0").expect("a network"), "127.83.1");
+        assert_eq!(next_subnet("127.83.255").expect("a network"), "127.83.0");
+        assert!(next_subnet("127").is_err() && next_subnet("127.83.x").is_err());
     }
 }

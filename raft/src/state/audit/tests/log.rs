@@ -105,8 +105,8 @@ fn any_step() -> impl Strategy<Value = Step> {
         small().prop_map(|n| Any::Secret(Box::new(test_secret(n)))),
         (small(), small()).prop_map(|(one, two)| Any::Service(Box::new(test_service(&[one, two])))),
         (small(), prop::option::of(small())).prop_map(|(n, node)| Any::Task(Box::new(test_task(n, node)))),
-        (any::<bool>(), small()).prop_map(|(lab, voter)| Any::Cluster(Box::new(Cluster {
-            allow_fault_injection: lab,
+        (any::<bool>(), small()).prop_map(|(allow_fault_injection, voter)| Any::Cluster(Box::new(Cluster {
+            allow_fault_injection,
             desired_voters: vec![u64::from(voter)],
             ..test_cluster()
         }))),
@@ -124,7 +124,7 @@ fn any_step() -> impl Strategy<Value = Step> {
 proptest! {
     /// Replicas reach the same head, whether they replayed the log or started from a snapshot.
     #[test]
-    fn replicas_and_one_from_a_snapshot_have_the_same_log(
+    fn audit_log_is_identical_after_replay_and_snapshot_restore(
         log in prop::collection::vec((0..30u8, 0..3 * HOUR, prop::collection::vec(any_step(), 0..4)), 1..40),
         cut in 0..40usize,
     ) {
@@ -179,7 +179,7 @@ fn assign_in_one_transaction(state: &mut State, nodes: u16, secrets: u16) -> Vec
     }));
     apply_ok(state, steps);
     apply_ok(state, vec![replace(service)]);
-    let place = |task: u16, node: u16| {
+    let assign = |task: u16, node: u16| {
         create(Task {
             id: wide(task),
             node_id: wide(node),
@@ -187,7 +187,7 @@ fn assign_in_one_transaction(state: &mut State, nodes: u16, secrets: u16) -> Vec
         })
     };
     let before = state.audit().head().sequence;
-    apply_ok(state, (0..nodes).map(|n| place(n, n)).collect());
+    apply_ok(state, (0..nodes).map(|n| assign(n, n)).collect());
     let of = |record: &AuditRecord| (record.name.clone(), record.related_name.clone(), record.count);
     state.audit().since(before).map(|record| of(record)).collect()
 }

@@ -59,10 +59,10 @@ fn exercise(target: &Target) {
         failure_persistence: None,
         ..Config::default()
     });
-    let damaged = (any::<Index>(), vec(any_mutation(), 1..8));
-    let tried = runner.run(&damaged, |(which, damages)| {
+    let mutated = (any::<Index>(), vec(any_mutation(), 1..8));
+    let tried = runner.run(&mutated, |(which, mutations)| {
         let mut bytes = which.get(&seeds).clone();
-        for damage in damages {
+        for damage in mutations {
             damage.apply(&mut bytes, target.text);
         }
         (target.run)(&bytes);
@@ -77,7 +77,7 @@ fn exercise(target: &Target) {
 }
 
 #[test]
-fn untrusted_input_breaks_no_parser() {
+fn parsers_do_not_panic_on_random_or_mutated_input() {
     for target in TARGETS {
         exercise(target);
     }

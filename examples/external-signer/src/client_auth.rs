@@ -35,8 +35,8 @@ pub(crate) fn config(
     Ok(config)
 }
 
-/// Accepts the cluster's managers. A certificate that expired within the last 30 days is also accepted,
-/// because a cluster that was offline for that long needs this signer to recover.
+/// A client certificate verifier that accepts the cluster's managers. It also accepts a certificate that expired
+/// within the last 30 days, because a cluster that was offline for that long needs this signer to recover.
 #[derive(Debug)]
 struct ManagerVerifier {
     bundle: Bundle,

@@ -35,7 +35,7 @@ enum Kind {
 }
 
 /// Parses a request. Returns the ID of the signing root's key, and the certificate template.
-pub(crate) fn read(body: &[u8]) -> anyhow::Result<(String, CertificateTemplate)> {
+pub(crate) fn parse(body: &[u8]) -> anyhow::Result<(String, CertificateTemplate)> {
     let request: SignRequest = serde_json::from_slice(body)?;
     ensure!(request.version == 1, "this signer supports only version 1");
     let cluster: ClusterId = request.cluster.parse().context("'cluster'")?;
@@ -71,7 +71,7 @@ pub(crate) fn read(body: &[u8]) -> anyhow::Result<(String, CertificateTemplate)>
 }
 
 /// Describes a certificate template in one line.
-pub(crate) fn line(template: &CertificateTemplate) -> String {
+pub(crate) fn describe(template: &CertificateTemplate) -> String {
     let what = match template.kind() {
         CertificateKind::Leaf { subject, key } => {
             format!("{} {} key {}", subject.role, subject.node, key.key_id())
