@@ -17,23 +17,23 @@ pub(crate) const CHECK_PATH_HINT: &str = "check the path";
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CliError {
     code: Code,
-    place: String,
+    subject: String,
     reason: String,
     help: String,
 }
 
 impl CliError {
-    /// Creates an error. `place` is the flag, file or object concerned, and `help` is the suggested next
+    /// Creates an error. `subject` is the flag, file or object concerned, and `help` is the suggested next
     /// step.
     pub fn new(
         code: Code,
-        place: impl Into<String>,
+        subject: impl Into<String>,
         reason: impl Into<String>,
         help: impl Into<String>,
     ) -> Self {
         Self {
             code,
-            place: place.into(),
+            subject: subject.into(),
             reason: reason.into(),
             help: help.into(),
         }
@@ -68,7 +68,7 @@ impl CliError {
 impl Display for CliError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         writeln!(f, "error[{}]: {}", self.code.as_str(), self.code.title())?;
-        writeln!(f, "  where: {}", printable(&self.place))?;
+        writeln!(f, "  where: {}", printable(&self.subject))?;
         writeln!(f, "  why:   {}", printable(&self.reason))?;
         write!(f, "  help:  {}", printable(&self.help))
     }
@@ -85,7 +85,7 @@ impl From<ComposeError> for CliError {
 /// Converts any error into a [`CliError`] that has the error as its reason.
 pub(crate) trait CliResultExt<T>: Sized {
     /// Maps the error to a [`CliError`] with this code, location and hint.
-    fn or_cli_error(self, code: Code, place: impl Display, help: &str) -> Result<T, CliError>;
+    fn or_cli_error(self, code: Code, subject: impl Display, help: &str) -> Result<T, CliError>;
 
     /// Maps the error to a [`CliError`] for the unreadable file at `path`.
     fn or_unreadable(self, path: &Path) -> Result<T, CliError> {
@@ -94,13 +94,13 @@ pub(crate) trait CliResultExt<T>: Sized {
 }
 
 impl<T, E: Display> CliResultExt<T> for Result<T, E> {
-    fn or_cli_error(self, code: Code, place: impl Display, help: &str) -> Result<T, CliError> {
-        self.map_err(|error| CliError::new(code, place.to_string(), error.to_string(), help))
+    fn or_cli_error(self, code: Code, subject: impl Display, help: &str) -> Result<T, CliError> {
+        self.map_err(|error| CliError::new(code, subject.to_string(), error.to_string(), help))
     }
 }
 
-/// Converts a gRPC status or a connection failure to a [`CliError`]. `place` is the subject of the request.
-pub(crate) fn from_status(status: &Status, place: &str) -> CliError {
+/// Converts a gRPC status or a connection failure to a [`CliError`]. `subject` names the requested object.
+pub(crate) fn from_status(status: &Status, subject: &str) -> CliError {
     use tonic::Code as Grpc;
     if let Some(DialError { path, why }) = DialError::of(status) {
         let code = match why {
@@ -153,7 +153,7 @@ pub(crate) fn from_status(status: &Status, place: &str) -> CliError {
         (_, message) => message,
     };
     let code = bulkhead_proto::status_error::code(status).unwrap_or(code);
-    CliError::new(code, place, why, help)
+    CliError::new(code, subject, why, help)
 }
 
 #[cfg(test)]

@@ -321,7 +321,7 @@ mod tests {
     }
 
     #[test]
-    fn json_is_one_document_and_jsonl_a_line_each() {
+    fn json_prints_one_document_and_jsonl_one_line_per_row() {
         let json = Style {
             format: Some(Format::Json),
             ..plain()

@@ -1,4 +1,4 @@
-//! Listing, inspecting and removing objects, written once for all kinds.
+//! Generic implementations of `ls`, `inspect`, `rm` and `prune` for all object kinds.
 
 use std::marker::PhantomData;
 
@@ -12,7 +12,7 @@ use crate::client::connection::{Connection, removal};
 use crate::error::{CliError, Code};
 use crate::output::{Filters, Listing, Row, text};
 
-/// An object kind that the CLI can print. `more` holds the details that managers add to an object in a list.
+/// An object kind that the CLI can print. `list_item` holds the details that managers add to an object in a list.
 pub(crate) trait Printable: Stored {
     /// The columns of a list.
     const HEADERS: &'static [&'static str];
@@ -20,14 +20,14 @@ pub(crate) trait Printable: Stored {
     const KEYS: &'static [&'static str];
 
     /// Returns the object's table row.
-    fn cells(&self, more: &ListItem, app: &App<'_>) -> Vec<String>;
+    fn cells(&self, list_item: &ListItem, app: &App<'_>) -> Vec<String>;
 
     /// Returns the object's JSON representation.
-    fn json(&self, more: &ListItem) -> Value;
+    fn json(&self, list_item: &ListItem) -> Value;
 
     /// Returns the name by which a list is sorted.
-    fn title(&self, more: &ListItem) -> Value {
-        self.json(more)["name"].take()
+    fn title(&self, list_item: &ListItem) -> Value {
+        self.json(list_item)["name"].take()
     }
 }
 
@@ -90,9 +90,10 @@ pub(crate) fn list<T: Printable>(
         Some(Row {
             id: text::id(object.id()),
             cells: object.cells(item, app),
-            json: match is_table {
-                true => json!({ "name": object.title(item) }),
-                false => object.json(item),
+            json: if is_table {
+                json!({ "name": object.title(item) })
+            } else {
+                object.json(item)
             },
         })
     };
@@ -145,8 +146,8 @@ pub(crate) async fn rm(
             force,
             ..removal(what.kind, object.id())
         };
-        let place = format!("{} {selector}", what.noun);
-        connection.remove(&place, request).await?;
+        let subject = format!("{} {selector}", what.noun);
+        connection.remove(&subject, request).await?;
         match print_as {
             Identify::ById => app.print_id(object.id())?,
             Identify::ByName => app.print(&format!("{}\n", object.name().unwrap_or_default()))?,
@@ -181,10 +182,10 @@ pub(crate) async fn prune<T: Stored>(
         .collect();
     app.confirm(&format!("Remove {}{also}?", names.join(", ")))?;
     for (object, name) in unused.iter().zip(names) {
-        let place = format!("{noun} {name}");
-        match connection.remove(&place, removal(T::KIND, object.id())).await {
+        let subject = format!("{noun} {name}");
+        match connection.remove(&subject, removal(T::KIND, object.id())).await {
             Ok(()) => app.print(&format!("{name}\n"))?,
-            // A stopping task or an older spec still uses it, or it was removed concurrently.
+            // A stopping task or an older spec still uses the object, or it was removed concurrently.
             Err(kept) if matches!(kept.code(), Code::InUse | Code::NotFound) => app.info(&kept.to_string()),
             Err(error) => return Err(error),
         }

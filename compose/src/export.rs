@@ -27,13 +27,13 @@ pub fn document(stack: &str, services: &[ServiceSpec], names: &Names) -> (Value,
         names,
         document: json!({ "services": {} }),
     };
-    let mut lost = Vec::new();
+    let mut omitted = Vec::new();
     for spec in services {
         let name = export.short(&spec.name);
         export.document["services"][name] = export.service(spec);
-        lost.extend(unexportable_settings(spec).map(|what| format!("{}: {what}", spec.name)));
+        omitted.extend(unexportable_settings(spec).map(|what| format!("{}: {what}", spec.name)));
     }
-    (export.document, lost)
+    (export.document, omitted)
 }
 
 /// Returns the settings of a service that no stack file key can express.
@@ -173,9 +173,10 @@ fn file(source: &str, target: &str, owner: Option<FileOwner>) -> Value {
 pub fn yaml(value: &Value) -> String {
     let entry = |(key, value): (&String, &Value)| {
         let key = scalar(&key.as_str().into());
-        match (value.is_object() || value.is_array()) && !is_empty(value) {
-            true => format!("{key}:\n{}", indented(value)),
-            false => format!("{key}: {}\n", scalar(value)),
+        if (value.is_object() || value.is_array()) && !is_empty(value) {
+            format!("{key}:\n{}", indented(value))
+        } else {
+            format!("{key}: {}\n", scalar(value))
         }
     };
     let item = |value: &Value| format!("- {}", indented(value).trim_start());
@@ -267,8 +268,8 @@ configs: {conf: {external: true}}
             services
         };
         let before = read(text);
-        let (document, lost) = document("shop", &before, &Names::new());
-        assert_eq!(lost, [""; 0]);
+        let (document, omitted) = document("shop", &before, &Names::new());
+        assert_eq!(omitted, [""; 0]);
         let exported = yaml(&document);
         for (after, before) in read(&exported).iter().zip(&before) {
             assert_eq!(after, before, "{exported}");

@@ -6,7 +6,7 @@ use serde::{Serialize, Serializer};
 
 use crate::location::SourceLocation;
 
-/// Maximum number of findings per severity. Any more are usually repetitions of one mistake.
+/// Maximum number of findings per severity. Any more are usually repetitions of one problem.
 const MAX_FINDINGS_PER_SEVERITY: usize = 200;
 
 /// The severity of a finding.
@@ -14,14 +14,14 @@ const MAX_FINDINGS_PER_SEVERITY: usize = 200;
 pub(crate) enum Severity {
     /// The file is invalid, and nothing is deployed.
     Error,
-    /// Nothing is deployed unless an operator grants it.
-    Refused,
+    /// The setting is denied. Nothing is deployed unless it is removed or an operator grants it.
+    Denied,
     /// The stack is deployed with a warning.
     Warned,
 }
 
 macro_rules! kinds {
-    ($($(#[$doc:meta])* $name:ident = $text:literal, $weight:ident;)*) => {
+    ($($(#[$doc:meta])* $name:ident = $text:literal, $severity:ident;)*) => {
         /// The kinds of findings, with stable names for scripts.
         #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
         pub enum Kind { $($(#[$doc])* $name,)* }
@@ -34,7 +34,7 @@ macro_rules! kinds {
 
             /// Returns the severity.
             pub(crate) const fn severity(self) -> Severity {
-                match self { $(Kind::$name => Severity::$weight,)* }
+                match self { $(Kind::$name => Severity::$severity,)* }
             }
         }
     };
@@ -74,27 +74,27 @@ kinds! {
     /// Services that depend on each other in a cycle.
     DependencyCycle = "dependency-cycle", Error;
     /// A privileged container.
-    Privileged = "privileged", Refused;
+    Privileged = "privileged", Denied;
     /// An additional Linux capability.
-    Capability = "capability", Refused;
+    Capability = "capability", Denied;
     /// A host device.
-    Device = "device", Refused;
+    Device = "device", Denied;
     /// A security option that disables part of the sandbox.
-    Unconfined = "unconfined", Refused;
+    Unconfined = "unconfined", Denied;
     /// The host's network.
-    HostNetwork = "host-network", Refused;
+    HostNetwork = "host-network", Denied;
     /// Another namespace of the host or of another service.
-    HostNamespace = "host-namespace", Refused;
+    HostNamespace = "host-namespace", Denied;
     /// The network of another service.
-    SharedNetwork = "shared-network", Refused;
+    SharedNetwork = "shared-network", Denied;
     /// The socket of the host's container engine.
-    DockerSocket = "docker-socket", Refused;
+    DockerSocket = "docker-socket", Denied;
     /// The host's /proc or /sys.
-    HostFigures = "host-figures", Refused;
+    HostFigures = "host-figures", Denied;
     /// A bind mount of a host directory or file.
-    BindMount = "bind-mount", Refused;
+    BindMount = "bind-mount", Denied;
     /// A network file system, which root would have to mount.
-    NetworkFileSystem = "network-file-system", Refused;
+    NetworkFileSystem = "network-file-system", Denied;
     /// A constraint that no worker meets.
     ManagerOnly = "manager-only", Warned;
     /// A password that anyone who can inspect the service can read.
@@ -141,7 +141,7 @@ pub struct Finding {
     pub what: String,
     /// The suggested fix.
     pub help: String,
-    /// Whether a grant can allow it.
+    /// Whether a grant can allow the denied setting.
     #[serde(skip)]
     pub is_grantable: bool,
 }
@@ -184,14 +184,14 @@ impl Findings {
     pub(crate) fn add(
         &mut self,
         kind: Kind,
-        place: &SourceLocation,
+        location: &SourceLocation,
         what: impl Into<String>,
         help: impl Into<String>,
     ) {
         let new = Finding {
-            file: place.source.name.clone(),
-            line: place.line,
-            key: place.key(),
+            file: location.source.name.clone(),
+            line: location.line,
+            key: location.key(),
             kind,
             what: what.into(),
             help: help.into(),
@@ -208,18 +208,18 @@ impl Findings {
     }
 
     /// Marks the finding of this kind and location as one that a grant can allow.
-    pub(crate) fn mark_grantable(&mut self, kind: Kind, place: &SourceLocation) {
-        let place = (&*place.source.name, place.line, &*place.key());
+    pub(crate) fn mark_grantable(&mut self, kind: Kind, location: &SourceLocation) {
+        let location = (&*location.source.name, location.line, &*location.key());
         let mut all = self.0.iter_mut();
-        if let Some(found) = all.find(|finding| finding.kind == kind && finding.location() == place) {
+        if let Some(found) = all.find(|finding| finding.kind == kind && finding.location() == location) {
             found.is_grantable = true;
         }
     }
 
     /// Returns whether there is a finding at this location.
-    pub(crate) fn has(&self, place: &SourceLocation) -> bool {
-        let place = (&*place.source.name, place.line, &*place.key());
-        self.0.iter().any(|finding| finding.location() == place)
+    pub(crate) fn has(&self, location: &SourceLocation) -> bool {
+        let location = (&*location.source.name, location.line, &*location.key());
+        self.0.iter().any(|finding| finding.location() == location)
     }
 
     /// Returns the findings of one severity, sorted by file and line.

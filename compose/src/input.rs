@@ -15,9 +15,10 @@ pub(crate) fn read_text(path: &Path) -> Result<String, String> {
 
 /// Reads a file, or stdin if the path is `-`. A file of more than `limit` bytes is an error and is never truncated.
 pub(crate) fn read_limited(path: &Path, limit: usize) -> io::Result<Vec<u8>> {
-    let source: Box<dyn Read> = match path.as_os_str() == "-" {
-        true => Box::new(io::stdin()),
-        false => Box::new(File::open(path)?),
+    let source: Box<dyn Read> = if path.as_os_str() == "-" {
+        Box::new(io::stdin())
+    } else {
+        Box::new(File::open(path)?)
     };
     let mut content = Vec::new();
     source.take(limit as u64 + 1).read_to_end(&mut content)?;

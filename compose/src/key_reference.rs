@@ -30,7 +30,7 @@ fn rows<T>(path: &str, keys: &[Key<T>]) -> String {
         .iter()
         .flat_map(|key| key.names.split(' ').map(move |name| (name, key)));
     let row = |(name, key): (&str, &Key<T>)| {
-        let fate = match key.support {
+        let support = match key.support {
             KeySupport::Supported => "supported",
             KeySupport::NotImplemented => "parsed, not implemented yet",
             KeySupport::Denied => "denied",
@@ -38,7 +38,7 @@ fn rows<T>(path: &str, keys: &[Key<T>]) -> String {
             KeySupport::Ignored => "ignored",
             KeySupport::Unsupported => "unsupported (error)",
         };
-        format!("| `{path}{name}` | {fate} | {} |\n", key.note)
+        format!("| `{path}{name}` | {support} | {} |\n", key.note)
     };
     each.map(row).collect()
 }

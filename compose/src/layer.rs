@@ -117,13 +117,13 @@ fn add_local_path(path: &Path, target: &str, entries: &mut Entries) -> Result<()
     let describe = |error: std::io::Error| format!("{}: {error}", path.display());
     // Follows a top-level symlink, which was checked when the stack file was read. Symlinks inside
     // directories are rejected.
-    let about = fs::metadata(path).map_err(describe)?;
-    if about.is_file() {
-        let runs = about.permissions().mode() & 0o100 > 0;
-        let owner = owned_by_root(if runs { 0o755 } else { 0o644 });
+    let metadata = fs::metadata(path).map_err(describe)?;
+    if metadata.is_file() {
+        let is_executable = metadata.permissions().mode() & 0o100 > 0;
+        let owner = owned_by_root(if is_executable { 0o755 } else { 0o644 });
         return add(entries, target, Some(read(path)?), owner);
     }
-    if !about.is_dir() {
+    if !metadata.is_dir() {
         return Err(format!("{}: not a file or directory", path.display()));
     }
     add(entries, target, None, owned_by_root(0o755))?;
@@ -148,8 +148,8 @@ fn add(entries: &mut Entries, path: &str, content: Option<Vec<u8>>, owner: FileO
     entries.insert(path.trim_start_matches('/').to_owned(), (content, owner));
     let contents = entries.values().flat_map(|(content, _)| content);
     if contents.map(Vec::len).sum::<usize>() > MAX_TOTAL_BYTES || entries.len() > MAX_ENTRIES {
-        let most = format!("{} MiB and {MAX_ENTRIES} entries", MAX_TOTAL_BYTES >> 20);
-        return Err(format!("files uploaded with a stack are limited to {most}"));
+        let limit = format!("{} MiB and {MAX_ENTRIES} entries", MAX_TOTAL_BYTES >> 20);
+        return Err(format!("files uploaded with a stack are limited to {limit}"));
     }
     Ok(())
 }
@@ -165,7 +165,7 @@ mod tests {
     fn layer_has_fixed_paths_owners_and_modes() {
         let directory = tempfile::tempdir().expect("a directory");
         fs::create_dir_all(directory.path().join("conf/d")).expect("create directories");
-        fs::write(directory.path().join("conf/d/a.ini"), "a").expect("written");
+        fs::write(directory.path().join("conf/d/a.ini"), "a").expect("the file is writable");
         let config = ConfigReference {
             name: "c".into(),
             path: "/etc/c.conf".into(),
@@ -194,14 +194,14 @@ mod tests {
         application.configs.insert("c".into(), text);
         let none = Variables::default();
         let archive = build_layer(directory.path(), &application, &service, &none)
-            .expect("good")
-            .expect("some");
+            .expect("the layer is built")
+            .expect("the layer is not empty");
         let mut tar = tar::Archive::new(&archive[..]);
         let listing: Vec<String> = tar
             .entries()
             .expect("a tar")
             .map(|entry| {
-                let entry = entry.expect("one");
+                let entry = entry.expect("the value is present");
                 let header = entry.header();
                 let path = entry.path().expect("a path").display().to_string();
                 let number = |field: std::io::Result<u64>| field.expect("a number");

@@ -77,7 +77,7 @@ pub fn load(options: &LoadOptions) -> (Application, Variables) {
         merged: None,
     };
     for (number, path) in options.files.iter().enumerate() {
-        // Findings name only the other files.
+        // Findings omit the file name for the main stack file.
         let name = if number == 0 {
             String::new()
         } else {
@@ -113,7 +113,7 @@ fn build_application(mut reader: Reader<'_>, whole: Option<Node>, profiles: &[St
     let errors = reader.findings.with_severity(Severity::Error);
     let mut application = application.filter(|_| errors.is_empty()).unwrap_or_default();
     if errors.is_empty() {
-        application.refused = reader.findings.with_severity(Severity::Refused);
+        application.denied = reader.findings.with_severity(Severity::Denied);
         application.warned = reader.findings.with_severity(Severity::Warned);
     }
     (application.format, application.errors) = (1, errors);
@@ -138,17 +138,17 @@ fn with_env_files(
     let paths = if files.is_empty() { &default_file } else { files };
     // The last file takes precedence, so read it first.
     for path in paths.iter().rev() {
-        let place = SourceLocation::of(&Source::of(relative(path, directory), directory));
+        let location = SourceLocation::of(&Source::of(relative(path, directory), directory));
         match read_text(path) {
             Ok(text) => {
-                let entries = variables::read_file(&text, &variables, &place, findings);
+                let entries = variables::read_file(&text, &variables, &location, findings);
                 entries
                     .into_iter()
                     .rev()
                     .for_each(|entry| variables.set_default(entry));
             }
             Err(_) if files.is_empty() && !path.exists() => {}
-            Err(why) => findings.add(Kind::Unreadable, &place, why, "correct the path"),
+            Err(why) => findings.add(Kind::Unreadable, &location, why, "correct the path"),
         }
     }
     variables
@@ -164,23 +164,23 @@ struct FileLoader<'a> {
 }
 
 impl FileLoader<'_> {
-    /// Loads a YAML file. `file` is the location of the file as a whole, and `place` is where it is
+    /// Loads a YAML file. `file` is the location of the file as a whole, and `location` is where it is
     /// referenced.
     fn load(
         &mut self,
         path: &Path,
         file: &SourceLocation,
-        place: &SourceLocation,
+        location: &SourceLocation,
         variables: &Variables,
     ) -> Option<Node> {
         let findings = &mut self.reader.findings;
         let text = read_text(path).map_err(|why| format!("{}: {why}", path.display()));
-        let text = text.map_err(|what| findings.add(Kind::Unreadable, place, what, "correct the path"));
+        let text = text.map_err(|what| findings.add(Kind::Unreadable, location, what, "correct the path"));
         let node = yaml::load(&text.ok()?, &file.source, variables, findings)?;
         if !matches!(node.value, Value::Map(_)) {
             let what = "the file does not contain a map of services";
             let help = "a stack file begins with 'services:'";
-            findings.add(Kind::WrongType, &node.place, what, help);
+            findings.add(Kind::WrongType, &node.location, what, help);
             return None;
         }
         Some(node)
@@ -191,27 +191,27 @@ impl FileLoader<'_> {
         &mut self,
         path: PathBuf,
         directory: &Path,
-        place: &SourceLocation,
+        location: &SourceLocation,
         variables: &Variables,
     ) -> Option<Node> {
         if let Some(known) = self.loaded.get(&path) {
             return known.clone();
         }
         let file = SourceLocation::of(&Source::of(relative(&path, self.reader.directory), directory));
-        let node = self.load(&path, &file, place, variables);
+        let node = self.load(&path, &file, location, variables);
         self.loaded.insert(path, node.clone());
         node
     }
 
     /// Returns the file merged over the files that it includes.
-    fn include(&mut self, mut whole: Node, chain: usize) -> Node {
+    fn include(&mut self, mut whole: Node, depth: usize) -> Node {
         let Some(included) = whole.get("include").cloned() else {
             return whole;
         };
         for item in self.reader.items(&included, "write include: [other.yml]") {
-            if chain == 0 {
+            if depth == 0 {
                 let what = "files include each other in a cycle";
-                self.reader.bad_value(&item.place, what, "remove one of them");
+                self.reader.bad_value(&item.location, what, "remove one of them");
                 return whole;
             }
             let mut include = Include::default();
@@ -219,8 +219,8 @@ impl FileLoader<'_> {
                 Value::Map(_) => include = self.reader.item(item, INCLUDE, include),
                 _ => include.paths = self.reader.texts(item),
             }
-            let from = &item.place.source.directory;
-            for (place, path) in include.paths {
+            let from = &item.location.source.directory;
+            for (location, path) in include.paths {
                 let path = from.join(path);
                 let directory = match &include.directory {
                     Some(directory) => from.join(directory),
@@ -233,8 +233,8 @@ impl FileLoader<'_> {
                     &directory,
                     &mut self.reader.findings,
                 );
-                if let Some(base) = self.load_referenced(path, &directory, &place, &variables) {
-                    whole = merge(&self.include(base, chain - 1), &whole);
+                if let Some(base) = self.load_referenced(path, &directory, &location, &variables) {
+                    whole = merge(&self.include(base, depth - 1), &whole);
                 }
             }
         }
@@ -254,45 +254,46 @@ impl FileLoader<'_> {
     }
 
     /// Returns the service merged over the one that it extends.
-    fn extended(&mut self, node: &Node, chain: usize) -> Node {
-        let base = self.base(node, chain);
+    fn extended(&mut self, node: &Node, depth: usize) -> Node {
+        let base = self.base(node, depth);
         base.map_or_else(|| node.clone(), |base| merge(&base, node))
     }
 
-    fn base(&mut self, node: &Node, chain: usize) -> Option<Node> {
+    fn base(&mut self, node: &Node, depth: usize) -> Option<Node> {
         let extends = node.get("extends")?;
-        let place = &extends.place;
+        let location = &extends.location;
         let reader = &mut self.reader;
-        if chain == 0 {
+        if depth == 0 {
             let what = "services extend each other in a cycle";
-            reader.add(Kind::DependencyCycle, place, what, "remove one of them");
+            reader.add(Kind::DependencyCycle, location, what, "remove one of them");
             return None;
         }
         let Some(name) = extends.get("service").unwrap_or(extends).text() else {
             let what = "the name of a service is expected here";
-            reader.add(Kind::WrongType, place, what, "write service: NAME");
+            reader.add(Kind::WrongType, location, what, "write service: NAME");
             return None;
         };
         let file = match extends.get("file").and_then(Node::text) {
             Some(path) => {
-                let path = place.source.directory.join(path);
+                let path = location.source.directory.join(path);
                 let directory = path.parent().unwrap_or(reader.directory).to_owned();
-                self.load_referenced(path, &directory, place, self.reader.variables)?
+                self.load_referenced(path, &directory, location, self.reader.variables)?
             }
             None => {
                 // The base is in the same file: either an extended file or the stack file.
                 let mut loaded = self.loaded.values().flatten();
-                let own = loaded.find(|loaded_file| loaded_file.place.source == node.place.source);
-                own.or(self.merged.as_ref())?.clone()
+                let same_file =
+                    loaded.find(|loaded_file| loaded_file.location.source == node.location.source);
+                same_file.or(self.merged.as_ref())?.clone()
             }
         };
         let Some(base) = file.get("services").and_then(|services| services.get(name)) else {
             let what = format!("there is no service '{name}' to extend");
             self.reader
-                .add(Kind::UndefinedService, place, what, "correct the name");
+                .add(Kind::UndefinedService, location, what, "correct the name");
             return None;
         };
-        Some(self.extended(base, chain - 1))
+        Some(self.extended(base, depth - 1))
     }
 }
 
@@ -301,15 +302,15 @@ fn assemble(reader: &mut Reader<'_>, whole: &Node, profiles: &[String]) -> Appli
     let services = whole.get("services").map_or(&[][..], Node::entries);
     if services.is_empty() {
         let help = "write services: with a service below";
-        reader.bad_value(&whole.place, "the file defines no services", help);
+        reader.bad_value(&whole.location, "the file defines no services", help);
     }
-    let mut waits = DependencyMap::new();
+    let mut dependencies = DependencyMap::new();
     for (name, node) in services {
         if is_enabled(reader, name, node, profiles) {
-            let mut draft = ServiceBuilder::new();
-            reader.fields(node, SERVICE, &mut draft);
-            waits.insert(name, draft.depends_on.clone());
-            let service = draft.finish(reader, name);
+            let mut builder = ServiceBuilder::new();
+            reader.fields(node, SERVICE, &mut builder);
+            dependencies.insert(name, builder.depends_on.clone());
+            let service = builder.finish(reader, name);
             check_image(reader, &service, node);
             application.services.push(service);
         }
@@ -325,9 +326,9 @@ fn assemble(reader: &mut Reader<'_>, whole: &Node, profiles: &[String]) -> Appli
     if members.any(|network| network.name == "default") {
         application.networks.entry("default".to_owned()).or_default();
     }
-    check_references(reader, &application, &waits);
+    check_references(reader, &application, &dependencies);
     resource::report_host_access(reader, whole, &application);
-    check_cycles(reader, &application, &waits);
+    check_cycles(reader, &application, &dependencies);
     application
 }
 
@@ -335,14 +336,14 @@ fn assemble(reader: &mut Reader<'_>, whole: &Node, profiles: &[String]) -> Appli
 type DependencyMap<'a> = BTreeMap<&'a str, Vec<(String, SourceLocation)>>;
 
 /// Reports references to resources that the file does not define.
-fn check_references(reader: &mut Reader<'_>, application: &Application, waits: &DependencyMap<'_>) {
-    for (kind, name, place) in &reader.references {
+fn check_references(reader: &mut Reader<'_>, application: &Application, dependencies: &DependencyMap<'_>) {
+    for (kind, name, location) in &reader.references {
         let is_there = match kind {
             Kind::UndefinedNetwork => application.networks.contains_key(name),
             Kind::UndefinedVolume => application.volumes.contains_key(name),
             Kind::UndefinedConfig => application.configs.contains_key(name),
             Kind::UndefinedSecret => application.secrets.contains_key(name),
-            _ => waits.contains_key(&**name),
+            _ => dependencies.contains_key(&**name),
         };
         if !is_there {
             let help = match kind.noun() {
@@ -352,7 +353,7 @@ fn check_references(reader: &mut Reader<'_>, application: &Application, waits: &
                 noun => format!("correct the name, or add it at the end of the file: {noun}s: {{ {name}: }}"),
             };
             let what = format!("there is no {} '{name}' in this file", kind.noun());
-            reader.findings.add(*kind, place, what, help);
+            reader.findings.add(*kind, location, what, help);
         }
     }
 }
@@ -362,23 +363,26 @@ fn is_enabled(reader: &mut Reader<'_>, name: &str, node: &Node, enabled: &[Strin
     let Some(profiles) = node.get("profiles") else {
         return true;
     };
-    let own = reader.plain_texts(profiles);
-    if own.is_empty()
-        || own.iter().any(|one| enabled.contains(one))
+    let service_profiles = reader.plain_texts(profiles);
+    if service_profiles.is_empty()
+        || service_profiles.iter().any(|one| enabled.contains(one))
         || enabled.iter().any(|profile| profile == "*")
     {
         return true;
     }
     let what = format!("{name} is skipped");
-    let help = format!("enable it with --profile {}", own.join(" or --profile "));
-    reader.add(Kind::Profile, &profiles.place, what, help);
+    let help = format!(
+        "enable it with --profile {}",
+        service_profiles.join(" or --profile ")
+    );
+    reader.add(Kind::Profile, &profiles.location, what, help);
     false
 }
 
 fn check_image(reader: &mut Reader<'_>, service: &Service, node: &Node) {
     let (name, image) = (&service.name, &service.spec.image_name);
     let build = node.get("build");
-    let written = node.get("image").map_or(&node.place, |value| &value.place);
+    let written = node.get("image").map_or(&node.location, |value| &value.location);
     if image.is_empty() {
         let help = match build {
             Some(_) => format!(
@@ -386,16 +390,21 @@ fn check_image(reader: &mut Reader<'_>, service: &Service, node: &Node) {
             ),
             None => "write image: NAME:TAG".to_owned(),
         };
-        // Unless a problem with the image was already reported.
+        // Do not report a missing image if the `image` key already has a finding.
         if !reader.findings.has(written) {
-            reader.add(Kind::NoImage, &node.place, format!("{name} has no image"), help);
+            reader.add(
+                Kind::NoImage,
+                &node.location,
+                format!("{name} has no image"),
+                help,
+            );
         }
         return;
     }
     if let Some(build) = build {
         let help = "the image is used as is; build and push it first";
         let what = "build has no effect when image is set";
-        reader.add(Kind::Ignored, &build.place, what, help);
+        reader.add(Kind::Ignored, &build.location, what, help);
     }
     let last = image.rsplit('/').next().unwrap_or_default();
     if !image.contains('@') && (!last.contains(':') || last.ends_with(":latest")) {
@@ -405,31 +414,32 @@ fn check_image(reader: &mut Reader<'_>, service: &Service, node: &Node) {
 }
 
 /// Reports dependency cycles.
-fn check_cycles(reader: &mut Reader<'_>, application: &Application, waits: &DependencyMap<'_>) {
+fn check_cycles(reader: &mut Reader<'_>, application: &Application, dependencies: &DependencyMap<'_>) {
     let names = || application.services.iter().map(|service| &*service.name);
     let mut reported = BTreeSet::new();
     for name in names() {
-        let before = transitive_dependencies(name, waits);
+        let before = transitive_dependencies(name, dependencies);
         if !before.contains(name) || reported.contains(name) {
             continue;
         }
-        let is_in_circle =
-            |other: &&str| before.contains(other) && transitive_dependencies(other, waits).contains(name);
-        let circle: Vec<&str> = names().filter(is_in_circle).collect();
-        if let Some((_, place)) = waits[name].iter().find(|(on, _)| circle.contains(&&**on)) {
-            let what = format!("{} depend on each other", circle.join(", "));
+        let is_in_cycle = |other: &&str| {
+            before.contains(other) && transitive_dependencies(other, dependencies).contains(name)
+        };
+        let cycle: Vec<&str> = names().filter(is_in_cycle).collect();
+        if let Some((_, location)) = dependencies[name].iter().find(|(on, _)| cycle.contains(&&**on)) {
+            let what = format!("{} depend on each other", cycle.join(", "));
             let help = "remove one of these dependencies";
-            reader.add(Kind::DependencyCycle, place, what, help);
+            reader.add(Kind::DependencyCycle, location, what, help);
         }
-        reported.extend(circle);
+        reported.extend(cycle);
     }
 }
 
 /// Returns the transitive dependencies of a service.
-fn transitive_dependencies<'a>(name: &'a str, waits: &'a DependencyMap<'_>) -> BTreeSet<&'a str> {
+fn transitive_dependencies<'a>(name: &'a str, dependencies: &'a DependencyMap<'_>) -> BTreeSet<&'a str> {
     let (mut found, mut next) = (BTreeSet::new(), vec![name]);
     while let Some(name) = next.pop() {
-        let on = waits.get(name).into_iter().flatten();
+        let on = dependencies.get(name).into_iter().flatten();
         next.extend(on.map(|(on, _)| &**on).filter(|on| found.insert(*on)));
     }
     found

@@ -36,7 +36,7 @@ pub struct Application {
     pub configs: Resources,
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub secrets: Resources,
-    pub refused: Vec<Finding>,
+    pub denied: Vec<Finding>,
     pub warned: Vec<Finding>,
 }
 
@@ -48,9 +48,9 @@ impl Application {
         config.is_some_and(|config| config.external || config.template)
     }
 
-    /// Returns the denied requests that no grant can allow.
-    pub fn never_granted(&self) -> impl Iterator<Item = &Finding> {
-        self.refused.iter().filter(|finding| !finding.is_grantable)
+    /// Returns the denied settings that no grant can allow.
+    pub fn ungrantable_denials(&self) -> impl Iterator<Item = &Finding> {
+        self.denied.iter().filter(|finding| !finding.is_grantable)
     }
 }
 

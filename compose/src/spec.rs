@@ -40,14 +40,14 @@ fn prefixed(stack: &str, name: &str) -> String {
 pub fn build_specs(stack: &str, application: &Application) -> Specs {
     let mut all = Specs::default();
     for service in &application.services {
-        let (mut notes, mut mistakes) = (service.notes.clone(), service.deploy_errors.clone());
+        let (mut notes, mut errors) = (service.notes.clone(), service.deploy_errors.clone());
         let spec = spec(stack, application, service, &mut notes);
         if let Err(error) = selector::validate_member_name(&spec.name) {
-            mistakes.push(format!("{error} of a service; {}", error.hint()));
+            errors.push(format!("{error} of a service; {}", error.hint()));
         }
         let of_service = |what: String| format!("{}: {what}", service.name);
         all.notes.extend(notes.into_iter().map(of_service));
-        all.errors.extend(mistakes.into_iter().map(of_service));
+        all.errors.extend(errors.into_iter().map(of_service));
         all.services.push(spec);
     }
     all
@@ -59,17 +59,17 @@ pub fn service_of(document: &Value) -> Result<(ServiceSpec, Vec<String>), String
     let application = read_document(&document.to_string().replace('$', "$$"));
     let describe = |finding: &Finding| format!("{} ({})", finding.what, finding.help);
     let specs = build_specs("", &application);
-    let wrong = application.errors.iter().chain(application.never_granted());
-    let wrong: Vec<String> = wrong.map(describe).chain(specs.errors).collect();
+    let blocking = application.errors.iter().chain(application.ungrantable_denials());
+    let blocking: Vec<String> = blocking.map(describe).chain(specs.errors).collect();
     let notes = application
         .warned
         .iter()
         .map(describe)
         .chain(specs.notes)
         .collect();
-    match specs.services.into_iter().next().filter(|_| wrong.is_empty()) {
+    match specs.services.into_iter().next().filter(|_| blocking.is_empty()) {
         Some(spec) => Ok((spec, notes)),
-        None => Err(wrong.join("; ")),
+        None => Err(blocking.join("; ")),
     }
 }
 

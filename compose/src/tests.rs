@@ -14,13 +14,13 @@ fn config(files: &[(&str, &str)], options: LoadOptions) -> Value {
     for (name, content) in files {
         let path = directory.path().join(name);
         fs::create_dir_all(path.parent().expect("below the directory")).expect("create directories");
-        fs::write(path, content).expect("written");
+        fs::write(path, content).expect("the file is writable");
     }
     let below = |path: &Path| directory.path().join(path);
     let named = options.files.iter().map(|path| below(path));
     let files = [below(Path::new(files[0].0))].into_iter().chain(named).collect();
     let (application, _) = load(&LoadOptions { files, ..options });
-    serde_json::to_value(&application).expect("plain keys")
+    serde_json::to_value(&application).expect("all keys are strings")
 }
 
 /// Returns `kind file:line key` for each finding in a list.
@@ -190,7 +190,7 @@ volumes:
         "network-file-system :21 volumes.store.driver_opts.type",
         "bind-mount :22 volumes.home.driver_opts.device",
     ];
-    check(text, "refused", &expected);
+    check(text, "denied", &expected);
 }
 
 #[test]
@@ -281,7 +281,7 @@ services:
         let mut all = config["services"].as_array().expect("a list").iter();
         all.find(|entry| entry["name"] == name)
             .cloned()
-            .expect("it is there")
+            .expect("it exists")
     };
     let web = service("web");
     for (pointer, expected) in [
@@ -308,7 +308,7 @@ services:
 }
 
 #[test]
-fn every_form_of_a_service_is_read() {
+fn all_syntax_forms_of_service_keys_are_parsed() {
     let text = "\
 services:
   a:
@@ -460,7 +460,7 @@ fn values_of_the_wrong_type_are_reported() {
     check(text, "errors", &["wrong-type :2 volumes"]);
     let text =
         "services: {a: {image: \"a:1\", cap_drop: [ALL], cap_add: [NET_BIND_SERVICE, CAP_NET_ADMIN]}}\n";
-    check(text, "refused", &["capability :1 services.a.cap_add[1]"]);
+    check(text, "denied", &["capability :1 services.a.cap_add[1]"]);
 }
 
 #[test]
@@ -472,7 +472,7 @@ services:
 ";
     let directory = tempfile::tempdir().expect("a directory");
     let path = directory.path().join("stack.yml");
-    fs::write(&path, text).expect("written");
+    fs::write(&path, text).expect("the file is writable");
     let (application, _) = load(&LoadOptions {
         files: vec![path],
         ..LoadOptions::default()
@@ -481,7 +481,7 @@ services:
     let [migrate, web] = &specs.services[..] else {
         panic!("two: {specs:?}")
     };
-    let condition = |spec: &ServiceSpec| spec.restart.expect("one").condition();
+    let condition = |spec: &ServiceSpec| spec.restart.expect("the value is present").condition();
     assert_eq!(condition(migrate), RestartCondition::OnFailure);
     assert_eq!(condition(web), RestartCondition::Any);
     assert_eq!(
@@ -495,14 +495,14 @@ fn shared_bind_mount_does_not_make_other_findings_grantable() {
     let text = "services:\n  a: &a {image: \"a:1\", volumes: [\"/srv:/srv\"], privileged: true}\n  b: *a\n";
     let application = crate::loader::read_document(text);
     let never: Vec<&str> = application
-        .never_granted()
+        .ungrantable_denials()
         .map(|finding| finding.kind.name())
         .collect();
     assert_eq!(never, ["privileged"]);
 }
 
 #[test]
-fn many_warnings_hide_no_error() {
+fn error_is_reported_despite_many_warnings() {
     let unset = ["$UNSET"; 300].join(", ");
     let text = format!("services:\n  a: {{image: \"a:1\", command: [{unset}], usre: x}}\n");
     check(&text, "errors", &["unknown-key :2 services.a.usre"]);

@@ -60,7 +60,7 @@ impl RootFs {
 #[derive(Debug, Default, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct ExecutionConfig {
-    /// The program and its fixed arguments.
+    /// The executable and its fixed arguments.
     pub entrypoint: Option<Vec<String>>,
     /// The default arguments of the entry point.
     pub cmd: Option<Vec<String>>,

@@ -19,8 +19,8 @@ use crate::error::{CliError, Code};
 /// approaches.
 pub(crate) const MAX_ENV_FILE_BYTES: usize = 1 << 20;
 
-pub(crate) fn field_error(place: &str, reason: String, help: &str) -> CliError {
-    CliError::new(Code::BadField, place, reason, help)
+pub(crate) fn field_error(subject: &str, reason: String, help: &str) -> CliError {
+    CliError::new(Code::BadField, subject, reason, help)
 }
 
 /// Adapts a parser to the signature of a clap value parser.
@@ -59,9 +59,10 @@ pub(crate) fn label_value(text: &str) -> Result<Label, String> {
 
 /// Parses the short or long form of `--publish`. The host port defaults to the target port.
 pub(crate) fn published_ports(text: &str) -> Result<Vec<PublishedPort>, CliError> {
-    let read = match text.contains('=') {
-        true => PublishSpec::long(text),
-        false => PublishSpec::short(text),
+    let read = if text.contains('=') {
+        PublishSpec::long(text)
+    } else {
+        PublishSpec::short(text)
     };
     let ports = read.and_then(|mut publish| {
         publish.host = publish.host.or_else(|| publish.target.clone());
@@ -84,13 +85,13 @@ pub(crate) fn host_port(text: &str) -> Result<HostPort, String> {
 }
 
 /// Validates a mount path: absolute, with no empty, `.` or `..` components.
-pub(crate) fn validate_mount_path(place: &str, path: &str, help: &str) -> Result<String, CliError> {
+pub(crate) fn validate_mount_path(subject: &str, path: &str, help: &str) -> Result<String, CliError> {
     let is_name = |part: &str| !matches!(part, "" | "." | "..") && !part.contains('\0');
     if path.starts_with('/') && path[1..].split('/').all(is_name) {
         return Ok(path.to_owned());
     }
     let reason = format!("'{path}' is not a normalized absolute path");
-    Err(field_error(place, reason, help))
+    Err(field_error(subject, reason, help))
 }
 
 /// Validates the name of an existing service or network, including those of stacks.
@@ -128,17 +129,17 @@ pub(crate) fn environment_entry(text: &str) -> Result<String, CliError> {
 /// Parses an environment file: one `NAME=value` per line, `#` comments, and literal values.
 pub(crate) fn environment_file(content: &[u8]) -> Result<Vec<String>, CliError> {
     let help = "is it the right file?";
-    let binary = |_| field_error("env-file", "the file is not UTF-8".into(), help);
-    let text = std::str::from_utf8(content).map_err(binary)?;
+    let not_utf8 = |_| field_error("env-file", "the file is not UTF-8".into(), help);
+    let text = std::str::from_utf8(content).map_err(not_utf8)?;
     let mut entries = Vec::new();
     for (number, line) in text.lines().enumerate() {
         let line = line.trim_start();
         if line.is_empty() || line.starts_with('#') {
             continue;
         }
-        let place = format!("env-file, line {}", number + 1);
+        let subject = format!("env-file, line {}", number + 1);
         let on_line =
-            |error: CliError| CliError::new(error.code(), place, error.one_line(), "correct that line");
+            |error: CliError| CliError::new(error.code(), subject, error.one_line(), "correct that line");
         entries.push(environment_entry(line).map_err(on_line)?);
     }
     if entries.len() > MAX_ENVIRONMENT_ENTRIES {
@@ -215,8 +216,8 @@ mod tests {
 
     #[test]
     fn invalid_variable_is_not_echoed() {
-        let refusal = environment_entry("1hunter2=x").expect_err("names do not start with a digit");
-        assert!(!refusal.to_string().contains("hunter2"));
+        let error = environment_entry("1hunter2=x").expect_err("names do not start with a digit");
+        assert!(!error.to_string().contains("hunter2"));
         assert!(environment_entry("HOME").is_err());
         assert_eq!(environment_entry("A="), Ok("A=".to_owned()));
     }
@@ -232,7 +233,7 @@ mod tests {
     }
 
     #[test]
-    fn labels_have_keys() {
+    fn label_requires_a_valid_key() {
         assert_eq!(
             label("a=b=c"),
             Ok(Label {

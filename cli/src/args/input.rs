@@ -23,16 +23,18 @@ impl Input {
 }
 
 fn open(path: &Path) -> IoResult<Box<dyn Read>> {
-    Ok(match path.as_os_str() == "-" {
-        true => Box::new(std::io::stdin()),
-        false => Box::new(File::open(path)?),
+    Ok(if path.as_os_str() == "-" {
+        Box::new(std::io::stdin())
+    } else {
+        Box::new(File::open(path)?)
     })
 }
 
 fn source_name(path: &Path) -> String {
-    match path.as_os_str() == "-" {
-        true => "stdin".to_owned(),
-        false => path.display().to_string(),
+    if path.as_os_str() == "-" {
+        "stdin".to_owned()
+    } else {
+        path.display().to_string()
     }
 }
 
@@ -42,9 +44,12 @@ pub(crate) fn read(path: &Path, limit: usize, help: &str) -> Result<Input, CliEr
     // Allocate once: a growing buffer would leave unwiped copies behind.
     let mut bytes = Zeroizing::new(Vec::with_capacity(limit + 1));
     let read = open(path).and_then(|from| from.take(limit as u64 + 1).read_to_end(&mut bytes));
-    let place = source_name(path);
-    read.or_cli_error(Code::Unreadable, &place, help)?;
-    Ok(Input { source: place, bytes })
+    let subject = source_name(path);
+    read.or_cli_error(Code::Unreadable, &subject, help)?;
+    Ok(Input {
+        source: subject,
+        bytes,
+    })
 }
 
 /// Reads a non-secret file. An oversized file is an error and is never truncated.
@@ -86,7 +91,7 @@ mod tests {
     #[test]
     fn oversized_file_is_rejected_not_truncated() {
         let file = tempfile::NamedTempFile::new().expect("a file");
-        std::fs::write(file.path(), "1234").expect("written");
+        std::fs::write(file.path(), "1234").expect("the file is writable");
         assert_eq!(read_required(file.path(), 4).as_deref(), Ok(&b"1234"[..]));
         assert_eq!(
             read_required(file.path(), 3).map_err(|e| e.code()),

@@ -13,22 +13,22 @@ const VOLUME_HINT: &str =
 const MOUNT_HINT: &str = "write type=volume,source=NAME,target=/path[,readonly], type=tmpfs,target=/path[,tmpfs-size=64m] or type=bind,source=/path,target=/path[,readonly]";
 
 /// Validates a bind mount, which requires a grant.
-fn bind_mount(place: &str, source: &str, path: &str, read_only: bool) -> Result<Mount, CliError> {
+fn bind_mount(subject: &str, source: &str, path: &str, read_only: bool) -> Result<Mount, CliError> {
     const HELP: &str = "a bind mount needs an absolute host path, like /srv/media; for storage that the cluster manages, use \
      a volume: NAME:/path";
     if source != "/" {
-        validate_mount_path(place, source, HELP)?;
+        validate_mount_path(subject, source, HELP)?;
     }
     Ok(Mount::host(
         source,
-        &validate_mount_path(place, path, HELP)?,
+        &validate_mount_path(subject, path, HELP)?,
         read_only,
     ))
 }
 
 /// Parses `NAME:/path`, optionally with `:ro` or `:rw`, or `/path`.
 pub(crate) fn volume(text: &str) -> Result<Mount, CliError> {
-    let place = "volume";
+    let subject = "volume";
     let parts: Vec<&str> = text.split(':').collect();
     let (source, path, options) = match parts[..] {
         [path] => ("", path, ""),
@@ -37,7 +37,7 @@ pub(crate) fn volume(text: &str) -> Result<Mount, CliError> {
         [source, path, options] => (source, path, options),
         _ => {
             return Err(field_error(
-                place,
+                subject,
                 format!("'{text}' has too many parts"),
                 VOLUME_HINT,
             ));
@@ -48,18 +48,18 @@ pub(crate) fn volume(text: &str) -> Result<Mount, CliError> {
         "ro" => true,
         other => {
             return Err(field_error(
-                place,
+                subject,
                 format!("'{other}' is neither ro nor rw"),
                 VOLUME_HINT,
             ));
         }
     };
     if source.starts_with(['/', '.', '~']) {
-        return bind_mount(place, source, path, read_only);
+        return bind_mount(subject, source, path, read_only);
     }
     Ok(Mount::volume(
         source,
-        &validate_mount_path(place, path, VOLUME_HINT)?,
+        &validate_mount_path(subject, path, VOLUME_HINT)?,
         read_only,
     ))
 }
@@ -79,8 +79,8 @@ pub(crate) fn tmpfs(text: &str) -> Result<Mount, CliError> {
 
 /// Parses a `--mount` value such as `type=volume,source=NAME,target=/path,readonly`.
 pub(crate) fn mount(text: &str) -> Result<Mount, CliError> {
-    let place = "mount";
-    let wrong = |reason| field_error(place, reason, MOUNT_HINT);
+    let subject = "mount";
+    let invalid = |reason| field_error(subject, reason, MOUNT_HINT);
     let (mut kind, mut source, mut target, mut read_only, mut size) = ("volume", "", "", false, None);
     for part in text.split(',') {
         match part.split_once('=').unwrap_or((part, "true")) {
@@ -90,15 +90,15 @@ pub(crate) fn mount(text: &str) -> Result<Mount, CliError> {
             ("readonly" | "ro", "true" | "1") => read_only = true,
             ("readonly" | "ro", "false" | "0") => read_only = false,
             ("tmpfs-size", value) => size = Some(value),
-            _ => return Err(wrong(format!("unknown option '{part}'"))),
+            _ => return Err(invalid(format!("unknown option '{part}'"))),
         }
     }
     match kind {
         "volume" if size.is_none() => {
-            let path = validate_mount_path(place, target, MOUNT_HINT)?;
+            let path = validate_mount_path(subject, target, MOUNT_HINT)?;
             if source.starts_with(['/', '.', '~']) {
                 let reason = format!("'{source}' is a path, not a volume name");
-                return Err(field_error(place, reason, "use type=bind for a host directory"));
+                return Err(field_error(subject, reason, "use type=bind for a host directory"));
             }
             Ok(Mount::volume(source, &path, read_only))
         }
@@ -106,9 +106,9 @@ pub(crate) fn mount(text: &str) -> Result<Mount, CliError> {
             let size = size.map_or_else(String::new, |size| format!(":size={size}"));
             tmpfs(&format!("{target}{size}"))
         }
-        "bind" if size.is_none() => bind_mount(place, source, target, read_only),
-        "volume" | "tmpfs" | "bind" => Err(wrong(format!("'{text}' mixes the options of two types"))),
-        other => Err(wrong(format!("unknown mount type '{other}'"))),
+        "bind" if size.is_none() => bind_mount(subject, source, target, read_only),
+        "volume" | "tmpfs" | "bind" => Err(invalid(format!("'{text}' mixes the options of two types"))),
+        other => Err(invalid(format!("unknown mount type '{other}'"))),
     }
 }
 
@@ -156,7 +156,7 @@ mod tests {
     }
 
     #[test]
-    fn tmpfs_paths_are_plain_and_absolute() {
+    fn tmpfs_path_must_be_normalized_and_absolute() {
         let want = TmpfsMount {
             path: "/cache".into(),
             size_bytes: 1 << 20,

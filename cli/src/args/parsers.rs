@@ -18,9 +18,10 @@ pub(crate) fn duration_in(
         let duration = quantity::duration(given).map_err(|e| e.one_line())?;
         let least = text::rough_duration(*bounds.start());
         let most = text::rough_duration(*bounds.end());
-        match bounds.contains(&duration) {
-            true => Ok(duration),
-            false => Err(format!("must be between {least} and {most}")),
+        if bounds.contains(&duration) {
+            Ok(duration)
+        } else {
+            Err(format!("must be between {least} and {most}"))
         }
     }
 }

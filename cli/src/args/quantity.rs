@@ -37,7 +37,7 @@ pub fn since(text: &str) -> Result<Since, String> {
 
 /// Wraps [`size`] as a clap value parser.
 pub(crate) fn size_value(text: &str) -> Result<u64, String> {
-    size(text).map_err(|refusal| refusal.one_line())
+    size(text).map_err(|error| error.one_line())
 }
 
 #[cfg(test)]
@@ -45,7 +45,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn since_is_a_duration_or_a_time() {
+    fn since_accepts_a_duration_or_a_timestamp() {
         assert_eq!(since("10m"), Ok(Since::Ago(Duration::from_secs(600))));
         assert_eq!(since("1970-01-01T00:00:01Z"), Ok(Since::At(1_000)));
         assert!(since("yesterday").is_err());

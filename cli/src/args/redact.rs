@@ -30,22 +30,22 @@ const WARNING: &str = "warning: a join token on the command line can be read by 
 /// not continue.
 pub fn hide_join_token(line: impl Iterator<Item = OsString>) -> io::Result<()> {
     let line: Vec<OsString> = line.collect();
-    let scrubbed = if let Some(scrubbed) = without_token_argument(&line) {
+    let redacted = if let Some(redacted) = without_token_argument(&line) {
         // Remove the token even if the warning cannot be written.
         let _ = writeln!(io::stderr(), "{WARNING}");
-        scrubbed
-    } else if let Some(scrubbed) = without_join_token(&line) {
-        scrubbed
+        redacted
+    } else if let Some(redacted) = without_join_token(&line) {
+        redacted
     } else {
         return Ok(());
     };
     // A pipe's buffer is far larger than a token, so this write cannot block.
     let (reader, mut writer) = io::pipe()?;
-    let join_token = scrubbed.join_token.as_bytes();
+    let join_token = redacted.join_token.as_bytes();
     writer.write_all(&join_token[..join_token.len().min(limits::MAX_JOIN_TOKEN_BYTES + 1)])?;
     drop(writer);
     let mut again = Command::new(std::env::current_exe()?);
-    again.args(scrubbed.rest).stdin(Stdio::from(reader));
+    again.args(redacted.rest).stdin(Stdio::from(reader));
     if let Some(name) = line.first() {
         again.arg0(name);
     }
@@ -53,19 +53,19 @@ pub fn hide_join_token(line: impl Iterator<Item = OsString>) -> io::Result<()> {
 }
 
 #[derive(Debug, PartialEq)]
-struct Scrubbed<'a> {
+struct RedactedCommandLine<'a> {
     join_token: &'a OsStr,
     rest: Vec<OsString>,
 }
 
 /// Removes the token from the command line of `cluster join` or `operator join`, if it has one.
-fn without_token_argument(line: &[OsString]) -> Option<Scrubbed<'_>> {
-    let own = line.iter().position(|word| word == "--").unwrap_or(line.len());
-    let noun = line[..own]
+fn without_token_argument(line: &[OsString]) -> Option<RedactedCommandLine<'_>> {
+    let options_end = line.iter().position(|word| word == "--").unwrap_or(line.len());
+    let noun = line[..options_end]
         .iter()
         .position(|word| word == "cluster" || word == "operator")?;
-    line[noun..own].iter().find(|word| *word == "join")?;
-    let (at, words, join_token) = (1..own).find_map(|at| {
+    line[noun..options_end].iter().find(|word| *word == "join")?;
+    let (at, words, join_token) = (1..options_end).find_map(|at| {
         let word = line[at].as_os_str();
         if word == FLAG
             || (word == "--token-file" && line.get(at + 1).is_some_and(|next| is_join_token(next)))
@@ -80,13 +80,13 @@ fn without_token_argument(line: &[OsString]) -> Option<Scrubbed<'_>> {
     let mut rest: Vec<OsString> = line[1..at].to_vec();
     rest.extend(["--token-file".into(), "-".into()]);
     rest.extend_from_slice(&line[at + words..]);
-    Some(Scrubbed { join_token, rest })
+    Some(RedactedCommandLine { join_token, rest })
 }
 
 /// Removes the token from `bulkhead join TOKEN`. That form is documented, so it causes no warning.
 ///
 /// Any word with a token's prefix counts, in any case, so that a usage error does not print a mistyped token.
-fn without_join_token(line: &[OsString]) -> Option<Scrubbed<'_>> {
+fn without_join_token(line: &[OsString]) -> Option<RedactedCommandLine<'_>> {
     let is_flag = |word: &OsString| word.as_bytes().starts_with(b"-");
     // Only flags, or the values of flags, may precede the command.
     let command =
@@ -101,7 +101,7 @@ fn without_join_token(line: &[OsString]) -> Option<Scrubbed<'_>> {
     let replacement = ["--token-file".into(), "-".into()];
     let rest = [&line[1..start], &replacement, &line[at + 1..]].concat();
     let join_token = &line[at];
-    (line[command] == "join").then_some(Scrubbed { join_token, rest })
+    (line[command] == "join").then_some(RedactedCommandLine { join_token, rest })
 }
 
 fn is_join_token(word: &OsStr) -> bool {
@@ -117,7 +117,7 @@ mod tests {
         let line = words(line);
         let want = want.map(|(join_token, rest)| (OsString::from(join_token), words(rest)));
         let got =
-            without_token_argument(&line).map(|scrubbed| (scrubbed.join_token.to_owned(), scrubbed.rest));
+            without_token_argument(&line).map(|redacted| (redacted.join_token.to_owned(), redacted.rest));
         assert_eq!(got, want);
     }
 
@@ -147,7 +147,7 @@ mod tests {
     fn token_is_removed_only_from_the_join_command() {
         let rest = |line: &str| {
             let line: Vec<OsString> = line.split(' ').map(OsString::from).collect();
-            without_join_token(&line).map(|scrubbed| scrubbed.rest.join(OsStr::new(" ")))
+            without_join_token(&line).map(|redacted| redacted.rest.join(OsStr::new(" ")))
         };
         let expected = "--progress none join --name n --token-file -";
         assert_eq!(

@@ -28,7 +28,7 @@ use crate::client::refresh::{reenroll_with_key, refresh_credentials};
 use crate::error::{CliError, CliResultExt as _, from_status};
 use crate::output::text;
 
-/// A manager that does not respond to a probe within this time is skipped.
+/// Timeout of a status probe. A manager that does not respond in time is skipped.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Timeout of one attempt of an ordinary request.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -38,7 +38,7 @@ const RETRY_BACKOFF: BackoffPolicy = BackoffPolicy {
     initial: Duration::from_millis(50),
     max: Duration::from_millis(800),
 };
-/// No retry starts with less time left than this, because an attempt that is cut short has an unknown
+/// Minimum time that must be left to start a retry, because an attempt that is cut short has an unknown
 /// outcome.
 const MIN_ATTEMPT_TIME: Duration = Duration::from_secs(1);
 
@@ -64,13 +64,13 @@ impl Default for RequestTimeouts {
 }
 
 impl RequestTimeouts {
-    /// For requests in which a manager may contact an external signer, twice in the case of a rotation.
+    /// Timeouts for requests in which a manager may contact an external signer, twice in the case of a rotation.
     pub(crate) const SIGNING: Self = Self {
         attempt: ATTEMPT_TIMEOUT.saturating_add(limits::SIGNER_REQUEST_TIMEOUT.saturating_mul(2)),
         total: TOTAL_TIMEOUT.saturating_add(limits::SIGNER_REQUEST_TIMEOUT.saturating_mul(2)),
     };
 
-    /// For blob transfers, in which a single attempt may take long.
+    /// Timeouts for blob transfers, in which a single attempt may take long.
     pub(crate) const BLOBS: Self = Self {
         attempt: Duration::from_secs(600),
         total: Duration::from_secs(600),
@@ -173,10 +173,12 @@ impl Connection {
 
     /// Fetches all pages of a list.
     pub(crate) async fn list(&mut self, mut request: ListRequest) -> Result<Vec<ListItem>, CliError> {
-        let place = list_subject(&request);
+        let subject = list_subject(&request);
         let mut all = Vec::new();
         loop {
-            let page = self.query(&place, request.clone(), Control::list_objects).await?;
+            let page = self
+                .query(&subject, request.clone(), Control::list_objects)
+                .await?;
             all.extend(page.objects);
             if page.next.is_empty() {
                 return Ok(all);
@@ -192,17 +194,17 @@ impl Connection {
     }
 
     /// Fetches the object that a selector names.
-    pub(crate) async fn one(&mut self, what: KindInfo, selector: &str) -> Result<ListItem, CliError> {
+    pub(crate) async fn one(&mut self, kind_info: KindInfo, selector: &str) -> Result<ListItem, CliError> {
         let request = ListRequest {
             selector: selector.to_owned(),
-            ..listing_of(what)
+            ..listing_of(kind_info)
         };
-        let place = list_subject(&request);
+        let subject = list_subject(&request);
         let found = self.list(request).await?.into_iter().next();
         found.ok_or_else(|| {
-            let help = format!("run 'bulkhead {}' to list them", what.list_command);
+            let help = format!("run 'bulkhead {}' to list them", kind_info.list_command);
             let reason = "no object has this name, ID or ID prefix";
-            CliError::new(Code::NotFound, place, reason, help)
+            CliError::new(Code::NotFound, subject, reason, help)
         })
     }
 
@@ -214,12 +216,12 @@ impl Connection {
 
     /// Creates an object that is stored as given, and returns its ID.
     pub(crate) async fn create<T: Stored>(&mut self, object: T) -> Result<Vec<u8>, CliError> {
-        let place = format!("{} {}", T::ABOUT.noun, object.name().unwrap_or_default());
+        let subject = format!("{} {}", T::ABOUT.noun, object.name().unwrap_or_default());
         let request = CreateRequest {
             request_id: text::new_id().to_vec(),
             object: Some(object.into_object()),
         };
-        let response = self.change(&place, request, Control::create_object).await?;
+        let response = self.change(&subject, request, Control::create_object).await?;
         Ok(response.id)
     }
 
@@ -345,8 +347,9 @@ impl Connection {
             control.get_cluster_status(GetClusterStatusRequest {}),
         )
         .await;
-        let late = |_| Status::deadline_exceeded(format!("no response within {} s", PROBE_TIMEOUT.as_secs()));
-        Ok(response.map_err(late)??.into_inner())
+        let timed_out =
+            |_| Status::deadline_exceeded(format!("no response within {} s", PROBE_TIMEOUT.as_secs()));
+        Ok(response.map_err(timed_out)??.into_inner())
     }
 
     fn timeout_error(&self, at: usize, subject: &str) -> CliError {
@@ -382,8 +385,10 @@ impl Connection {
             return false;
         };
         // Either side may be the one that no longer trusts the other's root.
-        let signs = ["fatal alert", "rotated out", "UnknownIssuer"];
-        let is_rejected = signs.iter().any(|sign| error.reason().contains(sign));
+        let untrusted_root_markers = ["fatal alert", "rotated out", "UnknownIssuer"];
+        let is_rejected = untrusted_root_markers
+            .iter()
+            .any(|sign| error.reason().contains(sign));
         let on_disk = context
             .identity()
             .map(|identity| identity.current().certificate.key_id());
@@ -421,15 +426,12 @@ impl Connection {
         {
             return Err(error);
         }
-        let help = match reason.contains("UnknownIssuer") {
-            true => {
-                "the managers present a root certificate that this context does not trust: the root was \
+        let help = if reason.contains("UnknownIssuer") {
+            "the managers present a root certificate that this context does not trust: the root was \
                  rotated as compromised or more than once, or they belong to another cluster; join again \
                  as an operator with a new join token"
-            }
-            false => {
-                "check that the managers are running and that their ports are reachable from this machine"
-            }
+        } else {
+            "check that the managers are running and that their ports are reachable from this machine"
         };
         Err(CliError::new(Code::Unreachable, "managers", reason, help))
     }
@@ -494,13 +496,13 @@ pub(crate) async fn call_once<T>(
 }
 
 /// The hint for a manager that did not respond.
-pub(crate) const READ_LOG: &str = "see the manager's log; 'bulkhead health --socket' shows its state";
+pub(crate) const READ_LOG_HINT: &str = "see the manager's log; 'bulkhead health --socket' shows its state";
 
 /// Returns the request that lists all objects of a kind.
-pub(crate) fn listing_of(what: KindInfo) -> ListRequest {
+pub(crate) fn listing_of(kind_info: KindInfo) -> ListRequest {
     ListRequest {
-        operators: what == OPERATOR,
-        ..ListRequest::of(what.kind)
+        operators: kind_info == OPERATOR,
+        ..ListRequest::of(kind_info.kind)
     }
 }
 
@@ -666,7 +668,7 @@ mod tests {
             assert_eq!(is_validity_error(reason), about, "{reason}");
         }
         assert_eq!(clock_skew_error(30_000, 0, "m1", expired), None);
-        let error = clock_skew_error(1_000, 7_201_000, "m1", expired).expect("apart");
+        let error = clock_skew_error(1_000, 7_201_000, "m1", expired).expect("the clocks differ");
         assert_eq!(error.code(), Code::ClockSkew);
         for part in [
             "1970-01-01T00:00:01Z",

@@ -195,8 +195,8 @@ fn replace(directory: &Path, name: &str, content: &[u8]) -> Result<(), CliError>
 
 /// Returns the error for a context file that cannot be written.
 pub(crate) fn unwritable(path: &Path, e: impl ToString) -> CliError {
-    let place = path.display().to_string();
-    CliError::new(Code::Unwritable, place, e.to_string(), PERMISSIONS_HINT)
+    let subject = path.display().to_string();
+    CliError::new(Code::Unwritable, subject, e.to_string(), PERMISSIONS_HINT)
 }
 
 #[cfg(test)]
@@ -213,7 +213,7 @@ mod tests {
         );
         let created = contexts.create("a").expect("a new context");
         let mode = std::fs::metadata(&created.directory)
-            .expect("it is there")
+            .expect("it exists")
             .permissions()
             .mode();
         assert_eq!(mode & 0o777, 0o700);
@@ -221,14 +221,17 @@ mod tests {
             contexts.create("a").map(|_| ()).map_err(|e| e.code()),
             Err(Code::ContextExists)
         );
-        contexts.select("a").expect("it is there");
+        contexts.select("a").expect("it exists");
         created
             .save_managers(&["127.0.0.1:1".into()])
             .expect("its directory is writable");
-        let found = contexts.find(None).expect("the current one");
-        assert_eq!(found.managers().expect("it was kept"), ["127.0.0.1:1"]);
+        let found = contexts.find(None).expect("a context is selected");
+        assert_eq!(
+            found.managers().expect("the addresses were saved"),
+            ["127.0.0.1:1"]
+        );
         assert_eq!(contexts.select("b").map_err(|e| e.code()), Err(Code::NoContext));
-        contexts.remove("a").expect("it is there");
+        contexts.remove("a").expect("it exists");
         assert_eq!(contexts.current(), None);
         assert!(contexts.names().expect("readable").is_empty());
     }

@@ -11,7 +11,7 @@ use tokio::time::{Instant, sleep};
 use crate::client::connection::Connection;
 use crate::error::{CliError, CliResultExt as _, Code, from_status};
 
-/// Maximum time a daemon may take to answer or to become ready on a slow host.
+/// Maximum time a daemon may take to respond or to become ready on a slow host.
 pub(crate) const READY_TIMEOUT: Duration = Duration::from_secs(120);
 /// Maximum time to wait for a daemon's status.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(2);

@@ -72,18 +72,18 @@ impl JoinChecklist {
         if self.is_waiting {
             let help = "it resumes waiting automatically when it is restarted; check with 'bulkhead health --socket'";
             let reason = "the daemon exited while waiting for approval";
-            let place = "cluster join, step 'approval'";
-            return Err(CliError::new(Code::JoinFailed, place, reason, help));
+            let subject = "cluster join, step 'approval'";
+            return Err(CliError::new(Code::JoinFailed, subject, reason, help));
         }
         let failed = self.failed.unwrap_or_default();
-        let place = match failed.step.as_str() {
+        let subject = match failed.step.as_str() {
             "" => "cluster join".to_owned(),
             step => format!("cluster join, step '{step}'"),
         };
         let code = Code::parse(&failed.code).unwrap_or(Code::JoinFailed);
         let reason = text::or(&failed.detail, "the daemon aborted the join");
         let help = text::or(&failed.hint, "see the daemon's log for details");
-        Err(CliError::new(code, place, reason, help))
+        Err(CliError::new(code, subject, reason, help))
     }
 }
 

@@ -25,13 +25,16 @@ impl Context {
     pub(crate) fn identity(&self) -> Result<Identity, CliError> {
         let path = self.key_file();
         let file = read(&path)?;
-        let (ends, now) = (file.credentials.certificate.not_after_ms(), text::now_ms());
-        if ends <= now {
-            let reason = format!("your certificate expired {}", text::relative_time(ends, now));
+        let (expires_at, now) = (file.credentials.certificate.not_after_ms(), text::now_ms());
+        if expires_at <= now {
+            let reason = format!(
+                "your certificate expired {}",
+                text::relative_time(expires_at, now)
+            );
             let help = "have another operator issue a new one ('bulkhead operator issue'), or join with an operator \
              join token; on a manager's machine, --socket works without a certificate";
-            let place = path.display().to_string();
-            return Err(CliError::new(Code::CertificateTime, place, reason, help));
+            let subject = path.display().to_string();
+            return Err(CliError::new(Code::CertificateTime, subject, reason, help));
         }
         Identity::new(file.credentials).map_err(|e| corrupt_key_file(&path, &e.to_string()))
     }
@@ -39,8 +42,8 @@ impl Context {
     /// Returns the cluster ID and the expiry of the operator's certificate, in Unix milliseconds.
     pub(crate) fn subject(&self) -> Result<(ClusterId, i64), CliError> {
         let file = read(&self.key_file())?;
-        let ends = file.credentials.certificate.not_after_ms();
-        Ok((file.subject().cluster, ends))
+        let expires_at = file.credentials.certificate.not_after_ms();
+        Ok((file.subject().cluster, expires_at))
     }
 
     /// Stores a key with the certificate that the cluster issued for it.
@@ -53,8 +56,9 @@ impl Context {
         let path = self.key_file();
         let file = read(&path)?;
         let credentials = Arc::new(credentials);
-        let fits = Identity::new(credentials.clone()).map_err(|e| corrupt_key_file(&path, &e.to_string()))?;
-        if fits.subject() != file.subject() {
+        let validated =
+            Identity::new(credentials.clone()).map_err(|e| corrupt_key_file(&path, &e.to_string()))?;
+        if validated.subject() != file.subject() {
             return Err(corrupt_key_file(
                 &path,
                 "the new certificate belongs to another operator",
@@ -68,12 +72,12 @@ impl Context {
     pub(crate) fn import(&self, from: &Path) -> Result<(), CliError> {
         let file = read(from)?;
         if !file.subject().role.is_user() {
-            let (place, reason) = (
+            let (subject, reason) = (
                 from.display().to_string(),
                 format!("the file contains the key of a {}", file.subject().role),
             );
             let help = "import a file that 'bulkhead operator issue -o' wrote";
-            return Err(CliError::new(Code::BadField, place, reason, help));
+            return Err(CliError::new(Code::BadField, subject, reason, help));
         }
         self.save_managers(&write(
             &self.key_file(),
@@ -135,12 +139,13 @@ impl Context {
 
 /// Writes a key with the certificate that the cluster issued for it. Returns the managers' addresses.
 pub(crate) fn save(path: &Path, key: Key, response: &EnrollResponse) -> Result<Vec<String>, CliError> {
-    let refuse = |reason: String| {
+    let invalid_response = |reason: String| {
         let help = "see the manager's log; check that the CLI and the manager have the same version";
         CliError::new(Code::WrongPeer, "certificate", reason, help)
     };
-    let certificate = Certificate::from_der(&response.certificate).map_err(|e| refuse(e.to_string()))?;
-    let bundle = Bundle::from_ders(response.roots.clone()).map_err(|e| refuse(e.to_string()))?;
+    let certificate =
+        Certificate::from_der(&response.certificate).map_err(|e| invalid_response(e.to_string()))?;
+    let bundle = Bundle::from_ders(response.roots.clone()).map_err(|e| invalid_response(e.to_string()))?;
     let credentials = Credentials {
         key,
         certificate,

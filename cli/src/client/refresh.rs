@@ -22,8 +22,8 @@ const REFRESH_TIMEOUT: Duration = Duration::from_secs(5);
 /// Updates the context's key file to match the cluster's roots, and returns whether it changed. Errors are
 /// ignored: the current command does not depend on the refresh, and the next one retries it.
 pub(crate) async fn refresh_credentials(context: &Context, channel: Channel, status: &ClusterStatus) -> bool {
-    let followed = timeout(REFRESH_TIMEOUT, try_refresh(context, channel, status)).await;
-    matches!(followed, Ok(Ok(true)))
+    let refreshed = timeout(REFRESH_TIMEOUT, try_refresh(context, channel, status)).await;
+    matches!(refreshed, Ok(Ok(true)))
 }
 
 async fn try_refresh(context: &Context, channel: Channel, status: &ClusterStatus) -> anyhow::Result<bool> {

@@ -36,7 +36,7 @@ fn duration(text: &str) -> Result<Duration, String> {
 /// Waits for `done` until the timeout or Ctrl-C. `help` tells the user how to follow the progress afterward.
 pub(crate) async fn with_timeout<T>(
     timeout: WaitTimeout,
-    place: &str,
+    subject: &str,
     help: &str,
     done: impl Future<Output = Result<T, CliError>>,
 ) -> Result<T, CliError> {
@@ -50,11 +50,11 @@ pub(crate) async fn with_timeout<T>(
         biased;
         end = done => end,
         _ = tokio::signal::ctrl_c() => {
-            Err(CliError::new(Code::Interrupted, place, "the operation continues in the cluster", help))
+            Err(CliError::new(Code::Interrupted, subject, "the operation continues in the cluster", help))
         }
         () = over => {
             let reason = format!("timed out after {}", crate::output::text::rough_duration(timeout.wait_timeout));
-            Err(CliError::new(Code::NotConverged, place, reason, help))
+            Err(CliError::new(Code::NotConverged, subject, reason, help))
         }
     }
 }

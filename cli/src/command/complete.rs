@@ -75,8 +75,8 @@ fn object_kind(arg: &Arg) -> Option<&'static str> {
 fn candidates(noun: &str, typed: &OsStr) -> Vec<CompletionCandidate> {
     let typed = typed.to_string_lossy();
     let names = names(noun).unwrap_or_default();
-    let fitting = names.into_iter().filter(|name| name.starts_with(&*typed));
-    fitting.map(CompletionCandidate::new).collect()
+    let matching = names.into_iter().filter(|name| name.starts_with(&*typed));
+    matching.map(CompletionCandidate::new).collect()
 }
 
 fn names(noun: &str) -> Option<BTreeSet<String>> {
@@ -90,10 +90,10 @@ fn names(noun: &str) -> Option<BTreeSet<String>> {
 
 async fn fetch_names(noun: &str, app: &App<'_>) -> Result<BTreeSet<String>, CliError> {
     let known = KINDS.iter().chain([&OPERATOR]);
-    let what = known.copied().find(|kind| kind.noun.eq_ignore_ascii_case(noun));
+    let kind_info = known.copied().find(|kind| kind.noun.eq_ignore_ascii_case(noun));
     // Stack names are derived from the services.
-    let what = what.unwrap_or(Service::ABOUT);
-    let all = app.connect()?.list(listing_of(what)).await?;
+    let kind_info = kind_info.unwrap_or(Service::ABOUT);
+    let all = app.connect()?.list(listing_of(kind_info)).await?;
     let name = |listed: &ListItem| match listed.of::<Service>().and_then(current_spec) {
         Some(spec) if noun == STACK => Some(spec.stack.clone()),
         _ => any(listed).map(|object| object.name().map_or_else(|| text::id(object.id()), str::to_owned)),

@@ -2,7 +2,7 @@
 
 use clap::Command;
 
-/// One command line on each line. A command that needs a longer explanation writes its own examples instead.
+/// The example command lines, one per line. A command that needs a longer explanation writes its own examples instead.
 const EXAMPLES: &str = include_str!("examples.txt");
 
 /// Adds examples to a top-level command, or to each of its subcommands.

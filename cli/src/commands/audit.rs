@@ -49,7 +49,7 @@ pub(crate) async fn run(audit: AuditOptions, app: &mut App<'_>) -> Result<(), Cl
         .since
         .map_or(i64::MIN, |since| since.resolve(text::now_ms()));
     let log = verify::fetch(&mut connection).await?;
-    let wanted = |record: &&AuditRecord| {
+    let is_selected = |record: &&AuditRecord| {
         record.at >= since
             && audit
                 .actor
@@ -60,7 +60,7 @@ pub(crate) async fn run(audit: AuditOptions, app: &mut App<'_>) -> Result<(), Cl
     let listing = Listing {
         headers: &["TIME", "ACTION", "OBJECT", "BY", "DETAIL"],
         keys: &["action", "actor", "actor_name", "address", "index", "sequence"],
-        rows: log.records.iter().filter(wanted).map(row).collect(),
+        rows: log.records.iter().filter(is_selected).map(row).collect(),
     };
     app.list(listing, &audit.filters)
 }
@@ -93,15 +93,15 @@ fn parse_object_filter(text: &str) -> Result<ObjectFilter, String> {
 
 impl ObjectFilter {
     fn matches(&self, record: &AuditRecord) -> bool {
-        let fits = |reference: &Option<ObjectRef>, name: &str, role: Role| {
+        let is_match = |reference: &Option<ObjectRef>, name: &str, role: Role| {
             reference.as_ref().is_some_and(|object| {
                 // An operator is stored as a node with the operator role.
                 kind_name(object.kind(), role) == self.kind
                     && (name == self.name || text::id(&object.id).starts_with(&self.name))
             })
         };
-        fits(&record.object, &record.name, record.role())
-            || fits(&record.related, &record.related_name, Role::Unspecified)
+        is_match(&record.object, &record.name, record.role())
+            || is_match(&record.related, &record.related_name, Role::Unspecified)
     }
 }
 
@@ -244,7 +244,7 @@ mod tests {
             address: "10.0.0.9".into(),
             related: reference(Kind::Node, 2),
             related_name: "manager-1".into(),
-            detail: "join: BH-E0081 join token refused".into(),
+            detail: "join: BH-E0081 join token rejected".into(),
             count: 40,
             ..Default::default()
         }
@@ -269,7 +269,7 @@ mod tests {
                 "deny",
                 "-",
                 "anonymous from 10.0.0.9",
-                "join: BH-E0081 join token refused; claims to be node/manager-1; 40 times",
+                "join: BH-E0081 join token rejected; claims to be node/manager-1; 40 times",
             ]
         );
         assert_eq!(json(&join())["object"]["kind"], "node");

@@ -22,7 +22,7 @@ use clap::{Args, Subcommand};
 
 use crate::app::App;
 use crate::args::parsers::duration_in;
-use crate::client::connection::{Connection, READ_LOG, call_once};
+use crate::client::connection::{Connection, READ_LOG_HINT, call_once};
 use crate::client::daemon::{self, Daemon};
 use crate::error::{CliError, CliResultExt as _, Code};
 use crate::output::text;
@@ -34,7 +34,7 @@ pub(crate) use join_token::JoinToken;
 /// dominates.
 const INIT_TIMEOUT: Duration = Duration::from_secs(30);
 /// The hint for a failed key generation.
-const NO_ENTROPY: &str = "check that /dev/urandom is available";
+const NO_ENTROPY_HINT: &str = "check that /dev/urandom is available";
 /// Timeout for `cluster leave`, which includes handing over the node's responsibilities.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -234,7 +234,7 @@ pub(crate) async fn create_cluster(options: &InitArgs, app: &mut App<'_>) -> Res
         call_once(
             "cluster init",
             INIT_TIMEOUT,
-            READ_LOG,
+            READ_LOG_HINT,
             manager.local().init(request),
         )
         .await
@@ -279,8 +279,8 @@ fn print_context_notice(app: &mut App<'_>) {
 
 /// Generates a key and its certificate signing request.
 pub(crate) fn new_key() -> Result<(Key, Vec<u8>), CliError> {
-    let key = Key::generate().or_cli_error(Code::Internal, "key", NO_ENTROPY)?;
-    let csr = key.csr().or_cli_error(Code::Internal, "key", NO_ENTROPY)?;
+    let key = Key::generate().or_cli_error(Code::Internal, "key", NO_ENTROPY_HINT)?;
+    let csr = key.csr().or_cli_error(Code::Internal, "key", NO_ENTROPY_HINT)?;
     Ok((key, csr))
 }
 
@@ -354,8 +354,8 @@ pub(crate) fn parse_advertise_address(text: &str) -> Result<String, String> {
         Some((host, port)) => (host, port.parse::<u16>().map_err(|_| invalid())?),
         None => (text, limits::MANAGER_PORT),
     };
-    let plain = |c: char| c.is_ascii_alphanumeric() || ".-_".contains(c);
-    if host.is_empty() || host.len() > 253 || port == 0 || !host.chars().all(plain) {
+    let is_host_char = |c: char| c.is_ascii_alphanumeric() || ".-_".contains(c);
+    if host.is_empty() || host.len() > 253 || port == 0 || !host.chars().all(is_host_char) {
         return Err(invalid());
     }
     Ok(format!("{host}:{port}"))
@@ -365,8 +365,8 @@ impl Addresses {
     /// Returns the listen and advertise addresses with defaults applied. A wildcard address cannot be
     /// advertised.
     fn resolve(&self) -> Result<(String, String), CliError> {
-        let everywhere = || format!("0.0.0.0:{}", limits::MANAGER_PORT);
-        let listen = self.listen.clone().unwrap_or_else(everywhere);
+        let wildcard_address = || format!("0.0.0.0:{}", limits::MANAGER_PORT);
+        let listen = self.listen.clone().unwrap_or_else(wildcard_address);
         let is_wildcard = listen
             .parse()
             .is_ok_and(|address: SocketAddr| address.ip().is_unspecified());

@@ -127,8 +127,8 @@ pub(crate) async fn store(
         config_id: text::new_id().to_vec(),
         ..new
     };
-    let place = format!("config {}", request.name);
-    let stored = connection.change(&place, request, Control::create_config);
+    let subject = format!("config {}", request.name);
+    let stored = connection.change(&subject, request, Control::create_config);
     stored.await.map(|response| response.id)
 }
 
@@ -147,8 +147,8 @@ impl Printable for Config {
 
     fn json(&self, _: &ListItem) -> Value {
         let replaced_by = (!self.successor.is_empty()).then(|| text::id(&self.successor));
-        let own = json!({ "size": self.size, "template": self.template, "replaced_by": replaced_by });
-        let mut shown = resource::with_common_fields(self, &self.name, &self.labels, own);
+        let fields = json!({ "size": self.size, "template": self.template, "replaced_by": replaced_by });
+        let mut shown = resource::with_common_fields(self, &self.name, &self.labels, fields);
         // List responses omit the content.
         if !self.value.is_empty() {
             shown["content"] = String::from_utf8_lossy(&self.value).into();

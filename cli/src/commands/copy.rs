@@ -87,15 +87,17 @@ pub(crate) async fn receive(
     start: ExecStart,
     consume: impl FnOnce(ArchiveReader) -> io::Result<()> + Send + 'static,
 ) -> Result<(), CliError> {
-    let place = copy_subject(&start);
-    let (_up, mut outputs) = open(connection, &place, start).await?;
+    let subject = copy_subject(&start);
+    let (_up, mut outputs) = open(connection, &subject, start).await?;
     let (to, parts) = mpsc::channel(CHUNK_QUEUE_CAPACITY);
     let part = Vec::new();
     let consumed = spawn_blocking(|| consume(ArchiveReader { parts, part }));
-    let end = pump_output(app, &mut outputs, &place, Some(to)).await?;
-    let consumed = consumed.await.or_cli_error(Code::Internal, &place, "try again")?;
-    finish(&end, &place)?;
-    consumed.or_cli_error(Code::Unwritable, &place, "choose another local path")
+    let end = pump_output(app, &mut outputs, &subject, Some(to)).await?;
+    let consumed = consumed
+        .await
+        .or_cli_error(Code::Internal, &subject, "try again")?;
+    finish(&end, &subject)?;
+    consumed.or_cli_error(Code::Unwritable, &subject, "choose another local path")
 }
 
 /// Uploads the archive that `produce` writes.
@@ -105,8 +107,8 @@ pub(crate) async fn send(
     start: ExecStart,
     produce: impl FnOnce(ArchiveWriter) -> io::Result<()> + Send + 'static,
 ) -> Result<(), CliError> {
-    let place = copy_subject(&start);
-    let (sender, mut outputs) = open(connection, &place, start).await?;
+    let subject = copy_subject(&start);
+    let (sender, mut outputs) = open(connection, &subject, start).await?;
     let up = sender.clone(); // closing the stream aborts the copy, so `sender` stays open until the response
     let produced = spawn_blocking(move || {
         let produced = produce(ArchiveWriter(up.clone()));
@@ -116,21 +118,24 @@ pub(crate) async fn send(
         }
         produced
     });
-    let end = pump_output(app, &mut outputs, &place, None).await?;
+    let end = pump_output(app, &mut outputs, &subject, None).await?;
     drop(sender);
-    let produced = produced.await.or_cli_error(Code::Internal, &place, "try again")?;
-    finish(&end, &place)?;
+    let produced = produced
+        .await
+        .or_cli_error(Code::Internal, &subject, "try again")?;
+    finish(&end, &subject)?;
     match produced {
         // The reader stops at the end of the archive, and some tools write padding after it.
         Err(e) if e.kind() == io::ErrorKind::BrokenPipe => Ok(()),
-        produced => produced.or_cli_error(Code::Unreadable, &place, "check the source path"),
+        produced => produced.or_cli_error(Code::Unreadable, &subject, "check the source path"),
     }
 }
 
 fn copy_subject(start: &ExecStart) -> String {
-    match start.volume.is_empty() {
-        true => format!("task {}", start.task),
-        false => format!("volume {}", start.volume),
+    if start.volume.is_empty() {
+        format!("task {}", start.task)
+    } else {
+        format!("volume {}", start.volume)
     }
 }
 
@@ -138,11 +143,11 @@ fn copy_subject(start: &ExecStart) -> String {
 async fn pump_output(
     app: &mut App<'_>,
     outputs: &mut ExecOutputStream,
-    place: &str,
+    subject: &str,
     mut parts: Option<mpsc::Sender<Vec<u8>>>,
 ) -> Result<ExecEnd, CliError> {
     loop {
-        match unwrap_output(outputs.message().await, place)? {
+        match unwrap_output(outputs.message().await, subject)? {
             Some(Down::Output(bytes)) => {
                 if let Some(to) = &parts
                     && to.send(bytes).await.is_err()
@@ -163,13 +168,13 @@ async fn pump_output(
     }
 }
 
-fn finish(end: &ExecEnd, place: &str) -> Result<(), CliError> {
-    if crate::commands::exec::shell_exit_code(end, place)? == 0 {
+fn finish(end: &ExecEnd, subject: &str) -> Result<(), CliError> {
+    if crate::commands::exec::shell_exit_code(end, subject)? == 0 {
         return Ok(());
     }
     let reason = "some files were not copied; see the messages above";
     let help = "specify a path that the task's user can read or write";
-    Err(CliError::new(Code::Unreadable, place, reason, help))
+    Err(CliError::new(Code::Unreadable, subject, reason, help))
 }
 
 /// A reader for a downloaded archive. An empty chunk marks the end; without it the archive is truncated and
@@ -183,8 +188,8 @@ impl Read for ArchiveReader {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         if self.part.is_empty() {
             let reason = "the connection closed before the copy was complete";
-            let cut = || io::Error::new(io::ErrorKind::UnexpectedEof, reason);
-            self.part = self.parts.blocking_recv().ok_or_else(cut)?;
+            let truncated = || io::Error::new(io::ErrorKind::UnexpectedEof, reason);
+            self.part = self.parts.blocking_recv().ok_or_else(truncated)?;
         }
         let read = buffer.len().min(self.part.len());
         buffer[..read].copy_from_slice(&self.part[..read]);
@@ -215,9 +220,10 @@ fn pack(archive: ArchiveWriter, source: &Path) -> io::Result<()> {
     let name = whole.file_name().ok_or(io::ErrorKind::InvalidInput)?;
     let mut archive = tar::Builder::new(io::BufWriter::with_capacity(CHUNK_BYTES, archive));
     archive.follow_symlinks(false);
-    match whole.is_dir() {
-        true => archive.append_dir_all(name, &whole)?,
-        false => archive.append_path_with_name(&whole, name)?,
+    if whole.is_dir() {
+        archive.append_dir_all(name, &whole)?
+    } else {
+        archive.append_path_with_name(&whole, name)?
     }
     archive.into_inner()?.flush()
 }
@@ -241,9 +247,10 @@ fn unpack(incoming: ArchiveReader, target: &Path) -> io::Result<()> {
     }
     for item in std::fs::read_dir(staging.path())? {
         let item = item?;
-        let to = match into {
-            true => target.join(item.file_name()),
-            false => target.to_owned(),
+        let to = if into {
+            target.join(item.file_name())
+        } else {
+            target.to_owned()
         };
         if std::fs::symlink_metadata(&to).is_ok() {
             let reason = format!("{} already exists", to.display());
@@ -286,16 +293,19 @@ mod tests {
     fn unpack_rejects_overwrite_truncation_and_symlink_escape() {
         let directory = tempfile::tempdir().expect("a directory");
         let target = directory.path().join("in");
-        std::fs::create_dir(&target).expect("its own");
+        std::fs::create_dir(&target).expect("the path is writable");
         let mut header = tar::Header::new_gnu();
         header.set_size(4);
         header.set_mode(0o644);
         let mut good = tar::Builder::new(Vec::new());
         good.append_data(&mut header.clone(), "a/b", &b"good"[..])
-            .expect("memory");
-        let good = good.into_inner().expect("memory");
-        unpack(sent(good.clone()), &target).expect("it is new");
-        assert_eq!(std::fs::read(target.join("a/b")).expect("there"), b"good");
+            .expect("writing to memory succeeds");
+        let good = good.into_inner().expect("writing to memory succeeds");
+        unpack(sent(good.clone()), &target).expect("the target does not exist");
+        assert_eq!(
+            std::fs::read(target.join("a/b")).expect("the file exists"),
+            b"good"
+        );
         assert!(
             unpack(sent(good.clone()), &target).is_err(),
             "the target already exists"
@@ -305,12 +315,12 @@ mod tests {
         to.try_send(good[..good.len() - 1_024].to_vec())
             .expect("the channel has capacity");
         drop(to);
-        let cut = ArchiveReader {
+        let truncated = ArchiveReader {
             parts,
             part: Vec::new(),
         };
         let elsewhere = directory.path().join("cut");
-        assert!(unpack(cut, &elsewhere).is_err() && !elsewhere.exists());
+        assert!(unpack(truncated, &elsewhere).is_err() && !elsewhere.exists());
 
         // A symlink that points outside, and a file written through it.
         let mut hostile = tar::Builder::new(Vec::new());
@@ -319,11 +329,11 @@ mod tests {
         link.set_size(0);
         hostile
             .append_link(&mut link, "x", directory.path())
-            .expect("memory");
+            .expect("writing to memory succeeds");
         hostile
             .append_data(&mut header, "x/evil", &b"evil"[..])
-            .expect("memory");
-        let hostile = hostile.into_inner().expect("memory");
+            .expect("writing to memory succeeds");
+        let hostile = hostile.into_inner().expect("writing to memory succeeds");
         assert!(unpack(sent(hostile), &target).is_err());
         assert!(!directory.path().join("evil").exists());
         let left = std::fs::read_dir(&target).expect("a directory").count();

@@ -36,9 +36,10 @@ pub(crate) async fn run(events: Events, app: &mut App<'_>) -> Result<Exit, CliEr
     let kinds: Vec<i32> = events.kind.iter().map(|about| about.kind.into()).collect();
     let mut after = events.after;
     // The stream starts with an empty response and never ends, so --no-follow stops at the current index.
-    let end = match events.no_follow {
-        true => connection.status().await?.index,
-        false => u64::MAX,
+    let end = if events.no_follow {
+        connection.status().await?.index
+    } else {
+        u64::MAX
     };
     loop {
         let request = WatchRequest {

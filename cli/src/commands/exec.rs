@@ -86,7 +86,7 @@ pub(crate) async fn run(exec: Exec, app: &mut App<'_>) -> Result<Exit, CliError>
     if terminal.is_some() && !environment.iter().any(|entry| entry.starts_with("TERM=")) {
         environment.insert(0, DEFAULT_TERM.to_owned());
     }
-    let place = format!("task {}", exec.target);
+    let subject = format!("task {}", exec.target);
     let start = ExecStart {
         task: exec.target,
         command: Some(ExecCommand {
@@ -99,7 +99,7 @@ pub(crate) async fn run(exec: Exec, app: &mut App<'_>) -> Result<Exit, CliError>
         }),
         volume: String::new(),
     };
-    let (up, mut outputs) = open(&mut app.connect()?, &place, start).await?;
+    let (up, mut outputs) = open(&mut app.connect()?, &subject, start).await?;
     let raw = terminal
         .map(|_| RawModeGuard::enable())
         .transpose()
@@ -117,7 +117,7 @@ pub(crate) async fn run(exec: Exec, app: &mut App<'_>) -> Result<Exit, CliError>
                 continue;
             }
         };
-        let written = match unwrap_output(output, &place)? {
+        let written = match unwrap_output(output, &subject)? {
             Some(Down::Output(bytes)) => app.out.write_all(&bytes).and_then(|()| app.out.flush()),
             Some(Down::ErrorOutput(bytes)) => app.err.write_all(&bytes).and_then(|()| app.err.flush()),
             Some(Down::End(end)) => break end,
@@ -133,16 +133,16 @@ pub(crate) async fn run(exec: Exec, app: &mut App<'_>) -> Result<Exit, CliError>
         }
     };
     drop(raw);
-    app.remote_exit_code = Some(shell_exit_code(&end, &place)?);
+    app.remote_exit_code = Some(shell_exit_code(&end, &subject)?);
     Ok(Exit::Done)
 }
 
 /// Unwraps a message from the command's output stream. Returns `None` at the end of the stream.
 pub(crate) fn unwrap_output(
     output: Result<Option<ExecOutput>, Status>,
-    place: &str,
+    subject: &str,
 ) -> Result<Option<Down>, CliError> {
-    let output = output.map_err(|status| from_status(&status, place))?;
+    let output = output.map_err(|status| from_status(&status, subject))?;
     Ok(output.and_then(|output| output.message))
 }
 
@@ -152,7 +152,7 @@ pub(crate) type ExecOutputStream = tonic::Streaming<ExecOutput>;
 /// Starts a command or a copy. Returns the sender for its input and the stream of its output.
 pub(crate) async fn open(
     connection: &mut Connection,
-    place: &str,
+    subject: &str,
     start: ExecStart,
 ) -> Result<(mpsc::Sender<ExecInput>, ExecOutputStream), CliError> {
     let start = input_message(Up::Start(start));
@@ -163,12 +163,12 @@ pub(crate) async fn open(
         Ok(response.map(|outputs| (up, outputs)))
     };
     connection
-        .call(Effect::Once, RequestTimeouts::default(), place, begin)
+        .call(Effect::Once, RequestTimeouts::default(), subject, begin)
         .await
 }
 
 /// Returns the exit code that a shell would report for the command.
-pub(crate) fn shell_exit_code(end: &ExecEnd, place: &str) -> Result<u8, CliError> {
+pub(crate) fn shell_exit_code(end: &ExecEnd, subject: &str) -> Result<u8, CliError> {
     let signalled = end.signal.map(|signal| SIGNAL_EXIT_OFFSET + signal);
     let code = end.exit_code.or(signalled);
     if let Some(code) = code.and_then(|code| u8::try_from(code).ok()) {
@@ -179,7 +179,7 @@ pub(crate) fn shell_exit_code(end: &ExecEnd, place: &str) -> Result<u8, CliError
         "" => ("the connection closed before the command exited", "try again"),
         reason => (reason, help),
     };
-    Err(CliError::new(Code::NotExecuted, place, reason, help))
+    Err(CliError::new(Code::NotExecuted, subject, reason, help))
 }
 
 /// Forwards stdin from a detached thread, because a blocking read cannot be canceled.

@@ -14,12 +14,13 @@ use crate::resource::Printable as _;
 
 /// Explains a service or a task. The other argument is empty.
 pub(crate) async fn run(app: &mut App<'_>, service: String, task: String) -> Result<(), CliError> {
-    let place = match service.is_empty() {
-        true => format!("task {task}"),
-        false => format!("service {service}"),
+    let subject = if service.is_empty() {
+        format!("task {task}")
+    } else {
+        format!("service {service}")
     };
     let request = ExplainRequest { service, task };
-    let response = app.connect()?.query(&place, request, Control::explain).await?;
+    let response = app.connect()?.query(&subject, request, Control::explain).await?;
     app.show(|| format_explanation(&response), || json(&response))
 }
 
@@ -46,21 +47,25 @@ pub(crate) fn format_explanation(response: &ExplainResponse) -> String {
 }
 
 /// Describes whether the service can reach an upstream, and which requests the upstream's policy allows.
-fn format_upstream(call: &UpstreamCheck) -> String {
-    let place = format_service_port(&call.service, call.port);
-    let all = call.permissions.iter();
+fn format_upstream(upstream: &UpstreamCheck) -> String {
+    let destination = format_service_port(&upstream.service, upstream.port);
+    let all = upstream.permissions.iter();
     let all: Vec<_> = all
         .map(|permission| format!("{} {}", permission.method, permission.resource))
         .collect();
-    let only = match all.is_empty() {
-        true => String::new(),
-        false => format!(", to {} only", all.join(", ")),
+    let only = if all.is_empty() {
+        String::new()
+    } else {
+        format!(", to {} only", all.join(", "))
     };
-    match (call.denial_reason.as_str(), call.fix.as_str()) {
-        ("", _) if call.ready_tasks == 1 => format!("upstream {place}: 1 replica available{only}"),
-        ("", _) => format!("upstream {place}: {} replicas available{only}", call.ready_tasks),
-        (why, "") => format!("upstream {place}: denied, {why}"),
-        (why, fix) => format!("upstream {place}: denied, {why}; to allow it: {fix}"),
+    match (upstream.denial_reason.as_str(), upstream.fix.as_str()) {
+        ("", _) if upstream.ready_tasks == 1 => format!("upstream {destination}: 1 replica available{only}"),
+        ("", _) => format!(
+            "upstream {destination}: {} replicas available{only}",
+            upstream.ready_tasks
+        ),
+        (why, "") => format!("upstream {destination}: denied, {why}"),
+        (why, fix) => format!("upstream {destination}: denied, {why}; to allow it: {fix}"),
     }
 }
 

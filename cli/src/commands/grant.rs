@@ -89,8 +89,8 @@ fn lifetime(text: &str) -> Result<Duration, String> {
     }
 }
 
-pub(crate) async fn run(verb: GrantCommand, app: &mut App<'_>) -> Result<(), CliError> {
-    match verb {
+pub(crate) async fn run(command: GrantCommand, app: &mut App<'_>) -> Result<(), CliError> {
+    match command {
         GrantCommand::Create(args) => create(args, app).await,
         GrantCommand::Ls(filters) => resource::ls::<Grant>(app, &filters).await,
         GrantCommand::Inspect { grants } => resource::inspect::<Grant>(app, &grants).await,
@@ -132,7 +132,7 @@ impl Printable for Grant {
         &["ID", "ACCESS", "GRANTEE", "NODE", "EXPIRES", "USED BY", "REASON"];
     const KEYS: &'static [&'static str] = &["id", "host_path", "stack", "service", "node"];
 
-    fn cells(&self, more: &ListItem, app: &App<'_>) -> Vec<String> {
+    fn cells(&self, list_item: &ListItem, app: &App<'_>) -> Vec<String> {
         let read_only = if self.read_only { ", read-only" } else { "" };
         vec![
             app.id_cell(&text::id(&self.id)),
@@ -141,22 +141,23 @@ impl Printable for Grant {
                 (false, true) => format!("device {}{read_only}", self.host_path),
                 (false, false) => format!("bind-mount {}{read_only}", self.host_path),
             },
-            match self.stack.is_empty() {
-                true => format!("service {}", self.service),
-                false => format!("stack {}", self.stack),
+            if self.stack.is_empty() {
+                format!("service {}", self.service)
+            } else {
+                format!("stack {}", self.stack)
             },
-            match (self.node_id.is_empty(), more.node_name.is_empty()) {
+            match (self.node_id.is_empty(), list_item.node_name.is_empty()) {
                 (true, _) => "every node".to_owned(),
                 (false, true) => "removed node".to_owned(),
-                (false, false) => more.node_name.clone(),
+                (false, false) => list_item.node_name.clone(),
             },
             text::from_now(self.expires_at),
-            text::or_dash(&more.services.join(" ")),
+            text::or_dash(&list_item.services.join(" ")),
             text::or_dash(&self.reason),
         ]
     }
 
-    fn json(&self, more: &ListItem) -> Value {
+    fn json(&self, list_item: &ListItem) -> Value {
         json!({
             "id": text::id(&self.id),
             "host_path": self.host_path,
@@ -164,10 +165,10 @@ impl Printable for Grant {
             "read_only": self.read_only,
             "stack": self.stack,
             "service": self.service,
-            "node": more.node_name,
+            "node": list_item.node_name,
             "reason": self.reason,
             "expires_at": text::time(self.expires_at),
-            "services": more.services,
+            "services": list_item.services,
             "created_at": text::time(resource::created_at(self)),
             "created_by": resource::updated_by(self),
         })

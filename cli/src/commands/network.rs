@@ -44,8 +44,8 @@ pub(crate) enum NetworkCommand {
     Rm(Selectors<Network>),
 }
 
-pub(crate) async fn run(verb: NetworkCommand, app: &mut App<'_>) -> Result<(), CliError> {
-    match verb {
+pub(crate) async fn run(command: NetworkCommand, app: &mut App<'_>) -> Result<(), CliError> {
+    match command {
         NetworkCommand::Create { name, label, .. } => {
             let network = Network {
                 id: text::new_id().to_vec(),
@@ -68,13 +68,13 @@ impl Printable for Network {
     const HEADERS: &'static [&'static str] = &["ID", "NAME", "SERVICES"];
     const KEYS: &'static [&'static str] = &["id", "name", "stack"];
 
-    fn cells(&self, more: &ListItem, app: &App<'_>) -> Vec<String> {
+    fn cells(&self, list_item: &ListItem, app: &App<'_>) -> Vec<String> {
         let id = app.id_cell(&text::id(&self.id));
-        vec![id, self.name.clone(), more.services.join(" ")]
+        vec![id, self.name.clone(), list_item.services.join(" ")]
     }
 
-    fn json(&self, more: &ListItem) -> Value {
-        let own = json!({ "stack": self.stack, "services": more.services });
-        resource::with_common_fields(self, &self.name, &self.labels, own)
+    fn json(&self, list_item: &ListItem) -> Value {
+        let fields = json!({ "stack": self.stack, "services": list_item.services });
+        resource::with_common_fields(self, &self.name, &self.labels, fields)
     }
 }

@@ -179,8 +179,8 @@ fn availability(text: &str) -> Result<Availability, String> {
     }
 }
 
-pub(crate) async fn run(verb: NodeCommand, app: &mut App<'_>) -> Result<(), CliError> {
-    match verb {
+pub(crate) async fn run(command: NodeCommand, app: &mut App<'_>) -> Result<(), CliError> {
+    match command {
         NodeCommand::Add(options) => Box::pin(ssh::add(options, app)).await,
         NodeCommand::Ls(filters) => ls(app, &filters).await,
         NodeCommand::Ps { nodes, filters } => task::print_for_nodes(app, nodes, &filters).await,
@@ -237,11 +237,11 @@ pub(crate) async fn run(verb: NodeCommand, app: &mut App<'_>) -> Result<(), CliE
 
 /// Returns the secrets that a node holds or held.
 async fn held_secrets(connection: &mut Connection, node: &str) -> Result<Vec<ExposedSecret>, CliError> {
-    let place = format!("node {node}");
+    let subject = format!("node {node}");
     let node = node.to_owned();
     let secret = String::new();
     let request = GetExposureRequest { node, secret };
-    let exposure = connection.query(&place, request, Control::get_exposure).await?;
+    let exposure = connection.query(&subject, request, Control::get_exposure).await?;
     Ok(exposure.secrets)
 }
 
@@ -278,9 +278,9 @@ async fn send_node_change(
         force,
         clean,
     };
-    let place = format!("node {selector}");
+    let subject = format!("node {selector}");
     // Admitting a node issues a certificate.
-    let changed = connection.change_within(RequestTimeouts::SIGNING, &place, request, Control::change_node);
+    let changed = connection.change_within(RequestTimeouts::SIGNING, &subject, request, Control::change_node);
     Ok(text::id(&changed.await?.id))
 }
 
@@ -309,7 +309,7 @@ async fn remove(
     app.confirm(&format!("Permanently remove {}?", nodes.join(", ")))?;
     let mut connection = app.connect()?;
     for selector in nodes {
-        let place = format!("node {selector}");
+        let subject = format!("node {selector}");
         let machine = Machine::get(&mut connection, &selector)
             .await?
             .narrow(worker_only)?;
@@ -324,7 +324,7 @@ async fn remove(
             clean,
             ..removal(Kind::Node, &current.manager().id)
         };
-        connection.remove(&place, request).await?;
+        connection.remove(&subject, request).await?;
         app.print_id(&node.id)?;
         match (is_demoted || machine.manager().role().is_raft_member(), clean) {
             (false, _) => {}
@@ -390,8 +390,8 @@ async fn update_nodes(
         update.request_id = text::new_id().to_vec();
         update.selector.clone_from(selector);
         let mut connection = app.connect()?;
-        let place = format!("node {selector}");
-        let changed = connection.change(&place, update.clone(), Control::update_node);
+        let subject = format!("node {selector}");
+        let changed = connection.change(&subject, update.clone(), Control::update_node);
         app.print_id(&changed.await?.id)?;
     }
     Ok(())

@@ -45,8 +45,8 @@ pub(crate) struct Objects {
     objects: Vec<String>,
 }
 
-pub(crate) async fn run(verb: ObjectCommand, app: &mut App<'_>) -> Result<(), CliError> {
-    match verb {
+pub(crate) async fn run(command: ObjectCommand, app: &mut App<'_>) -> Result<(), CliError> {
+    match command {
         ObjectCommand::Ls { kind, filters } => {
             let all = app.connect()?.list(ListRequest::of(kind.kind)).await?;
             let listing = Listing {
@@ -91,7 +91,8 @@ fn object_json(object: &wire::Object) -> Value {
     });
     let described = ALL.get_message_by_name("bulkhead.v1.Object");
     let described = described.expect("object.proto defines Object");
-    let read = DynamicMessage::decode(described, &*object.encode_to_vec()).expect("encoded just now");
+    let read =
+        DynamicMessage::decode(described, &*object.encode_to_vec()).expect("the object was just encoded");
     let whole = read.fields().next();
     whole.map_or(Value::Null, |(field, content)| value(&field, content))
 }

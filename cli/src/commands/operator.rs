@@ -64,8 +64,8 @@ pub(crate) struct Join {
 /// Allowed range for the validity of an operator's certificate.
 const VALIDITY_RANGE: RangeInclusive<Duration> = Duration::from_secs(60)..=limits::NODE_CERTIFICATE_VALIDITY;
 
-pub(crate) async fn run(verb: OperatorCommand, app: &mut App<'_>) -> Result<(), CliError> {
-    match verb {
+pub(crate) async fn run(command: OperatorCommand, app: &mut App<'_>) -> Result<(), CliError> {
+    match command {
         OperatorCommand::Issue { name, output, ttl } => issue(app, name, output, ttl).await,
         OperatorCommand::Join(Join { admission, name }) => {
             let join_token = read_join_token(&admission.token_file)?;
@@ -94,7 +94,7 @@ async fn issue(
 ) -> Result<(), CliError> {
     let (key, csr) = new_key()?;
     let mut connection = app.connect()?;
-    let place = format!("operator {name}");
+    let subject = format!("operator {name}");
     let request = IssueOperatorRequest {
         request_id: text::new_id().to_vec(),
         node_id: text::new_id().to_vec(),
@@ -103,7 +103,12 @@ async fn issue(
         validity_ms: quantity::in_millis(ttl),
     };
     // Awaited only once the key's destination exists: an operator whose key is lost would stay listed.
-    let issued = connection.change_within(RequestTimeouts::SIGNING, &place, request, Control::issue_operator);
+    let issued = connection.change_within(
+        RequestTimeouts::SIGNING,
+        &subject,
+        request,
+        Control::issue_operator,
+    );
     if let Some(path) = output {
         create_private(&path)?;
         let response = issued.await.inspect_err(|_| discard(&path))?;
@@ -127,11 +132,11 @@ async fn ls(app: &mut App<'_>, filters: &Filters) -> Result<(), CliError> {
     let operators = app.connect()?.list(listing_of(OPERATOR)).await?;
     let row = |node: &Node| {
         let id = text::id(&node.id);
-        let ends = node.keys.last().map_or(0, |key| key.not_after);
+        let expires_at = node.keys.last().map_or(0, |key| key.not_after);
         Row {
-            cells: vec![app.id_cell(&id), node.name.clone(), text::from_now(ends)],
+            cells: vec![app.id_cell(&id), node.name.clone(), text::from_now(expires_at)],
             json: json!({
-                "id": id, "name": node.name, "certificate_not_after": text::time(ends),
+                "id": id, "name": node.name, "certificate_not_after": text::time(expires_at),
                 "created_at": text::time(resource::created_at(node)),
             }),
             id,

@@ -100,8 +100,8 @@ fn method(text: &str) -> Result<String, String> {
     Ok(text.to_owned())
 }
 
-pub(crate) async fn run(verb: PolicyCommand, app: &mut App<'_>) -> Result<Exit, CliError> {
-    match verb {
+pub(crate) async fn run(command: PolicyCommand, app: &mut App<'_>) -> Result<Exit, CliError> {
+    match command {
         PolicyCommand::Set { service, file, audit } => {
             let permissions = file.map(|file| read(&file)).transpose()?;
             let change = |spec: &mut ServiceSpec| set(spec, permissions.clone(), audit);
@@ -159,9 +159,9 @@ async fn fetch_spec(app: &App<'_>, service: &str) -> Result<ServiceSpec, CliErro
 }
 
 fn remove(spec: &mut ServiceSpec) -> Result<(), CliError> {
-    let place = format!("service {}", spec.name);
+    let subject = format!("service {}", spec.name);
     let help = "'bulkhead policy ls' lists the services that have a policy";
-    let none = || CliError::new(Code::NotFound, place, "the service has no policy", help);
+    let none = || CliError::new(Code::NotFound, subject, "the service has no policy", help);
     spec.policy.take().map(drop).ok_or_else(none)
 }
 
@@ -169,10 +169,10 @@ fn set(spec: &mut ServiceSpec, permissions: Option<Vec<Permission>>, audit: bool
     let known = spec.policy.take().map(|policy| policy.permissions);
     let permissions = permissions.or(known).unwrap_or_default();
     if permissions.is_empty() && !audit {
-        let place = format!("service {}", spec.name);
+        let subject = format!("service {}", spec.name);
         let why = "the service has no permissions, and no file with permissions was given";
         let help = "specify a file with permissions, or record requests first with --audit";
-        return Err(CliError::new(Code::BadField, place, why, help));
+        return Err(CliError::new(Code::BadField, subject, why, help));
     }
     spec.policy = Some(AccessPolicy { permissions, audit });
     Ok(())
@@ -217,15 +217,16 @@ fn read(file: &str) -> Result<Vec<Permission>, CliError> {
 }
 
 /// Parses permissions, and reports all validation errors together.
-fn parse(place: &str, text: &str) -> Result<Vec<Permission>, CliError> {
-    let bad = |reason: String, help: &str| CliError::new(Code::BadField, place, reason, help);
-    let shape = r#"write [{"permission": {"method": "GET", "resource": "/user"}, "allow": ["web"]}]"#;
-    let entries: Vec<Entry> = serde_json::from_str(text).map_err(|error| bad(error.to_string(), shape))?;
-    let wrong = entries.iter().zip(1..).filter_map(|(entry, number)| {
+fn parse(subject: &str, text: &str) -> Result<Vec<Permission>, CliError> {
+    let bad = |reason: String, help: &str| CliError::new(Code::BadField, subject, reason, help);
+    let syntax_hint = r#"write [{"permission": {"method": "GET", "resource": "/user"}, "allow": ["web"]}]"#;
+    let entries: Vec<Entry> =
+        serde_json::from_str(text).map_err(|error| bad(error.to_string(), syntax_hint))?;
+    let errors = entries.iter().zip(1..).filter_map(|(entry, number)| {
         let error = policy::check(&entry.permission.method, &entry.permission.resource).err()?;
         Some((format!("permission {number}: {error}"), error.hint()))
     });
-    let (reasons, hints): (Vec<_>, Vec<_>) = wrong.unzip();
+    let (reasons, hints): (Vec<_>, Vec<_>) = errors.unzip();
     if let Some(hint) = hints.first() {
         return Err(bad(reasons.join("; "), hint));
     }
@@ -254,9 +255,10 @@ fn format_policy_file(permissions: &[Permission]) -> String {
         .iter()
         .map(|permission| format!("  {}", line(permission)))
         .collect();
-    match lines.is_empty() {
-        true => "[]\n".into(),
-        false => format!("[\n{}\n]\n", lines.join(",\n")),
+    if lines.is_empty() {
+        "[]\n".into()
+    } else {
+        format!("[\n{}\n]\n", lines.join(",\n"))
     }
 }
 
@@ -309,13 +311,14 @@ type Verdict = (Exit, String);
 fn verdict(inbound: &InboundPolicy, caller: &str, request: &Request) -> Verdict {
     let Request { method, path, port } = request;
     let whole = method == policy::CONNECT;
-    let place = match whole {
-        true => path.clone(),
-        false => policy::port_resource(port.unwrap_or(0), false),
+    let port_resource = if whole {
+        path.clone()
+    } else {
+        policy::port_resource(port.unwrap_or(0), false)
     };
     let access = match caller {
-        policy::EXTERNAL_CLIENT => inbound.external_access(&place),
-        caller => inbound.access(caller, &place),
+        policy::EXTERNAL_CLIENT => inbound.external_access(&port_resource),
+        caller => inbound.access(caller, &port_resource),
     };
     let allowed = |why: String| (Exit::Done, format!("allowed{why}"));
     let denied = |why: String| (Exit::Denied, format!("denied{why}"));
@@ -328,9 +331,10 @@ fn verdict(inbound: &InboundPolicy, caller: &str, request: &Request) -> Verdict 
             _ => allowed(": its --allow-from permits any request from this service".into()),
         };
     }
-    let resource = match whole {
-        true => Ok(path.clone().into_bytes()),
-        false => policy::resource(path.split('?').next().unwrap_or_default()),
+    let resource = if whole {
+        Ok(path.clone().into_bytes())
+    } else {
+        policy::resource(path.split('?').next().unwrap_or_default())
     };
     let by = resource
         .as_ref()
@@ -345,7 +349,7 @@ fn verdict(inbound: &InboundPolicy, caller: &str, request: &Request) -> Verdict 
             allowed(" while the policy is in audit mode; no permission matches".into())
         }
         (_, Some(by), _) => allowed(format!(" by permission {}", by + 1)),
-        (Access::Any, None, _) => allowed(format!(": '{caller}' may send anything on {place}")),
+        (Access::Any, None, _) => allowed(format!(": '{caller}' may send anything on {port_resource}")),
         (_, None, Err(error)) => denied(format!(": the path cannot be evaluated, {error}")),
         (..) if !whole && port.is_none() && !ports.is_empty() => denied(format!(
             ", except on {ports}, where '{caller}' may send anything; use --port to check one"
@@ -396,14 +400,14 @@ async fn suggest(app: &mut App<'_>, service: String) -> Result<(), CliError> {
     if permissions.is_empty() {
         let help =
             format!("run 'bulkhead policy set {name} --audit' and let its clients send traffic for a while");
-        let (place, why) = (
+        let (subject, why) = (
             format!("service {name}"),
             "no request to the service has been recorded",
         );
-        return Err(CliError::new(Code::NotFound, place, why, help));
+        return Err(CliError::new(Code::NotFound, subject, why, help));
     }
-    for call in inbound_stats().filter(|stats| is_opaque_on_http_port(stats, inbound_stats())) {
-        let (caller, port) = (&call.source, call.port);
+    for traffic in inbound_stats().filter(|stats| is_opaque_on_http_port(stats, inbound_stats())) {
+        let (caller, port) = (&traffic.source, traffic.port);
         app.info(&format!(
             "'{caller}' also used a protocol other than HTTP on port {port}: it is omitted, because a \
              permission for it would allow any request"
@@ -427,11 +431,11 @@ fn suggest_permissions(service: &str, seen: &[TrafficStats]) -> Vec<Permission> 
         seen.iter()
             .filter(|stats| stats.destination == service && stats.allowed > 0)
     };
-    for call in seen().filter(|stats| !is_opaque_on_http_port(stats, seen())) {
-        let Some((method, resource)) = permission_for(call) else {
+    for traffic in seen().filter(|stats| !is_opaque_on_http_port(stats, seen())) {
+        let Some((method, resource)) = permission_for(traffic) else {
             continue;
         };
-        let caller = match call.source.as_str() {
+        let caller = match traffic.source.as_str() {
             "" => policy::EXTERNAL_CLIENT,
             caller => caller,
         };
@@ -448,12 +452,12 @@ fn suggest_permissions(service: &str, seen: &[TrafficStats]) -> Vec<Permission> 
 
 /// Returns the method and resource of a permission for this traffic, or `None` if its requests were not
 /// inspected.
-fn permission_for(call: &TrafficStats) -> Option<(String, String)> {
-    let datagrams = || policy::port_resource(call.port.try_into().unwrap_or(0), true);
-    let (method, resource) = match call.request.split_once(' ') {
-        Some((policy::CONNECT, place)) => (policy::CONNECT, place.to_owned()),
-        Some((method, shape)) => (method, policy::pattern(shape)),
-        None if call.request == "UDP" => (policy::CONNECT, datagrams()),
+fn permission_for(traffic: &TrafficStats) -> Option<(String, String)> {
+    let datagrams = || policy::port_resource(traffic.port.try_into().unwrap_or(0), true);
+    let (method, resource) = match traffic.request.split_once(' ') {
+        Some((policy::CONNECT, subject)) => (policy::CONNECT, subject.to_owned()),
+        Some((method, syntax_hint)) => (method, policy::pattern(syntax_hint)),
+        None if traffic.request == "UDP" => (policy::CONNECT, datagrams()),
         None => return None,
     };
     Some((method.to_owned(), resource))
@@ -461,11 +465,15 @@ fn permission_for(call: &TrafficStats) -> Option<(String, String)> {
 
 /// Returns whether a client sent non-HTTP traffic to a port to which it also sends HTTP requests. A
 /// permission for that traffic would allow any request.
-fn is_opaque_on_http_port<'a>(call: &TrafficStats, mut seen: impl Iterator<Item = &'a TrafficStats>) -> bool {
+fn is_opaque_on_http_port<'a>(
+    traffic: &TrafficStats,
+    mut seen: impl Iterator<Item = &'a TrafficStats>,
+) -> bool {
     let is_whole = |stats: &TrafficStats| stats.request.starts_with(policy::CONNECT);
     let is_request = |stats: &TrafficStats| stats.request.contains(' ') && !is_whole(stats);
-    is_whole(call)
-        && seen.any(|stats| (&stats.source, stats.port) == (&call.source, call.port) && is_request(stats))
+    is_whole(traffic)
+        && seen
+            .any(|stats| (&stats.source, stats.port) == (&traffic.source, traffic.port) && is_request(stats))
 }
 
 #[cfg(test)]
@@ -514,9 +522,9 @@ mod tests {
                 "denied: no permission allows 'payments' to DELETE /user/7",
             ),
             (
-                "stranger GET /user",
+                "unknown GET /user",
                 Exit::Denied,
-                "denied: 'stranger' may not connect to it",
+                "denied: 'unknown' may not connect to it",
             ),
             (
                 "old PUT /x",
@@ -583,13 +591,15 @@ mod tests {
     #[test]
     fn all_validation_errors_are_reported_together() {
         let text = SLIDE.replace("GET", "get").replace("/user/.*", "/user/(");
-        let error = parse("policy.json", &text).expect_err("two mistakes").to_string();
+        let error = parse("policy.json", &text)
+            .expect_err("the policy has two errors")
+            .to_string();
         assert!(
             error.contains("permission 1: 'get'") && error.contains("permission 3:"),
             "{error}"
         );
         let error = parse("policy.json", r#"[{"allow": []}]"#)
-            .expect_err("a mistake")
+            .expect_err("the policy is invalid")
             .to_string();
         assert!(error.contains("missing field `permission` at line 1"), "{error}");
     }

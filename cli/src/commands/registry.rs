@@ -63,8 +63,8 @@ pub(crate) struct Login {
     plain_http: bool,
 }
 
-pub(crate) async fn run(verb: RegistryCommand, app: &mut App<'_>) -> Result<(), CliError> {
-    match verb {
+pub(crate) async fn run(command: RegistryCommand, app: &mut App<'_>) -> Result<(), CliError> {
+    match command {
         RegistryCommand::Login(login) => self::login(login, app).await,
         RegistryCommand::Ls(filters) => resource::ls::<Registry>(app, &filters).await,
         RegistryCommand::Logout { registries } => {
@@ -87,8 +87,8 @@ async fn login(login: Login, app: &mut App<'_>) -> Result<(), CliError> {
         plain_http: login.plain_http,
     };
     let mut connection = app.connect()?;
-    let place = format!("registry {}", login.registry);
-    let set = connection.change_within(RequestTimeouts::BLOBS, &place, request, Control::set_registry);
+    let subject = format!("registry {}", login.registry);
+    let set = connection.change_within(RequestTimeouts::BLOBS, &subject, request, Control::set_registry);
     set.await?;
     app.print(&format!("{}\n", login.registry))
 }
@@ -112,8 +112,11 @@ fn password(file: &Path) -> Result<Zeroizing<Vec<u8>>, CliError> {
 }
 
 fn certificate(path: &Path) -> Result<Vec<u8>, CliError> {
-    let Input { source: place, bytes } = input::read(path, limits::MAX_PEM_BYTES, CHECK_PATH_HINT)?;
-    pem::certificate(&bytes).or_cli_error(Code::BadField, place, "specify a PEM file with one certificate")
+    let Input {
+        source: subject,
+        bytes,
+    } = input::read(path, limits::MAX_PEM_BYTES, CHECK_PATH_HINT)?;
+    pem::certificate(&bytes).or_cli_error(Code::BadField, subject, "specify a PEM file with one certificate")
 }
 
 fn trust(registry: &Registry) -> &'static str {

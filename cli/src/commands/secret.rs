@@ -63,12 +63,12 @@ pub(crate) enum SecretCommand {
     Rm(Selectors<Secret>),
 }
 
-/// Fetches the nodes that hold a secret. `place` is the selector that the user gave, for errors.
-async fn exposure(connection: &mut Connection, place: &str, secret: String) -> Result<Exposure, CliError> {
+/// Fetches the nodes that hold a secret. `subject` is the selector that the user gave, for errors.
+async fn exposure(connection: &mut Connection, subject: &str, secret: String) -> Result<Exposure, CliError> {
     let node = String::new();
     let request = GetExposureRequest { secret, node };
-    let place = format!("secret {place}");
-    connection.query(&place, request, Control::get_exposure).await
+    let subject = format!("secret {subject}");
+    connection.query(&subject, request, Control::get_exposure).await
 }
 
 /// Returns the JSON for a service that may read a secret, with the actor who granted that if the audit log
@@ -98,8 +98,8 @@ pub(crate) fn exposed_json(exposed: &ExposedSecret) -> Value {
     })
 }
 
-pub(crate) async fn run(verb: SecretCommand, app: &mut App<'_>) -> Result<Exit, CliError> {
-    match verb {
+pub(crate) async fn run(command: SecretCommand, app: &mut App<'_>) -> Result<Exit, CliError> {
+    match command {
         SecretCommand::Create { name, file, label } => {
             let value = read_value(&file)?;
             let id = store(&mut app.connect()?, (&name, &label), &value, false).await?;
@@ -142,7 +142,7 @@ async fn with_uses(
 /// The columns of secrets and configs.
 pub(crate) const VALUE_HEADERS: &[&str] = &["ID", "NAME", "SIZE", "CREATED"];
 
-/// Returns the table row of a secret or config. A replaced one no longer owns its name, and remains only for
+/// Returns the table row of a secret or config. A replaced object no longer owns its name, and remains only for
 /// tasks that started with it.
 pub(crate) fn value_cells(app: &App<'_>, object: &impl Stored, name: &str, bytes: u32) -> Vec<String> {
     let old = if object.name().is_some() { "" } else { " (old)" };
@@ -197,8 +197,10 @@ pub(crate) async fn store(
         labels: labels.to_vec(),
         replace,
     };
-    let place = format!("secret {name}");
-    let response = connection.change(&place, request, Control::create_secret).await?;
+    let subject = format!("secret {name}");
+    let response = connection
+        .change(&subject, request, Control::create_secret)
+        .await?;
     Ok(response.id)
 }
 
@@ -215,19 +217,22 @@ pub(crate) fn read_bounded(
     limit: usize,
     help: &str,
 ) -> Result<Zeroizing<Vec<u8>>, CliError> {
-    let Input { source: place, bytes } = input::read(file, limit, CHECK_PATH_HINT)?;
+    let Input {
+        source: subject,
+        bytes,
+    } = input::read(file, limit, CHECK_PATH_HINT)?;
     if bytes.is_empty() {
         let help = format!("pass the value on stdin, for example: bulkhead {noun} create NAME - < FILE");
         return Err(CliError::new(
             Code::BadField,
-            place,
+            subject,
             format!("the {noun} is empty"),
             help,
         ));
     }
     if bytes.len() > limit {
         let reason = format!("the {noun} exceeds the limit of {limit} bytes");
-        return Err(CliError::new(Code::OverLimit, place, reason, help));
+        return Err(CliError::new(Code::OverLimit, subject, reason, help));
     }
     Ok(bytes)
 }
@@ -242,8 +247,8 @@ impl Printable for Secret {
 
     fn json(&self, _: &ListItem) -> Value {
         let replaced_by = (!self.successor.is_empty()).then(|| text::id(&self.successor));
-        let own = json!({ "size": self.size, "replaced_by": replaced_by });
-        resource::with_common_fields(self, &self.name, &self.labels, own)
+        let fields = json!({ "size": self.size, "replaced_by": replaced_by });
+        resource::with_common_fields(self, &self.name, &self.labels, fields)
     }
 }
 
@@ -255,7 +260,7 @@ mod tests {
     fn value_is_read_verbatim_within_its_limit() {
         let file = tempfile::NamedTempFile::new().expect("a file");
         let read = |bytes: &[u8]| {
-            std::fs::write(&file, bytes).expect("written");
+            std::fs::write(&file, bytes).expect("the file is writable");
             read_value(file.path()).map_err(|e| e.code())
         };
         assert_eq!(read(b"s3cret\n").expect("short").as_slice(), b"s3cret\n");

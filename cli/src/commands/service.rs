@@ -137,8 +137,8 @@ pub(crate) struct Update {
     waiting: WaitOptions,
 }
 
-pub(crate) async fn run(verb: ServiceCommand, app: &mut App<'_>) -> Result<Exit, CliError> {
-    match verb {
+pub(crate) async fn run(command: ServiceCommand, app: &mut App<'_>) -> Result<Exit, CliError> {
+    match command {
         ServiceCommand::Create(flags) => return create(*flags, app).await,
         ServiceCommand::Update(flags) => return Box::pin(update(*flags, app)).await,
         ServiceCommand::Rollback { service, to, waiting } => {
@@ -266,14 +266,14 @@ pub(crate) async fn wait_for(
     let Some(first) = names.first().filter(|_| !waiting.detach) else {
         return Ok(Exit::Done);
     };
-    let place = format!("service {}", names.join(", "));
+    let subject = format!("service {}", names.join(", "));
     let help = format!(
         "the cluster keeps converging: 'bulkhead service ps {first}' shows the progress, and 'explain' \
          the reason for a delay"
     );
     let mut progress = app.progress();
     let all = convergence::wait(connection, names, &mut progress);
-    wait::with_timeout(waiting.patience, &place, &help, all).await
+    wait::with_timeout(waiting.patience, &subject, &help, all).await
 }
 
 /// Creates a service, and returns its ID.
@@ -286,8 +286,8 @@ pub(crate) async fn send_create(
         service_id: text::new_id().to_vec(),
         spec: Some(spec.clone()),
     };
-    let place = format!("service {}", spec.name);
-    let created = connection.change(&place, request, Control::create_service);
+    let subject = format!("service {}", spec.name);
+    let created = connection.change(&subject, request, Control::create_service);
     Ok(created.await?.id)
 }
 
@@ -298,7 +298,7 @@ pub(crate) async fn apply(
     selector: &str,
     change: impl Fn(&mut ServiceSpec) -> Result<(), CliError>,
 ) -> Result<ServiceSpec, CliError> {
-    let place = format!("service {selector}");
+    let subject = format!("service {selector}");
     let mut tries = 1;
     loop {
         let service: Service = connection.get(selector).await?;
@@ -310,7 +310,10 @@ pub(crate) async fn apply(
             spec: Some(spec.clone()),
             version: service.meta.as_ref().map_or(0, |m| m.version),
         };
-        match connection.change(&place, request, Control::update_service).await {
+        match connection
+            .change(&subject, request, Control::update_service)
+            .await
+        {
             Err(error) if error.code() == Code::Conflict && tries < MAX_UPDATE_ATTEMPTS => tries += 1,
             response => return response.map(|_| spec),
         }
@@ -319,12 +322,12 @@ pub(crate) async fn apply(
 
 /// Returns the spec to roll back to: the one with number `to`, or the previous one.
 fn rollback_spec(service: &Service, to: Option<u64>) -> Result<ServiceSpec, CliError> {
-    let place = format!("service {}", newest(service).name);
+    let subject = format!("service {}", newest(service).name);
     let state = service.update.as_ref().map(|update| update.state());
     if to.is_none() && state == Some(UpdateState::RolledBack) {
         let why = "the service has already rolled back automatically, because its previous spec failed";
         let help = "choose a spec from 'bulkhead service history' with --to NUMBER";
-        return Err(CliError::new(Code::BadField, place, why, help));
+        return Err(CliError::new(Code::BadField, subject, why, help));
     }
     let found = match to {
         Some(to) => service
@@ -341,7 +344,7 @@ fn rollback_spec(service: &Service, to: Option<u64>) -> Result<ServiceSpec, CliE
             None => "the service has no older spec".to_owned(),
         };
         let help = "'bulkhead service history' lists the retained specs";
-        CliError::new(Code::NotFound, place, reason, help)
+        CliError::new(Code::NotFound, subject, reason, help)
     })
 }
 
@@ -397,10 +400,10 @@ pub(crate) async fn rm(
     let mut connection = app.connect()?;
     let mut ids = Vec::new();
     for selector in services {
-        let place = format!("service {selector}");
+        let subject = format!("service {selector}");
         let service: Service = connection.get(&selector).await?;
         let request = removal(Kind::Service, &service.id);
-        connection.remove(&place, request).await?;
+        connection.remove(&subject, request).await?;
         ids.push(text::id(&service.id));
         app.print(&format!("{}\n", text::id(&service.id)))?;
     }
@@ -434,13 +437,13 @@ impl Printable for Service {
     const HEADERS: &[&str] = &["ID", "NAME", "REPLICAS", "IMAGE", "UPDATE", "URLS"];
     const KEYS: &[&str] = &["id", "name", "image", "update"];
 
-    fn cells(&self, more: &ListItem, app: &App<'_>) -> Vec<String> {
+    fn cells(&self, list_item: &ListItem, app: &App<'_>) -> Vec<String> {
         let spec = newest(self);
-        let replicas = match more.done {
-            0 => format!("{}/{}", more.running, more.desired),
-            done => format!("{}/{}, {done} done", more.running, more.desired),
+        let replicas = match list_item.done {
+            0 => format!("{}/{}", list_item.running, list_item.desired),
+            done => format!("{}/{}, {done} done", list_item.running, list_item.desired),
         };
-        let update = match more.next_run {
+        let update = match list_item.next_run {
             0 => update_state(self).into(),
             at => format!("runs {}", text::relative_time(at, text::now_ms())),
         };
@@ -451,7 +454,7 @@ impl Printable for Service {
             replicas,
             spec.image_name,
             update,
-            more.urls.join(" "),
+            list_item.urls.join(" "),
         ]
     }
 
@@ -459,7 +462,7 @@ impl Printable for Service {
         newest(self).name.into()
     }
 
-    fn json(&self, more: &ListItem) -> Value {
+    fn json(&self, list_item: &ListItem) -> Value {
         let meta = self.meta.clone().unwrap_or_default();
         let spec = newest(self);
         let update = self.update.clone().unwrap_or_default();
@@ -467,10 +470,10 @@ impl Printable for Service {
             "id": text::id(&self.id),
             "name": spec.name,
             "image": spec.image_name,
-            "running": more.running,
-            "desired": more.desired,
-            "done": more.done,
-            "urls": more.urls,
+            "running": list_item.running,
+            "desired": list_item.desired,
+            "done": list_item.done,
+            "urls": list_item.urls,
             "labels": text::labels(&spec.labels),
             "update": update_state(self),
             "update_message": update.message,
@@ -481,7 +484,7 @@ impl Printable for Service {
             "created_at": text::time(meta.created_at),
             "updated_at": text::time(meta.updated_at),
             "updated_by": meta.last_actor,
-            "next_run": text::time(more.next_run),
+            "next_run": text::time(list_item.next_run),
         })
     }
 }

@@ -144,7 +144,7 @@ pub(crate) async fn run(command: StackCommand, app: &mut App<'_>) -> Result<Exit
             for finding in application
                 .errors
                 .iter()
-                .chain(&application.refused)
+                .chain(&application.denied)
                 .chain(&application.warned)
             {
                 app.print(&format!("{}\n", finding.render(&stack.file)))?;
@@ -154,7 +154,7 @@ pub(crate) async fn run(command: StackCommand, app: &mut App<'_>) -> Result<Exit
             stack.build_specs(app)?;
             if stack
                 .application
-                .refused
+                .denied
                 .iter()
                 .any(|finding| finding.is_grantable)
             {
@@ -206,9 +206,10 @@ async fn deploy(app: &mut App<'_>, wanted: &DeployOptions, waiting: WaitOptions)
     stack.attach_files(app, &mut connection, true).await?;
     let response = stack.send_deploy(&mut connection, wanted, false).await?;
     for change in &response.changes {
-        match change.orphaned {
-            true => app.info(&format!("{}; --prune removes it", format_change(change))),
-            false => app.print(&format!("{}\n", format_change(change)))?,
+        if change.orphaned {
+            app.info(&format!("{}; --prune removes it", format_change(change)))
+        } else {
+            app.print(&format!("{}\n", format_change(change)))?
         }
     }
     let names: Vec<String> = stack.specs.services.into_iter().map(|spec| spec.name).collect();
@@ -223,8 +224,8 @@ async fn plan(app: &mut App<'_>, wanted: &DeployOptions) -> Result<Exit, CliErro
     let response = stack.send_deploy(&mut connection, wanted, true).await?;
     for change in &response.changes {
         app.print(&format!("{}\n", format_change(change)))?;
-        let places = change.placement.iter().flat_map(format_placement);
-        for detail in details(change).into_iter().chain(places) {
+        let placement_lines = change.placement.iter().flat_map(format_placement);
+        for detail in details(change).into_iter().chain(placement_lines) {
             app.print(&format!("    {detail}\n"))?;
         }
     }
@@ -256,7 +257,7 @@ impl Stack {
             variables: environment::variables(),
         };
         if source.files.is_empty() {
-            let usual = DEFAULT_FILES.iter().map(PathBuf::from).find(|path| path.exists());
+            let default_file = DEFAULT_FILES.iter().map(PathBuf::from).find(|path| path.exists());
             let help = "name it with -c FILE";
             let none = || {
                 CliError::new(
@@ -266,7 +267,7 @@ impl Stack {
                     help,
                 )
             };
-            source.files.push(usual.ok_or_else(none)?);
+            source.files.push(default_file.ok_or_else(none)?);
         }
         let (application, variables) = bulkhead_compose::load(&source);
         Ok(Self {
@@ -286,19 +287,19 @@ impl Stack {
             stack.name.clone_from(name);
         }
         let application = &stack.application;
-        for finding in application.errors.iter().chain(application.never_granted()) {
+        for finding in application.errors.iter().chain(application.ungrantable_denials()) {
             app.print_stderr(&finding.render(&stack.file));
         }
         for finding in &application.warned {
             app.info(&finding.render(&stack.file));
         }
         stack.check()?;
-        let refuse = |why: &str, help| CliError::new(Code::BadField, "STACK", why, help);
+        let invalid_name = |why: &str, help| CliError::new(Code::BadField, "STACK", why, help);
         if stack.name.is_empty() {
             let help = "give the name after the file, like: -c FILE shop";
-            return Err(refuse("the stack has no name", help));
+            return Err(invalid_name("the stack has no name", help));
         }
-        crate::args::parsers::name(&stack.name).map_err(|why| refuse(&why, "choose another name"))?;
+        crate::args::parsers::name(&stack.name).map_err(|why| invalid_name(&why, "choose another name"))?;
         stack.build_specs(app)?;
         Ok(stack)
     }
@@ -306,15 +307,15 @@ impl Stack {
     /// Fails if the file is invalid or requests something that cannot be granted. The caller has already
     /// printed the findings.
     fn check(&self) -> Result<(), CliError> {
-        let mistakes = self.application.errors.len();
-        let refused = self.application.never_granted().count();
-        if mistakes > 0 {
-            return Err(self.invalid(count(mistakes, "error")));
+        let error_count = self.application.errors.len();
+        let denied = self.application.ungrantable_denials().count();
+        if error_count > 0 {
+            return Err(self.invalid(count(error_count, "error")));
         }
-        if refused > 0 {
+        if denied > 0 {
             let reason = format!(
                 "the file has {} that the sandbox does not allow",
-                count(refused, "setting")
+                count(denied, "setting")
             );
             let help = "remove those settings or services; nothing was changed";
             return Err(CliError::new(Code::Denied, &self.file, reason, help));
@@ -330,10 +331,7 @@ impl Stack {
     /// Builds the services' specs, and prints any errors and deviations from the file.
     fn build_specs(&mut self, app: &mut App<'_>) -> Result<(), CliError> {
         self.specs = bulkhead_compose::build_specs(&self.name, &self.application);
-        self.specs
-            .errors
-            .iter()
-            .for_each(|mistake| app.print_stderr(mistake));
+        self.specs.errors.iter().for_each(|error| app.print_stderr(error));
         if !self.specs.errors.is_empty() {
             return Err(self.invalid("this version of Bulkhead cannot deploy the file"));
         }
@@ -357,8 +355,8 @@ impl Stack {
             if_index: wanted.if_index,
             dry_run,
         };
-        let place = format!("stack {}", self.name);
-        connection.change(&place, request, Control::deploy_stack).await
+        let subject = format!("stack {}", self.name);
+        connection.change(&subject, request, Control::deploy_stack).await
     }
 
     /// Reports every missing grant for host access, with the command that creates it, before anything is
@@ -384,8 +382,8 @@ impl Stack {
         }
         let reason = format!("the stack is missing {}", count(commands.len(), "grant"));
         let help = "use volumes, or grant what it needs; nothing was changed";
-        let place = format!("stack {}", self.name);
-        Err(CliError::new(Code::Denied, place, reason, help))
+        let subject = format!("stack {}", self.name);
+        Err(CliError::new(Code::Denied, subject, reason, help))
     }
 
     /// Stores the secrets whose values the file provides. Services that use a changed secret get the new
@@ -404,7 +402,7 @@ impl Stack {
                 .get(source)
                 .filter(|declared| !declared.external)
             else {
-                continue; // external: the cluster checks that it exists
+                continue; // the secret is external; the cluster checks that it exists
             };
             let name = cluster_name(&self.name, source, &self.application.secrets);
             let value = self.value(resource, &name)?;
@@ -425,8 +423,8 @@ impl Stack {
             let name = cluster_name(&self.name, source, &self.application.configs);
             let value = bulkhead_compose::config_content(&self.directory, config, &self.variables).map_err(
                 |reason| {
-                    let place = format!("config {name}");
-                    CliError::new(Code::Unreadable, place, reason, "correct the stack file")
+                    let subject = format!("config {name}");
+                    CliError::new(Code::Unreadable, subject, reason, "correct the stack file")
                 },
             )?;
             let request = CreateConfigRequest {
@@ -472,7 +470,7 @@ impl Stack {
             let found: Result<Image, CliError> = connection.get(&name).await;
             spec.files_id = match found {
                 Ok(image) => image.id,
-                Err(refusal) if refusal.code() != Code::NotFound => return Err(refusal),
+                Err(error) if error.code() != Code::NotFound => return Err(error),
                 Err(_) if upload => image::store(app, &packed, &name).await?,
                 Err(_) => Vec::new(),
             };
@@ -483,9 +481,12 @@ impl Stack {
 
 /// Formats a change as one line.
 fn format_change(change: &StackChange) -> String {
-    let replicas = |spec: &ServiceSpec| match spec.global {
-        true => "on every node".to_owned(),
-        false => format!("{} ×", spec.replicas),
+    let replicas = |spec: &ServiceSpec| {
+        if spec.global {
+            "on every node".to_owned()
+        } else {
+            format!("{} ×", spec.replicas)
+        }
     };
     match (&change.before, &change.after) {
         (None, Some(new)) => format!("+ {}: {} {}", new.name, replicas(new), new.image_name),
@@ -500,9 +501,10 @@ fn format_change(change: &StackChange) -> String {
 /// Describes where a service's tasks can run. Returns nothing if every node is suitable.
 fn format_placement(placement: &Placement) -> Vec<String> {
     if placement.fitting == 0 {
-        let first = match placement.schedulable_when_empty {
-            true => "no node has capacity now",
-            false => "no current node can ever run it",
+        let first = if placement.schedulable_when_empty {
+            "no node has capacity now"
+        } else {
+            "no current node can ever run it"
         };
         let fix = Some(&placement.nearest_fix).filter(|fix| !fix.is_empty());
         let reasons = placement
@@ -534,17 +536,21 @@ fn details(change: &StackChange) -> Vec<String> {
     if old.files_id != new.files_id {
         details.push("the files uploaded with the stack change".to_owned());
     }
-    let had = |name: &str| old.secrets.iter().any(|existing| existing.name == name);
-    for secret in new.secrets.iter().filter(|candidate| !had(&candidate.name)) {
+    let had_secret = |name: &str| old.secrets.iter().any(|existing| existing.name == name);
+    for secret in new
+        .secrets
+        .iter()
+        .filter(|candidate| !had_secret(&candidate.name))
+    {
         details.push(format!("may read the secret {} from now on", secret.name));
     }
     if new.cluster_api && !old.cluster_api {
         details.push("may read the cluster's services, tasks, nodes and networks".to_owned());
     }
-    let had: Vec<HostAccess<'_>> = HostAccess::of(&old).collect();
+    let previous_access: Vec<HostAccess<'_>> = HostAccess::of(&old).collect();
     details.extend(
         HostAccess::of(new)
-            .filter(|access| !had.contains(access))
+            .filter(|access| !previous_access.contains(access))
             .map(|access| match access {
                 HostAccess::Path(directory) if directory.read_only => {
                     format!("may read {access} from now on")
@@ -568,10 +574,10 @@ fn members(all: &[ListItem], stack: &str) -> Result<Vec<ListItem>, CliError> {
     let of_stack = |item: &&ListItem| service::spec_of(item).stack == stack;
     let found: Vec<_> = all.iter().filter(of_stack).cloned().collect();
     if found.is_empty() {
-        let (place, help) = (format!("stack {stack}"), "'bulkhead stack ls' lists the stacks");
+        let (subject, help) = (format!("stack {stack}"), "'bulkhead stack ls' lists the stacks");
         return Err(CliError::new(
             Code::NotFound,
-            place,
+            subject,
             "no stack has this name",
             help,
         ));

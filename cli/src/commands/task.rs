@@ -95,8 +95,8 @@ pub(crate) async fn ls(app: &mut App<'_>, which: Ls) -> Result<(), CliError> {
     print(app, [request], &which.filters).await
 }
 
-pub(crate) async fn run(verb: TaskCommand, app: &mut App<'_>) -> Result<(), CliError> {
-    match verb {
+pub(crate) async fn run(command: TaskCommand, app: &mut App<'_>) -> Result<(), CliError> {
+    match command {
         TaskCommand::Ls(which) => ls(app, which).await,
         TaskCommand::Inspect { tasks } => resource::inspect::<Task>(app, &tasks).await,
         TaskCommand::Explain { task } => explain::run(app, String::new(), task).await,
@@ -107,42 +107,43 @@ impl Printable for Task {
     const HEADERS: &'static [&'static str] = &["ID", "NAME", "IMAGE", "NODE", "DESIRED", "STATE", "REASON"];
     const KEYS: &'static [&'static str] = &["id", "name", "service", "node", "state", "desired"];
 
-    fn cells(&self, more: &ListItem, app: &App<'_>) -> Vec<String> {
+    fn cells(&self, list_item: &ListItem, app: &App<'_>) -> Vec<String> {
         let status = self.status.as_ref();
         let since = text::from_now(status.map_or(0, |status| status.at));
         vec![
             app.id_cell(&text::id(&self.id)),
-            title(more),
-            more.image_name.clone(),
-            match app.global.no_resolve || more.node_name.is_empty() {
-                true => app.id_cell(&text::id(&self.node_id)),
-                false => more.node_name.clone(),
+            title(list_item),
+            list_item.image_name.clone(),
+            if app.global.no_resolve || list_item.node_name.is_empty() {
+                app.id_cell(&text::id(&self.node_id))
+            } else {
+                list_item.node_name.clone()
             },
             desired(self.desired()).into(),
             format!("{} {since}", state(status)),
-            reason(more),
+            reason(list_item),
         ]
     }
 
-    fn json(&self, more: &ListItem) -> Value {
+    fn json(&self, list_item: &ListItem) -> Value {
         let status = self.status.clone().unwrap_or_default();
         let profile: Value = serde_json::from_slice(&status.profile).unwrap_or(Value::Null);
         json!({
             "id": text::id(&self.id),
-            "name": title(more),
-            "service": more.service_name,
+            "name": title(list_item),
+            "service": list_item.service_name,
             "service_id": text::id(&self.service_id),
             "slot": self.slot,
             "attempt": self.attempt,
             "spec_version": self.spec_version,
-            "node": more.node_name,
+            "node": list_item.node_name,
             "node_id": text::id(&self.node_id),
-            "image": more.image_name,
+            "image": list_item.image_name,
             "desired": desired(self.desired()),
             "desired_since": text::time(self.desired_since),
             "state": state(Some(&status)),
             "since": text::time(status.at),
-            "reason": reason(more),
+            "reason": reason(list_item),
             "message": status.message,
             "pending_reasons": self.pending_reasons,
             "exit_code": status.exit_code,
@@ -152,13 +153,13 @@ impl Printable for Task {
             "fence": self.fence,
             "start_after": text::time(self.start_after),
             "created_at": text::time(resource::created_at(self)),
-            "spec": more.spec.as_ref().map(spec_json),
+            "spec": list_item.spec.as_ref().map(spec_json),
             "sandbox": profile,
         })
     }
 
-    fn title(&self, more: &ListItem) -> Value {
-        title(more).into()
+    fn title(&self, list_item: &ListItem) -> Value {
+        title(list_item).into()
     }
 }
 
@@ -242,10 +243,10 @@ mod tests {
         }
     }
 
-    fn summary(status: TaskStatus, refusals: &[&str]) -> ListItem {
+    fn summary(status: TaskStatus, reasons: &[&str]) -> ListItem {
         listed(Task {
             status: Some(status),
-            pending_reasons: refusals.iter().map(|r| (*r).to_owned()).collect(),
+            pending_reasons: reasons.iter().map(|r| (*r).to_owned()).collect(),
             ..Default::default()
         })
     }

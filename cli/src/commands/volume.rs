@@ -74,8 +74,8 @@ pub(crate) enum VolumeCommand {
     Prune,
 }
 
-pub(crate) async fn run(verb: VolumeCommand, app: &mut App<'_>) -> Result<(), CliError> {
-    match verb {
+pub(crate) async fn run(command: VolumeCommand, app: &mut App<'_>) -> Result<(), CliError> {
+    match command {
         VolumeCommand::Create {
             name,
             node,
@@ -117,8 +117,10 @@ fn create_request(name: String, node: Option<String>) -> CreateVolumeRequest {
 }
 
 async fn create(connection: &mut Connection, request: CreateVolumeRequest) -> Result<Vec<u8>, CliError> {
-    let place = format!("volume {}", request.name);
-    let response = connection.change(&place, request, Control::create_volume).await?;
+    let subject = format!("volume {}", request.name);
+    let response = connection
+        .change(&subject, request, Control::create_volume)
+        .await?;
     Ok(response.id)
 }
 
@@ -161,7 +163,7 @@ impl Printable for Volume {
     const HEADERS: &'static [&'static str] = &["ID", "NAME", "SIZE", "NODE", "SERVICES", "CREATED"];
     const KEYS: &'static [&'static str] = &["id", "name", "node"];
 
-    fn cells(&self, more: &ListItem, app: &App<'_>) -> Vec<String> {
+    fn cells(&self, list_item: &ListItem, app: &App<'_>) -> Vec<String> {
         vec![
             app.id_cell(&text::id(&self.id)),
             self.name.clone(),
@@ -169,30 +171,30 @@ impl Printable for Volume {
                 0 => "-".into(),
                 bytes => text::bytes(bytes),
             },
-            match (self.node_id.is_empty(), &*more.node_name) {
+            match (self.node_id.is_empty(), &*list_item.node_name) {
                 (true, _) => "not used yet".into(),
                 (false, "") => "lost with its node".into(),
                 (false, node) if self.removing => format!("{node}, being removed"),
                 (false, node) => node.into(),
             },
-            text::or_dash(&more.services.join(" ")),
+            text::or_dash(&list_item.services.join(" ")),
             text::from_now(resource::created_at(self)),
         ]
     }
 
-    fn json(&self, more: &ListItem) -> Value {
-        let own = json!({
+    fn json(&self, list_item: &ListItem) -> Value {
+        let fields = json!({
             "size_bytes": self.size_bytes,
-            "node": more.node_name,
+            "node": list_item.node_name,
             "node_id": text::id(&self.node_id),
-            "state": match (self.removing, self.node_id.is_empty(), more.node_name.is_empty()) {
+            "state": match (self.removing, self.node_id.is_empty(), list_item.node_name.is_empty()) {
                 (true, ..) => "removing",
                 (_, true, _) => "unused",
                 (_, _, true) => "lost",
                 _ => "ready",
             },
-            "services": more.services,
+            "services": list_item.services,
         });
-        resource::with_common_fields(self, &self.name, &self.labels, own)
+        resource::with_common_fields(self, &self.name, &self.labels, fields)
     }
 }

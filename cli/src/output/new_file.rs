@@ -22,9 +22,9 @@ pub(crate) fn parent_directory(path: &Path) -> &Path {
 
 /// Returns the error for a file that cannot be written.
 pub(crate) fn unwritable(path: &Path, error: &std::io::Error) -> CliError {
-    let place = path.display().to_string();
+    let subject = path.display().to_string();
     let help = "use -o to specify a new file in a writable directory";
-    CliError::new(Code::Unwritable, place, error.to_string(), help)
+    CliError::new(Code::Unwritable, subject, error.to_string(), help)
 }
 
 /// Removes a file from [`create_private`] that is no longer needed.

@@ -15,7 +15,7 @@ pub(crate) struct ServiceBuilder {
     pub(crate) spec: ServiceSpec,
     pub(crate) labels: model::Texts,
     pub(crate) sysctls: model::Texts,
-    /// If a name occurs twice, the later variable wins.
+    /// The environment variables. If a name occurs twice, the later variable wins.
     pub(crate) environment: Vec<Pair>,
     /// The `stack config` output for all mounts.
     pub(crate) mounts: Vec<Json>,

@@ -115,7 +115,7 @@ pub(crate) const AMOUNTS: &[Key<Amounts>] = &[
     Key::field("pids", Limit(|object| &mut object.0.pids)),
     Key::custom("devices", |reader, node, _| {
         for item in node.items() {
-            reader.add(Kind::Device, &item.place, DEVICE_NOTE, GPU_HINT);
+            reader.add(Kind::Device, &item.location, DEVICE_NOTE, GPU_HINT);
         }
     })
     .denied(GPU_HINT),
@@ -189,19 +189,19 @@ fn replicas(reader: &mut Reader<'_>, node: &Node, to: &mut ServiceBuilder) {
     to.spec.replicas = replicas;
     if to.spec.global {
         let what = "a global service has a replica on each node";
-        reader.bad_value(&node.place, what, "remove it, or the mode");
+        reader.bad_value(&node.location, what, "remove it, or the mode");
     }
 }
 
 fn constraints(reader: &mut Reader<'_>, node: &Node, to: &mut ServiceSpec) {
     let mut all = Vec::new();
-    for (place, text) in reader.texts(node) {
+    for (location, text) in reader.texts(node) {
         let first = text.find("==").into_iter().chain(text.find("!=")).min();
         let text = match (first, text.parse::<Constraint>()) {
             (Some(at), _) => [text[..at].trim(), &text[at..at + 2], text[at + 2..].trim()].concat(),
             (None, Ok(constraint)) => constraint.to_string(),
             (None, Err(error)) => {
-                reader.bad_value(&place, error.to_string(), "write node.labels.NAME == VALUE");
+                reader.bad_value(&location, error.to_string(), "write node.labels.NAME == VALUE");
                 continue;
             }
         };
@@ -209,7 +209,7 @@ fn constraints(reader: &mut Reader<'_>, node: &Node, to: &mut ServiceSpec) {
             "node.role==manager" | "node.role!=worker" => {
                 let what = "managers run no tasks, so this constraint is ignored";
                 let help = "a volume pins a service to its node; otherwise label the node and use that label as the constraint";
-                reader.add(Kind::ManagerOnly, &place, what, help);
+                reader.add(Kind::ManagerOnly, &location, what, help);
                 continue;
             }
             // All nodes run Linux.

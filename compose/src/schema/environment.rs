@@ -42,16 +42,16 @@ const FILE: &[Key<EnvFile>] = &[
     }),
 ];
 
-/// Reads the file that is referenced at `place`. Findings in its content are reported against that file.
-fn read(reader: &mut Reader<'_>, place: &SourceLocation, file: &EnvFile) -> Vec<Pair> {
+/// Reads the file that is referenced at `location`. Findings in its content are reported against that file.
+fn read(reader: &mut Reader<'_>, location: &SourceLocation, file: &EnvFile) -> Vec<Pair> {
     let whole = SourceLocation::of(&Source::of(file.path.clone(), reader.directory));
-    let entries = match read_text(&place.source.directory.join(&file.path)) {
+    let entries = match read_text(&location.source.directory.join(&file.path)) {
         Ok(text) if file.raw => variables::read_raw(&text),
         Ok(text) => variables::read_file(&text, reader.variables, &whole, &mut reader.findings),
         Err(_) if !file.required || file.path.is_empty() => Vec::new(),
         Err(why) => {
             let help = "correct the path, which is relative to this file's directory";
-            reader.add(Kind::Unreadable, place, format!("{}: {why}", file.path), help);
+            reader.add(Kind::Unreadable, location, format!("{}: {why}", file.path), help);
             Vec::new()
         }
     };
@@ -67,7 +67,7 @@ pub(crate) fn env_file(reader: &mut Reader<'_>, node: &Node, to: &mut ServiceBui
             Value::Map(_) => reader.item(item, FILE, EnvFile::at(String::new())),
             _ => EnvFile::at(reader.text(item).unwrap_or_default()),
         };
-        all.extend(read(reader, &item.place, &file));
+        all.extend(read(reader, &item.location, &file));
     }
     all.retain(|(name, value, _)| value.is_some() || reader.variables.get(name).is_some());
     to.environment.splice(..0, all);
@@ -75,8 +75,8 @@ pub(crate) fn env_file(reader: &mut Reader<'_>, node: &Node, to: &mut ServiceBui
 
 /// Reads a service's `label_file`.
 pub(crate) fn label_file(reader: &mut Reader<'_>, node: &Node, to: &mut ServiceBuilder) {
-    for (place, path) in reader.texts(node) {
-        for (name, value, _) in read(reader, &place, &EnvFile::at(path)) {
+    for (location, path) in reader.texts(node) {
+        for (name, value, _) in read(reader, &location, &EnvFile::at(path)) {
             to.labels.insert(name, value.unwrap_or_default());
         }
     }
@@ -88,15 +88,15 @@ pub(crate) fn label_file(reader: &mut Reader<'_>, node: &Node, to: &mut ServiceB
 pub(crate) fn finish(reader: &mut Reader<'_>, written: Vec<Pair>, service: &str) -> Vec<String> {
     let last = written
         .into_iter()
-        .map(|(name, value, place)| (name, (value, place)));
+        .map(|(name, value, location)| (name, (value, location)));
     let mut all = BTreeMap::new();
-    for (name, (value, place)) in last.collect::<BTreeMap<_, _>>() {
+    for (name, (value, location)) in last.collect::<BTreeMap<_, _>>() {
         // A variable without a value takes the shell's, and is omitted if the shell has none.
         let Some(value) = value.or_else(|| reader.variables.get(&name).map(str::to_owned)) else {
             continue;
         };
         if is_password(&name, &value) {
-            warn_about_password(reader, &place, &name, service);
+            warn_about_password(reader, &location, &name, service);
         }
         let left = NAMES
             .iter()
@@ -105,7 +105,7 @@ pub(crate) fn finish(reader: &mut Reader<'_>, written: Vec<Pair>, service: &str)
             let what = format!("{name} contains an unknown placeholder, which is passed through unexpanded");
             reader.add(
                 Kind::Ignored,
-                &place,
+                &location,
                 what,
                 format!("supported placeholders: {}", NAMES.join(" ")),
             );
@@ -118,14 +118,14 @@ pub(crate) fn finish(reader: &mut Reader<'_>, written: Vec<Pair>, service: &str)
         .collect()
 }
 
-fn warn_about_password(reader: &mut Reader<'_>, place: &SourceLocation, name: &str, service: &str) {
+fn warn_about_password(reader: &mut Reader<'_>, location: &SourceLocation, name: &str, service: &str) {
     let secret = format!("{service}-{}", name.to_lowercase().replace('_', "-"));
     let what = format!("{name} looks like a password, and anyone who can inspect the service can read it");
     let help = format!(
         "printf %s VALUE | bulkhead secret create {secret} -   then write   secrets: [{secret}]   and   {name}_FILE: /run/secrets/{secret}   \
          if the application supports that"
     );
-    reader.add(Kind::PasswordInEnvironment, place, what, help);
+    reader.add(Kind::PasswordInEnvironment, location, what, help);
 }
 
 /// Returns whether a variable's name suggests a password, or its value is a URL that contains one.

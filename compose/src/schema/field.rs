@@ -29,9 +29,9 @@ pub(crate) enum Field<T: 'static> {
     Ratio(FieldAccessor<T, u32>),
     /// CPUs, in thousandths.
     Cpus(FieldAccessor<T, u64>),
-    /// In bytes.
+    /// A size, in bytes.
     Size(FieldAccessor<T, u64>),
-    /// In milliseconds.
+    /// A duration, in milliseconds.
     Time(FieldAccessor<T, u64>),
     /// A duration whose stored 0 means the default, so an explicit 0 is stored as 1 ms.
     DefaultedTime(FieldAccessor<T, u64>),
@@ -48,42 +48,42 @@ impl<T> Field<T> {
     /// accessor, which may fill in a default.
     pub(crate) fn read(&self, reader: &mut Reader<'_>, node: &Node, to: &mut T) -> Option<Value> {
         Some(match self {
-            Self::Text(place) => put(reader.text(node)?, place(to)),
-            Self::Texts(place) => put(reader.plain_texts(node), place(to)),
-            Self::Pairs(place) => {
-                place(to).extend(reader.plain_pairs(node));
-                json!(place(to))
+            Self::Text(accessor) => put(reader.text(node)?, accessor(to)),
+            Self::Texts(accessor) => put(reader.plain_texts(node), accessor(to)),
+            Self::Pairs(accessor) => {
+                accessor(to).extend(reader.plain_pairs(node));
+                json!(accessor(to))
             }
-            Self::Bool(place) => put(reader.boolean(node)?, place(to)),
+            Self::Bool(accessor) => put(reader.boolean(node)?, accessor(to)),
             Self::Limit(_) if node.text() == Some("-1") => return None,
-            Self::Number(place) | Self::Limit(place) => put(reader.number(node)?, place(to)),
-            Self::Parallelism(place) => {
+            Self::Number(accessor) | Self::Limit(accessor) => put(reader.number(node)?, accessor(to)),
+            Self::Parallelism(accessor) => {
                 let number = reader.number(node)?;
-                *place(to) = if number == 0 { limits::MAX_REPLICAS } else { number };
+                *accessor(to) = if number == 0 { limits::MAX_REPLICAS } else { number };
                 number.into()
             }
-            Self::Ratio(place) => {
-                *place(to) = reader.parse(node, "a number from 0 to 1", |text| ratio(text).ok())?;
+            Self::Ratio(accessor) => {
+                *accessor(to) = reader.parse(node, "a number from 0 to 1", |text| ratio(text).ok())?;
                 reader.text(node)?.into()
             }
-            Self::Cpus(place) => {
-                *place(to) = reader.quantity(node, cpus)?;
-                cpus_json(*place(to))
+            Self::Cpus(accessor) => {
+                *accessor(to) = reader.quantity(node, cpus)?;
+                cpus_json(*accessor(to))
             }
-            Self::Size(place) => put(reader.quantity(node, size)?, place(to)),
-            Self::Time(place) => put(reader.quantity(node, millis)?, place(to)),
-            Self::DefaultedTime(place) => {
+            Self::Size(accessor) => put(reader.quantity(node, size)?, accessor(to)),
+            Self::Time(accessor) => put(reader.quantity(node, millis)?, accessor(to)),
+            Self::DefaultedTime(accessor) => {
                 let time = reader.quantity(node, millis)?;
-                *place(to) = time.max(1);
+                *accessor(to) = time.max(1);
                 time.into()
             }
-            Self::Word(words, place) => {
-                *place(to) = reader.one_of(node, *words)?;
-                words.word(*place(to)).into()
+            Self::Word(words, accessor) => {
+                *accessor(to) = reader.one_of(node, *words)?;
+                words.word(*accessor(to)).into()
             }
-            Self::Order(place) => {
+            Self::Order(accessor) => {
                 let order = reader.one_of(node, UPDATE_ORDER)?;
-                *place(to) = order != 0;
+                *accessor(to) = order != 0;
                 UPDATE_ORDER.word(order).into()
             }
             Self::DisplayOnly(read) => read(reader, node),
@@ -105,22 +105,24 @@ impl<T> Field<T> {
     /// Returns the value in stack file syntax, or null if it is the default.
     pub(crate) fn export(&self, of: &mut T) -> Value {
         match self {
-            Self::Text(place) => place(of).as_str().into(),
-            Self::Texts(place) => place(of).as_slice().into(),
-            Self::Pairs(place) => json!(place(of)),
-            Self::Bool(place) => place(of).then_some(true).into(),
-            Self::Parallelism(place) if *place(of) == limits::MAX_REPLICAS => 0.into(),
-            Self::Number(place) | Self::Limit(place) | Self::Parallelism(place) => nonzero(*place(of)).into(),
-            Self::Ratio(place) => nonzero(*place(of)).map(thousandths).into(),
-            Self::Cpus(place) => nonzero(*place(of))
+            Self::Text(accessor) => accessor(of).as_str().into(),
+            Self::Texts(accessor) => accessor(of).as_slice().into(),
+            Self::Pairs(accessor) => json!(accessor(of)),
+            Self::Bool(accessor) => accessor(of).then_some(true).into(),
+            Self::Parallelism(accessor) if *accessor(of) == limits::MAX_REPLICAS => 0.into(),
+            Self::Number(accessor) | Self::Limit(accessor) | Self::Parallelism(accessor) => {
+                nonzero(*accessor(of)).into()
+            }
+            Self::Ratio(accessor) => nonzero(*accessor(of)).map(thousandths).into(),
+            Self::Cpus(accessor) => nonzero(*accessor(of))
                 .map(|cpu_millis| thousandths(cpu_millis).to_string())
                 .into(),
-            Self::Size(place) => nonzero(*place(of)).map(|bytes| format!("{bytes}b")).into(),
-            Self::Time(place) | Self::DefaultedTime(place) => {
-                nonzero(*place(of)).map(|ms| format!("{ms}ms")).into()
+            Self::Size(accessor) => nonzero(*accessor(of)).map(|bytes| format!("{bytes}b")).into(),
+            Self::Time(accessor) | Self::DefaultedTime(accessor) => {
+                nonzero(*accessor(of)).map(|ms| format!("{ms}ms")).into()
             }
-            Self::Word(words, place) => (*place(of) != 0).then(|| words.word(*place(of))).into(),
-            Self::Order(place) => place(of).then(|| UPDATE_ORDER.word(1)).into(),
+            Self::Word(words, accessor) => (*accessor(of) != 0).then(|| words.word(*accessor(of))).into(),
+            Self::Order(accessor) => accessor(of).then(|| UPDATE_ORDER.word(1)).into(),
             Self::DisplayOnly(_) => Value::Null,
         }
     }
@@ -128,8 +130,8 @@ impl<T> Field<T> {
 
 /// Stores a value and returns its JSON. The value is the first argument so that a parse failure returns
 /// before the accessor runs.
-fn put<V: Clone + Into<Value>>(value: V, place: &mut V) -> Value {
-    place.clone_from(&value);
+fn put<V: Clone + Into<Value>>(value: V, accessor: &mut V) -> Value {
+    accessor.clone_from(&value);
     value.into()
 }
 

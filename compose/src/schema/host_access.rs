@@ -10,12 +10,12 @@ pub(crate) const GPU_HINT: &str = "add the GPU's devices to the hosts' allowlist
  and gpu under generic_resources";
 
 /// Reports that a service requests the host's network.
-pub(crate) fn report_host_network(reader: &mut Reader<'_>, place: &SourceLocation) {
+pub(crate) fn report_host_network(reader: &mut Reader<'_>, location: &SourceLocation) {
     let what =
         "a task on the host's network can listen and connect like a host process, which requires a grant";
     let help = "omit it if possible: other services connect by name, and external clients through 'ports' (with \
      mode: host for the node itself). Otherwise add it to the host's allowlist and run 'bulkhead grant \
      create host-network'";
-    reader.add(Kind::HostNetwork, place, what, help);
-    reader.findings.mark_grantable(Kind::HostNetwork, place);
+    reader.add(Kind::HostNetwork, location, what, help);
+    reader.findings.mark_grantable(Kind::HostNetwork, location);
 }

@@ -91,9 +91,9 @@ impl<T> Key<T> {
         self
     }
 
-    const fn with(self, fate: KeySupport, note: &'static str) -> Self {
+    const fn with(self, support: KeySupport, note: &'static str) -> Self {
         Self {
-            support: fate,
+            support: support,
             note,
             ..self
         }
@@ -153,13 +153,13 @@ impl Reader<'_> {
             match keys.iter().position(has_name) {
                 Some(at) => known.push((at, &**name, value)),
                 None if name.starts_with("x-") => {}
-                None => self.unknown(&value.place, name, names()),
+                None => self.unknown(&value.location, name, names()),
             }
         }
         known.sort_by_key(|(at, ..)| *at);
         for (at, name, value) in known {
             let key = &keys[at];
-            self.report_support(key, name, &value.place);
+            self.report_support(key, name, &value.location);
             match &key.handler {
                 KeyHandler::Unread => {}
                 KeyHandler::Custom(read) => read(self, value, into),
@@ -176,17 +176,20 @@ impl Reader<'_> {
     }
 
     /// Reports a key that will not have the effect that its author expects.
-    fn report_support<T>(&mut self, key: &Key<T>, name: &str, place: &SourceLocation) {
+    fn report_support<T>(&mut self, key: &Key<T>, name: &str, location: &SourceLocation) {
         let note = key.note;
         match key.support {
             KeySupport::Supported | KeySupport::Denied | KeySupport::Ignored => {}
             KeySupport::NotImplemented => self.note(format!("'{name}' has no effect: {note}")),
             KeySupport::IgnoredWithWarning => {
-                self.add(Kind::Ignored, place, format!("{name} has no effect"), note)
+                self.add(Kind::Ignored, location, format!("{name} has no effect"), note)
             }
-            KeySupport::Unsupported => {
-                self.add(Kind::Unsupported, place, format!("{name} is not supported"), note)
-            }
+            KeySupport::Unsupported => self.add(
+                Kind::Unsupported,
+                location,
+                format!("{name} is not supported"),
+                note,
+            ),
         }
     }
 
@@ -210,7 +213,7 @@ impl Reader<'_> {
         defaults
     }
 
-    fn unknown(&mut self, place: &SourceLocation, name: &str, known: impl Iterator<Item = &'static str>) {
+    fn unknown(&mut self, location: &SourceLocation, name: &str, known: impl Iterator<Item = &'static str>) {
         let near = known
             .map(|candidate| (strsim::osa_distance(candidate, name), candidate))
             .min();
@@ -220,6 +223,6 @@ impl Reader<'_> {
             None => "correct or remove it; custom keys must start with 'x-'".to_owned(),
         };
         let what = format!("unknown key '{name}'");
-        self.add(Kind::UnknownKey, place, what, help);
+        self.add(Kind::UnknownKey, location, what, help);
     }
 }

@@ -25,7 +25,7 @@ pub(crate) const LIST_HINT: &str = "write each on a line that begins with '- '";
 #[derive(Debug, Default)]
 struct MountSpec {
     kind: Option<&'static str>,
-    /// An empty source comes from an unset variable, and is an error.
+    /// The volume name or path. An empty source comes from an unset variable, and is an error.
     source: Option<String>,
     target: String,
     read_only: bool,
@@ -67,15 +67,15 @@ pub(crate) fn volumes(reader: &mut Reader<'_>, node: &Node, to: &mut ServiceBuil
             Some(text) => parse_short_syntax(text),
             None => Ok(reader.item(item, LONG_SYNTAX, MountSpec::default())),
         };
-        let place = &item.place;
+        let location = &item.location;
         match wanted {
-            Err(what) => reader.bad_value(place, what, VOLUME_HINT),
-            Ok(wanted) if wanted.target.starts_with('/') => wanted.mount(reader, place, to),
+            Err(what) => reader.bad_value(location, what, VOLUME_HINT),
+            Ok(wanted) if wanted.target.starts_with('/') => wanted.mount(reader, location, to),
             Ok(wanted) if wanted.target.is_empty() => {
-                reader.bad_value(place, "the mount has no target path", VOLUME_HINT)
+                reader.bad_value(location, "the mount has no target path", VOLUME_HINT)
             }
             Ok(wanted) => reader.bad_value(
-                place,
+                location,
                 format!("'{}' is not an absolute path", wanted.target),
                 VOLUME_HINT,
             ),
@@ -116,7 +116,7 @@ fn parse_short_syntax(text: &str) -> Result<MountSpec, String> {
 impl MountSpec {
     /// Adds the mount, replacing any at the same target: if two files mount something there, the later one
     /// wins.
-    fn mount(self, reader: &mut Reader<'_>, place: &SourceLocation, to: &mut ServiceBuilder) {
+    fn mount(self, reader: &mut Reader<'_>, location: &SourceLocation, to: &mut ServiceBuilder) {
         let target = match self.target.trim_end_matches('/') {
             "" => &self.target,
             trimmed => trimmed,
@@ -130,16 +130,16 @@ impl MountSpec {
             .is_some_and(|source| source.starts_with(['/', '.', '~']));
         to.mounts.push(match self.kind {
             Some("tmpfs") => self.add_tmpfs(target, &mut to.spec),
-            Some("bind") if self.source.is_some() => self.add_path(reader, place, target, &mut to.spec),
-            None if is_path => self.add_path(reader, place, target, &mut to.spec),
-            _ => self.volume(reader, place, target, &mut to.spec),
+            Some("bind") if self.source.is_some() => self.add_path(reader, location, target, &mut to.spec),
+            None if is_path => self.add_path(reader, location, target, &mut to.spec),
+            _ => self.volume(reader, location, target, &mut to.spec),
         });
     }
 
-    // Each of the next three adds a kind of mount to the spec, and returns what `stack config` shows of it.
+    // Each of the next three methods adds one kind of mount to the spec, and returns its `stack config` output.
 
     fn add_tmpfs(&self, target: &str, spec: &mut ServiceSpec) -> Json {
-        // Each task has one at /tmp anyway.
+        // Each task already has a tmpfs at /tmp.
         if target != "/tmp" || self.size.is_some() {
             let path = target.to_owned();
             let size_bytes = self.size.unwrap_or(0);
@@ -151,12 +151,12 @@ impl MountSpec {
     fn volume(
         &self,
         reader: &mut Reader<'_>,
-        place: &SourceLocation,
+        location: &SourceLocation,
         target: &str,
         spec: &mut ServiceSpec,
     ) -> Json {
         if let Some(source) = &self.source {
-            reader.refer(Kind::UndefinedVolume, source, place);
+            reader.refer(Kind::UndefinedVolume, source, location);
         }
         if self.no_copy {
             reader.note(
@@ -178,21 +178,21 @@ impl MountSpec {
     fn add_path(
         &self,
         reader: &mut Reader<'_>,
-        place: &SourceLocation,
+        location: &SourceLocation,
         target: &str,
         spec: &mut ServiceSpec,
     ) -> Json {
         let source = self.source.as_deref().unwrap_or("");
         let read_only = self.read_only;
-        let Some(source) = resolve_local_path(reader.directory, &place.source.directory, source) else {
-            report_bind_mount(reader, place, source, read_only);
+        let Some(source) = resolve_local_path(reader.directory, &location.source.directory, source) else {
+            report_bind_mount(reader, location, source, read_only);
             Mount::host(&normalize(source), target, read_only).add_to(spec);
             return json!({ "kind": "host", "source": source, "target": target, "read_only": read_only });
         };
         if !read_only {
             let what = "each task writes to its own copy, which is lost when the task stops";
             let help = "add :ro if it only reads, or use a volume for data that must persist";
-            reader.add(Kind::WritableCopy, place, what, help);
+            reader.add(Kind::WritableCopy, location, what, help);
         }
         let shown = json!({ "kind": "beside", "source": source, "target": target, "read_only": read_only });
         let target = target.to_owned();
@@ -202,37 +202,37 @@ impl MountSpec {
 }
 
 /// Reports a bind mount, explaining what it would expose to the task.
-fn report_bind_mount(reader: &mut Reader<'_>, place: &SourceLocation, source: &str, read_only: bool) {
+fn report_bind_mount(reader: &mut Reader<'_>, location: &SourceLocation, source: &str, read_only: bool) {
     let is_below = |directory: &str| Path::new(source).starts_with(directory);
     let sockets = ["/docker.sock", "/podman.sock", "/containerd.sock"];
     if sockets.iter().any(|socket| source.ends_with(socket)) {
-        report_docker_socket(reader, place);
+        report_docker_socket(reader, location);
     } else if read_only && (is_below("/proc") || is_below("/sys")) {
         let what = format!("'{source}' exposes information about every process on the host");
         let help = "'bulkhead node inspect' shows a node's resources";
-        reader.add(Kind::HostFigures, place, what, help);
+        reader.add(Kind::HostFigures, location, what, help);
     } else if source.starts_with(['/', '~']) {
         let what = format!("'{source}' is a host path, which requires a grant");
         let help = "use a volume and fill it with 'bulkhead volume import'; or add the path to the host's allowlist \
          and run 'bulkhead grant create bind-mount'";
-        reader.add(Kind::BindMount, place, what, help);
+        reader.add(Kind::BindMount, location, what, help);
         if source.starts_with('/') {
-            reader.findings.mark_grantable(Kind::BindMount, place);
+            reader.findings.mark_grantable(Kind::BindMount, location);
         }
     } else {
         let what = format!("'{source}' does not exist in this file's directory");
         let help =
             "create it if it should be uploaded with the stack; for data that tasks write, use a volume";
-        reader.add(Kind::BindMount, place, what, help);
+        reader.add(Kind::BindMount, location, what, help);
     }
 }
 
 /// Reports that a service requests the container engine's socket.
-pub(crate) fn report_docker_socket(reader: &mut Reader<'_>, place: &SourceLocation) {
+pub(crate) fn report_docker_socket(reader: &mut Reader<'_>, location: &SourceLocation) {
     let what = "access to the engine's socket is root access to its host, even if it is mounted read-only";
     let help = "an application that reads the cluster's state, such as a reverse proxy, should use x-cluster-api: \
      true instead, with tcp://cluster.internal:2375 as the socket";
-    reader.add(Kind::DockerSocket, place, what, help);
+    reader.add(Kind::DockerSocket, location, what, help);
 }
 
 /// Returns the path relative to the stack file's directory, if it exists and stays within that directory.
@@ -265,7 +265,7 @@ fn normalize(path: &str) -> String {
 
 /// Reads a service's `tmpfs`.
 pub(crate) fn tmpfs(reader: &mut Reader<'_>, node: &Node, to: &mut ServiceBuilder) {
-    for (place, text) in reader.texts(node) {
+    for (location, text) in reader.texts(node) {
         let (target, options) = text.split_once(':').unwrap_or((&text, ""));
         let size = options.split(',').find_map(|option| option.strip_prefix("size="));
         match size.map(crate::value::quantity::size).transpose() {
@@ -276,11 +276,11 @@ pub(crate) fn tmpfs(reader: &mut Reader<'_>, node: &Node, to: &mut ServiceBuilde
                     size,
                     ..MountSpec::default()
                 };
-                wanted.mount(reader, &place, to);
+                wanted.mount(reader, &location, to);
             }
             _ => {
                 let what = format!("'{text}' is not a valid tmpfs mount");
-                reader.bad_value(&place, what, "write /path, or /path:size=64m");
+                reader.bad_value(&location, what, "write /path, or /path:size=64m");
             }
         }
     }
@@ -352,7 +352,7 @@ fn files(
         }
         if file.source.is_empty() {
             reader.bad_value(
-                &item.place,
+                &item.location,
                 "the entry does not name its source",
                 "write source: NAME",
             );
@@ -364,7 +364,7 @@ fn files(
         if !file.target.starts_with('/') {
             file.target.insert_str(0, directory);
         }
-        reader.refer(undefined, &file.source, &item.place);
+        reader.refer(undefined, &file.source, &item.location);
         files.retain(|known| known.target != file.target);
         files.push(file);
     }

@@ -45,7 +45,7 @@ pub(crate) fn read(reader: &mut Reader<'_>, node: &Node, to: &mut ServiceBuilder
                 .filter(|address| !matches!(&**address, "::" | "[::]")); // all addresses, which is the default
             publish.ports()
         });
-        let Ok(ports) = ports.map_err(|what| reader.bad_value(&item.place, what, HELP)) else {
+        let Ok(ports) = ports.map_err(|what| reader.bad_value(&item.location, what, HELP)) else {
             continue;
         };
         if ports
@@ -55,7 +55,7 @@ pub(crate) fn read(reader: &mut Reader<'_>, node: &Node, to: &mut ServiceBuilder
             let what =
                 "this port is on a loopback address, so only processes on the node itself can reach it";
             let help = "other services need no published port: they connect by name";
-            reader.add(Kind::LoopbackPort, &item.place, what, help);
+            reader.add(Kind::LoopbackPort, &item.location, what, help);
         }
         for port in ports {
             if port.host == 0 {

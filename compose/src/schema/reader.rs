@@ -60,19 +60,20 @@ impl<'a> Reader<'a> {
         self.service.deploy_errors.push(why.into());
     }
 
-    pub(crate) fn refer(&mut self, undefined: Kind, name: &str, place: &SourceLocation) {
-        self.references.push((undefined, name.to_owned(), place.clone()));
+    pub(crate) fn refer(&mut self, undefined: Kind, name: &str, location: &SourceLocation) {
+        self.references
+            .push((undefined, name.to_owned(), location.clone()));
     }
 
     /// Adds a finding.
     pub(crate) fn add(
         &mut self,
         kind: Kind,
-        place: &SourceLocation,
+        location: &SourceLocation,
         what: impl Into<String>,
         help: impl Into<String>,
     ) {
-        self.findings.add(kind, place, what, help);
+        self.findings.add(kind, location, what, help);
     }
 
     /// Reports that a value has the wrong type.
@@ -84,16 +85,16 @@ impl<'a> Reader<'a> {
             Value::Map(_) => "a map",
         };
         let what = format!("expected {expected}, found {is}");
-        self.add(Kind::WrongType, &node.place, what, help);
+        self.add(Kind::WrongType, &node.location, what, help);
     }
 
     pub(crate) fn bad_value(
         &mut self,
-        place: &SourceLocation,
+        location: &SourceLocation,
         what: impl Into<String>,
         help: impl Into<String>,
     ) {
-        self.add(Kind::BadValue, place, what, help);
+        self.add(Kind::BadValue, location, what, help);
     }
 
     /// Returns the items of a list. Any other type is reported.
@@ -139,7 +140,7 @@ impl<'a> Reader<'a> {
         let parsed = parse(text.trim());
         if parsed.is_none() {
             let (what, help) = (format!("'{text}' is not {expected}"), format!("write {expected}"));
-            self.bad_value(&node.place, what, help);
+            self.bad_value(&node.location, what, help);
         }
         parsed
     }
@@ -151,7 +152,7 @@ impl<'a> Reader<'a> {
         read: fn(&str) -> Result<u64, ComposeError>,
     ) -> Option<u64> {
         let text = self.text(node)?;
-        let wrong = |error: ComposeError| self.bad_value(&node.place, error.to_string(), error.hint());
+        let wrong = |error: ComposeError| self.bad_value(&node.location, error.to_string(), error.hint());
         read(text.trim()).map_err(wrong).ok()
     }
 
@@ -169,8 +170,8 @@ impl<'a> Reader<'a> {
 
     /// Parses one of the given keywords.
     pub(crate) fn word(&mut self, node: &Node, words: &[&'static str]) -> Option<&'static str> {
-        let due = format!("one of {}", words.join(", "));
-        self.parse(node, &due, |text| {
+        let expected = format!("one of {}", words.join(", "));
+        self.parse(node, &expected, |text| {
             words.iter().find(|word| **word == text).copied()
         })
     }
@@ -186,7 +187,7 @@ impl<'a> Reader<'a> {
             self.wrong_type(node, "a list", "write each item on a line that begins with '- '");
             return Vec::new();
         }
-        let one = |item: &Node| Some((item.place.clone(), self.text(item)?));
+        let one = |item: &Node| Some((item.location.clone(), self.text(item)?));
         node.one_or_more().iter().filter_map(one).collect()
     }
 
@@ -204,7 +205,7 @@ impl<'a> Reader<'a> {
         let words = shlex::split(&text);
         if words.is_none() {
             let help = "close the quote, or write a list: [\"program\", \"argument\"]";
-            self.bad_value(&node.place, "a quote in the command is never closed", help);
+            self.bad_value(&node.location, "a quote in the command is never closed", help);
         }
         words
     }
@@ -218,7 +219,7 @@ impl<'a> Reader<'a> {
         for item in node.items().iter().filter(|entry| entry.text().is_none()) {
             self.wrong_type(item, "a string", "write NAME=value");
         }
-        let one = |(name, node): &(Rc<str>, Node)| (name.to_string(), self.text(node), node.place.clone());
+        let one = |(name, node): &(Rc<str>, Node)| (name.to_string(), self.text(node), node.location.clone());
         keyed(node).entries().iter().map(one).collect()
     }
 

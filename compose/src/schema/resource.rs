@@ -39,7 +39,7 @@ pub(crate) const VOLUME: &[Key<Resource>] = &[
         if driver != "local" {
             let what = format!("volume driver '{driver}' is not supported");
             let help = "omit it: the volume is created on the node where its first task runs";
-            reader.add(Kind::Unsupported, &node.place, what, help);
+            reader.add(Kind::Unsupported, &node.location, what, help);
         }
     })
     .note("local"),
@@ -94,17 +94,18 @@ fn options(reader: &mut Reader<'_>, node: &Node, to: &mut Resource) {
 
 fn file(reader: &mut Reader<'_>, node: &Node, to: &mut Resource) {
     let Some(path) = reader.text(node) else { return };
-    let whole = node.place.source.directory.join(&path);
+    let whole = node.location.source.directory.join(&path);
     if let Err(error) = std::fs::File::open(&whole) {
         let what = format!("{path}: {error}");
         let help = "correct the path, which is relative to this file's directory";
-        reader.add(Kind::Unreadable, &node.place, what, help);
+        reader.add(Kind::Unreadable, &node.location, what, help);
     }
     // In an included file, make the path relative to the main stack file's directory.
     let relative = whole.strip_prefix(reader.directory).unwrap_or(&whole);
-    to.file = Some(match node.place.source.directory == reader.directory {
-        true => path,
-        false => relative.to_string_lossy().into_owned(),
+    to.file = Some(if node.location.source.directory == reader.directory {
+        path
+    } else {
+        relative.to_string_lossy().into_owned()
     });
 }
 
@@ -125,21 +126,21 @@ pub(crate) fn read(reader: &mut Reader<'_>, node: Option<&Node>, keys: &[Key<Res
 /// Reports the host access that networks and volumes in use would need. `whole` is the stack file, for
 /// locations.
 pub(crate) fn report_host_access(reader: &mut Reader<'_>, whole: &Node, application: &Application) {
-    let place = |path: &[&str]| -> SourceLocation {
+    let location = |path: &[&str]| -> SourceLocation {
         let below = |node: Node, key: &&str| keyed(&node).get(key).cloned();
         let found = path.iter().try_fold(whole.clone(), below);
-        found.unwrap_or_else(|| whole.clone()).place
+        found.unwrap_or_else(|| whole.clone()).location
     };
     for (name, network) in &application.networks {
         if network.is_host_network() && is_used(reader, Kind::UndefinedNetwork, name) {
-            report_host_network(reader, &place(&["networks", name]));
+            report_host_network(reader, &location(&["networks", name]));
         }
     }
     for (name, volume) in &application.volumes {
         if !is_used(reader, Kind::UndefinedVolume, name) {
             continue;
         }
-        let at = |option: &str| place(&["volumes", name, "driver_opts", option]);
+        let at = |option: &str| location(&["volumes", name, "driver_opts", option]);
         let kind = volume.option("type");
         let device = volume.option("device");
         if volume

@@ -128,14 +128,14 @@ pub(crate) const SERVICE: &[Key<ServiceBuilder>] = &[
     Key::unread("build").note("images are built elsewhere; has no effect if 'image' is set"),
     Key::field("cap_drop", Texts(|object| &mut object.spec.capabilities_dropped)),
     Key::<ServiceBuilder>::custom("x-egress", |reader, node, to| {
-        let places = reader.plain_texts(node);
-        for place in &places {
-            match value::egress(place) {
-                Ok(place) => to.spec.egress.push(place),
+        let destinations = reader.plain_texts(node);
+        for location in &destinations {
+            match value::egress(location) {
+                Ok(location) => to.spec.egress.push(location),
                 Err(why) => reader.deploy_error(format!("x-egress: {why}")),
             }
         }
-        reader.show("egress", places);
+        reader.show("egress", destinations);
     })
     .note("the only external destinations that it may connect to, like api.example.com:443 or any")
     .export(|object| object.spec.egress.iter().map(value::egress_text).collect()),
@@ -169,7 +169,7 @@ pub(crate) const SERVICE: &[Key<ServiceBuilder>] = &[
         .denied("unless they are granted")
         .export(devices_json),
     Key::custom("gpus", |reader, node, _| {
-        reader.add(Kind::Device, &node.place, DEVICE_NOTE, GPU_HINT);
+        reader.add(Kind::Device, &node.location, DEVICE_NOTE, GPU_HINT);
     })
     .denied(GPU_HINT),
     Key::custom("security_opt", security).denied("if it disables part of the sandbox"),
@@ -177,7 +177,7 @@ pub(crate) const SERVICE: &[Key<ServiceBuilder>] = &[
     Key::custom("uts userns_mode cgroup", host_namespace).denied("if it is host"),
     Key::custom("use_api_socket", |reader, node, _| {
         if reader.boolean(node) == Some(true) {
-            mount::report_docker_socket(reader, &node.place);
+            mount::report_docker_socket(reader, &node.location);
         }
     })
     .denied(""),
@@ -227,7 +227,7 @@ pub(crate) const HEALTH: &[Key<HealthCheck>] = &[
             ["CMD-SHELL", ..] => to.command = value::shell_command(&test[1..].join(" ")),
             _ => {
                 let help = "begin it with CMD, CMD-SHELL or NONE";
-                return reader.bad_value(&node.place, "the list does not say how to run the test", help);
+                return reader.bad_value(&node.location, "the list does not say how to run the test", help);
             }
         }
         reader.show("test", test);
@@ -268,26 +268,26 @@ fn privileged(reader: &mut Reader<'_>, node: &Node, _: &mut ServiceBuilder) {
         let what = "a privileged task has root access to its host";
         let help = "remove it: what applications usually need it for can be granted separately, as devices, bind \
          mounts or the host's network";
-        reader.add(Kind::Privileged, &node.place, what, help);
+        reader.add(Kind::Privileged, &node.location, what, help);
     }
 }
 
 fn cap_add(reader: &mut Reader<'_>, node: &Node, to: &mut ServiceBuilder) {
-    let mut usual = Vec::new();
-    for (place, name) in reader.texts(node) {
+    let mut baseline = Vec::new();
+    for (location, name) in reader.texts(node) {
         let name = value::capability_name(&name);
         if BASELINE_CAPABILITIES.contains(&&*name) {
-            usual.push(name);
+            baseline.push(name);
             continue;
         }
         let what = format!("the capability {name} allows operations that the sandbox forbids");
         let help = "try without it: many files request more than the application needs";
-        reader.add(Kind::Capability, &place, what, help);
+        reader.add(Kind::Capability, &location, what, help);
     }
-    reader.show("cap_add", usual.as_slice());
+    reader.show("cap_add", baseline.as_slice());
     // If nothing is dropped, the task already has these capabilities.
     if !to.spec.capabilities_dropped.is_empty() {
-        to.spec.capabilities_added = usual;
+        to.spec.capabilities_added = baseline;
     }
 }
 
@@ -305,9 +305,9 @@ fn devices(reader: &mut Reader<'_>, node: &Node, to: &mut ServiceBuilder) {
         };
         parts.retain(|part| !part.is_empty());
         let text = parts.join(":");
-        reader.add(Kind::Device, &item.place, DEVICE_NOTE, GRANT_DEVICE);
+        reader.add(Kind::Device, &item.location, DEVICE_NOTE, GRANT_DEVICE);
         if let Ok(Mount::Host(device)) = crate::value::mount::device(&text) {
-            reader.findings.mark_grantable(Kind::Device, &item.place);
+            reader.findings.mark_grantable(Kind::Device, &item.location);
             to.spec.bind_mounts.push(device);
             all.push(text);
         }
@@ -317,8 +317,8 @@ fn devices(reader: &mut Reader<'_>, node: &Node, to: &mut ServiceBuilder) {
 
 fn devices_json(of: &mut ServiceBuilder) -> Json {
     let one = |device: &BindMount| {
-        let rights = if device.read_only { "r" } else { "rwm" };
-        format!("{}:{}:{rights}", device.source, device.path)
+        let permissions = if device.read_only { "r" } else { "rwm" };
+        format!("{}:{}:{permissions}", device.source, device.path)
     };
     let devices = of
         .spec
@@ -329,7 +329,7 @@ fn devices_json(of: &mut ServiceBuilder) -> Json {
 }
 
 fn security(reader: &mut Reader<'_>, node: &Node, _: &mut ServiceBuilder) {
-    for (place, text) in reader.texts(node) {
+    for (location, text) in reader.texts(node) {
         let (name, value) = text.split_once(['=', ':']).unwrap_or((&text, "true"));
         let is_off = value.contains("unconfined")
             || value == "disable"
@@ -337,11 +337,11 @@ fn security(reader: &mut Reader<'_>, node: &Node, _: &mut ServiceBuilder) {
         if is_off {
             let what = format!("'{text}' disables part of the sandbox");
             let help = "remove it: ordinary applications work in the sandbox";
-            reader.add(Kind::Unconfined, &place, what, help);
+            reader.add(Kind::Unconfined, &location, what, help);
         } else if name != "no-new-privileges" {
             let what = format!("'{text}' has no effect");
             let help = "every task has the cluster's own sandbox, which is stricter than most";
-            reader.add(Kind::Ignored, &place, what, help);
+            reader.add(Kind::Ignored, &location, what, help);
         }
     }
 }
@@ -351,7 +351,7 @@ fn host_namespace(reader: &mut Reader<'_>, node: &Node, _: &mut ServiceBuilder) 
     if text == "host" || text.contains(':') {
         let what = format!("with '{text}' the task would share a namespace with its host or another service");
         let help = "remove it; to see a node's resources, use 'bulkhead node inspect'";
-        reader.add(Kind::HostNamespace, &node.place, what, help);
+        reader.add(Kind::HostNamespace, &node.location, what, help);
     }
 }
 
@@ -369,7 +369,7 @@ fn networks(reader: &mut Reader<'_>, node: &Node, to: &mut ServiceBuilder) {
     for (name, value) in reader.named(node, "write networks: [NAME]").entries() {
         let aliases = reader.item(value, NETWORK, Vec::new());
         shown.insert(name.to_string(), json!(aliases));
-        reader.refer(Kind::UndefinedNetwork, name, &value.place);
+        reader.refer(Kind::UndefinedNetwork, name, &value.location);
         to.spec.networks.push(NetworkMember {
             name: name.to_string(),
             aliases: aliases.iter().map(|alias| alias.to_lowercase()).collect(),
@@ -385,17 +385,17 @@ fn network_mode(reader: &mut Reader<'_>, node: &Node, to: &mut ServiceBuilder) {
         "bridge" | "default" => return,
         "none" => {}
         "host" => {
-            report_host_network(reader, &node.place);
+            report_host_network(reader, &node.location);
             to.spec.host_network = true;
         }
         other if other.starts_with("service:") || other.starts_with("container:") => {
             let what = "services cannot share a network namespace";
             let help = "attach both services to one network, where they find each other by name";
-            reader.add(Kind::SharedNetwork, &node.place, what, help);
+            reader.add(Kind::SharedNetwork, &node.location, what, help);
         }
         other => {
             let what = format!("unknown network mode '{other}'");
-            reader.bad_value(&node.place, what, "write none, or leave it out");
+            reader.bad_value(&node.location, what, "write none, or leave it out");
         }
     }
     reader.show("network_mode", mode);
@@ -419,7 +419,7 @@ fn depends_on(reader: &mut Reader<'_>, node: &Node, to: &mut ServiceBuilder) {
     for (name, value) in reader.named(node, "write depends_on: [NAME]").entries() {
         let (condition, is_required) = reader.item(value, DEPENDENCY, (None, true));
         if is_required {
-            reader.refer(Kind::UndefinedService, name, &value.place);
+            reader.refer(Kind::UndefinedService, name, &value.location);
         }
         let (word, state) = match condition {
             Some("service_completed_successfully") => ("completed", DependencyState::Completed),
@@ -430,7 +430,7 @@ fn depends_on(reader: &mut Reader<'_>, node: &Node, to: &mut ServiceBuilder) {
         let service = name.to_string();
         let state = state.into();
         shown.insert(service.clone(), word.into());
-        to.depends_on.push((service.clone(), value.place.clone()));
+        to.depends_on.push((service.clone(), value.location.clone()));
         to.spec.depends_on.push(Dependency { service, state });
     }
     reader.show("depends_on", shown);
@@ -445,7 +445,7 @@ fn restart(reader: &mut Reader<'_>, node: &Node, to: &mut ServiceBuilder) {
         "on-failure" => RestartCondition::OnFailure,
         _ => {
             let help = "write no, always, on-failure or unless-stopped";
-            return reader.bad_value(&node.place, format!("'{text}' is not a valid condition"), help);
+            return reader.bad_value(&node.location, format!("'{text}' is not a valid condition"), help);
         }
     };
     let attempts: Option<u32> = attempts.parse().ok();

@@ -5,9 +5,9 @@ use std::rc::Rc;
 use crate::syntax::yaml::{Map, Merge, Node, Value};
 
 /// Lists that are replaced as a whole, because concatenating two commands makes no sense.
-const REPLACED: &[&str] = &["command", "entrypoint", "test"];
+const REPLACED_LISTS: &[&str] = &["command", "entrypoint", "test"];
 /// Lists that are another way to write a map.
-const KEYED: &[&str] = &[
+const MAP_LIKE_LISTS: &[&str] = &[
     "environment",
     "labels",
     "annotations",
@@ -18,24 +18,24 @@ const KEYED: &[&str] = &[
 ];
 
 /// Lists that may be written as a single item.
-const JOINED: &[&str] = &["env_file", "label_file", "tmpfs", "dns", "dns_search", "dns_opt"];
+const SCALAR_OR_LIST_KEYS: &[&str] = &["env_file", "label_file", "tmpfs", "dns", "dns_search", "dns_opt"];
 
 /// Merges `over` into `base`: maps are merged, lists are concatenated, and otherwise `over` takes precedence.
 pub(crate) fn merge(base: &Node, over: &Node) -> Node {
     if over.merge == Merge::Replace {
         return over.clone();
     }
-    let name = over.place.name();
+    let name = over.location.name();
     let is_list = |node: &Node| matches!(node.value, Value::List(_));
-    if KEYED.contains(&name) && (is_list(base) || is_list(over)) {
+    if MAP_LIKE_LISTS.contains(&name) && (is_list(base) || is_list(over)) {
         return merge_maps(&keyed(base), &keyed(over));
     }
-    if JOINED.contains(&name) && base.text().or(over.text()).is_some() {
+    if SCALAR_OR_LIST_KEYS.contains(&name) && base.text().or(over.text()).is_some() {
         return merge(&listed(base), &listed(over));
     }
     match (&base.value, &over.value) {
         (Value::Map(_), Value::Map(_)) => merge_maps(base, over),
-        (Value::List(_), Value::List(_)) if !REPLACED.contains(&name) => {
+        (Value::List(_), Value::List(_)) if !REPLACED_LISTS.contains(&name) => {
             over.with(Value::List(Rc::new([base.items(), over.items()].concat())))
         }
         // A bare `web:` overrides nothing.
@@ -84,20 +84,28 @@ pub(crate) fn keyed(node: &Node) -> Node {
     let Value::List(items) = &node.value else {
         return node.clone();
     };
-    let by_name = !matches!(node.place.name(), "depends_on" | "networks");
-    let is_separator = |c: char| c == '=' || (c == ':' && node.place.name() == "extra_hosts");
+    let by_name = !matches!(node.location.name(), "depends_on" | "networks");
+    let is_separator = |c: char| c == '=' || (c == ':' && node.location.name() == "extra_hosts");
     let one = |item: &Node| {
         let text = item.text()?;
         let (name, value) = match text.split_once(is_separator) {
             Some((name, value)) => (name, Value::Text(value.into())),
             None => (text, Value::Null),
         };
-        let place = match by_name {
-            true => node.place.at(name, item.place.line),
-            false => item.place.clone(),
+        let location = if by_name {
+            node.location.at(name, item.location.line)
+        } else {
+            item.location.clone()
         };
         let merge = item.merge;
-        Some((name.into(), Node { place, value, merge }))
+        Some((
+            name.into(),
+            Node {
+                location,
+                value,
+                merge,
+            },
+        ))
     };
     let mut entries: Map = Vec::new();
     for (name, value) in items.iter().filter_map(one) {

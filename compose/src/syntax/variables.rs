@@ -26,25 +26,26 @@ enum InterpolationError {
 }
 
 impl InterpolationError {
-    fn report(self, place: &SourceLocation, findings: &mut Findings, literally: &str) {
+    fn report(self, location: &SourceLocation, findings: &mut Findings, escape_hint: &str) {
         match self {
             InterpolationError::Unset(name) => {
                 let what = format!("the variable {name} is not set, so it is empty");
-                let help =
-                    format!("set it in .env, or write ${{{name}:-default}}; for a literal '$', {literally}");
-                findings.add(Kind::UnsetVariable, place, what, help);
+                let help = format!(
+                    "set it in .env, or write ${{{name}:-default}}; for a literal '$', {escape_hint}"
+                );
+                findings.add(Kind::UnsetVariable, location, what, help);
             }
             InterpolationError::Required(name, why) => {
                 let colon = if why.is_empty() { "" } else { ": " };
                 let what = format!("the variable {name} must be set{colon}{why}");
                 let help = format!("write {name}=VALUE into .env, or set it in the shell");
-                findings.add(Kind::RequiredVariable, place, what, help);
+                findings.add(Kind::RequiredVariable, location, what, help);
             }
             InterpolationError::Malformed => findings.add(
                 Kind::BadVariable,
-                place,
+                location,
                 "a '$' is not followed by a valid variable",
-                literally,
+                escape_hint,
             ),
         }
     }
@@ -69,44 +70,49 @@ impl Variables {
     }
 
     /// Interpolates variables in `text`, and reports errors as findings.
-    pub(crate) fn interpolate(&self, text: &str, place: &SourceLocation, findings: &mut Findings) -> String {
-        let mut gaps = Vec::new();
-        let filled = self.expand(text, MAX_DEPTH, &mut gaps);
-        for gap in gaps {
-            gap.report(place, findings, "write $$; for a variable, write ${NAME}");
+    pub(crate) fn interpolate(
+        &self,
+        text: &str,
+        location: &SourceLocation,
+        findings: &mut Findings,
+    ) -> String {
+        let mut errors = Vec::new();
+        let expanded = self.expand(text, MAX_DEPTH, &mut errors);
+        for error in errors {
+            error.report(location, findings, "write $$; for a variable, write ${NAME}");
         }
-        filled
+        expanded
     }
 
-    fn expand(&self, text: &str, depth: usize, gaps: &mut Vec<InterpolationError>) -> String {
-        let mut filled = String::with_capacity(text.len());
+    fn expand(&self, text: &str, depth: usize, errors: &mut Vec<InterpolationError>) -> String {
+        let mut expanded = String::with_capacity(text.len());
         let mut rest = text;
         while let Some((before, after)) = rest.split_once('$') {
-            filled.push_str(before);
+            expanded.push_str(before);
             rest = after;
             if let Some(after) = rest.strip_prefix('$') {
-                filled.push('$');
+                expanded.push('$');
                 rest = after;
             } else if let Some(inside) = rest.strip_prefix('{') {
                 let Some(end) = closing(inside) else {
-                    gaps.push(InterpolationError::Malformed);
+                    errors.push(InterpolationError::Malformed);
                     break; // searching for each later closing brace would take quadratic time
                 };
-                filled.push_str(&self.expression(&inside[..end], depth, gaps));
+                expanded.push_str(&self.expression(&inside[..end], depth, errors));
                 rest = &inside[end + 1..];
             } else {
                 // `$NAME` is `${NAME}` at any nesting depth.
                 let name = name(rest);
-                filled.push_str(&self.expression(name, MAX_DEPTH, gaps));
+                expanded.push_str(&self.expression(name, MAX_DEPTH, errors));
                 rest = &rest[name.len()..];
             }
         }
-        filled + rest
+        expanded + rest
     }
 
     /// Evaluates the text between `${` and `}`: a name, optionally followed by a word for when it is unset
     /// (`-`, `?`) or set (`+`). With a colon, an empty value counts as unset.
-    fn expression(&self, text: &str, depth: usize, gaps: &mut Vec<InterpolationError>) -> String {
+    fn expression(&self, text: &str, depth: usize, errors: &mut Vec<InterpolationError>) -> String {
         let name = name(text);
         let rest = &text[name.len()..];
         let (empty_counts, rest) = rest.strip_prefix(':').map_or((true, rest), |rest| (false, rest));
@@ -114,20 +120,20 @@ impl Variables {
         let mut operators = rest.chars();
         let operator = operators.next();
         let word = operators.as_str();
-        let gap = match (operator, value) {
+        let error = match (operator, value) {
             _ if name.is_empty() || depth == 0 || (operator.is_none() && !empty_counts) => {
                 InterpolationError::Malformed
             }
             (None | Some('-' | '?'), Some(value)) => return value.to_owned(),
-            (Some('-'), None) | (Some('+'), Some(_)) => return self.expand(word, depth - 1, gaps),
+            (Some('-'), None) | (Some('+'), Some(_)) => return self.expand(word, depth - 1, errors),
             (Some('+'), None) => return String::new(),
             (None, None) => InterpolationError::Unset(name.to_owned()),
             (Some('?'), None) => {
-                InterpolationError::Required(name.to_owned(), self.expand(word, depth - 1, gaps))
+                InterpolationError::Required(name.to_owned(), self.expand(word, depth - 1, errors))
             }
             _ => InterpolationError::Malformed,
         };
-        gaps.push(gap);
+        errors.push(error);
         String::new()
     }
 }
@@ -136,9 +142,10 @@ impl Variables {
 fn name(text: &str) -> &str {
     let is_part = |c: char| c.is_ascii_alphanumeric() || c == '_';
     let end = text.find(|c| !is_part(c)).unwrap_or(text.len());
-    match text.starts_with(|c: char| c.is_ascii_digit()) {
-        true => "",
-        false => &text[..end],
+    if text.starts_with(|c: char| c.is_ascii_digit()) {
+        ""
+    } else {
+        &text[..end]
     }
 }
 
@@ -168,10 +175,10 @@ pub(crate) fn read_file(
     file: &SourceLocation,
     findings: &mut Findings,
 ) -> Vec<Entry> {
-    let mut gaps = Vec::new();
-    let entries = entries(text, known, &mut gaps);
-    for (line, gap) in gaps {
-        gap.report(&file.on_line(line), findings, "put the value into '…'");
+    let mut errors = Vec::new();
+    let entries = entries(text, known, &mut errors);
+    for (line, error) in errors {
+        error.report(&file.on_line(line), findings, "put the value into '…'");
     }
     entries.unwrap_or_else(|(line, what)| {
         findings.add(Kind::BadValue, &file.on_line(line), what, "write NAME=value");
@@ -195,7 +202,7 @@ pub(crate) fn read_raw(text: &str) -> Vec<Entry> {
 fn entries(
     text: &str,
     outside: &Variables,
-    gaps: &mut Vec<(usize, InterpolationError)>,
+    errors: &mut Vec<(usize, InterpolationError)>,
 ) -> Result<Vec<Entry>, (usize, String)> {
     let mut known = outside.clone();
     let mut entries = Vec::new();
@@ -220,7 +227,7 @@ fn entries(
                 let mut missing = Vec::new();
                 let read = value(&rest[start..], &known, &mut missing);
                 let (value, length) = read.map_err(|what| (line, what))?;
-                gaps.extend(missing.into_iter().map(|gap| (line, gap)));
+                errors.extend(missing.into_iter().map(|error| (line, error)));
                 used = start + length;
                 known.0.insert(name.to_owned(), value.clone());
                 entries.push((line, name.to_owned(), Some(value)));
@@ -236,7 +243,7 @@ fn entries(
 fn value(
     text: &str,
     known: &Variables,
-    gaps: &mut Vec<InterpolationError>,
+    errors: &mut Vec<InterpolationError>,
 ) -> Result<(String, usize), String> {
     let indent = text.len() - text.trim_start_matches([' ', '\t']).len();
     let body = &text[indent..];
@@ -244,7 +251,7 @@ fn value(
         let line = body.split('\n').next().unwrap_or_default();
         let comment = line.find(" #").or(line.starts_with('#').then_some(0));
         let value = line[..comment.unwrap_or(line.len())].trim_end();
-        return Ok((known.expand(value, MAX_DEPTH, gaps), indent + line.len()));
+        return Ok((known.expand(value, MAX_DEPTH, errors), indent + line.len()));
     };
     let mut value = String::new();
     let mut chars = body.char_indices().skip(1);
@@ -264,11 +271,11 @@ fn value(
                 if !(line.trim().is_empty() || line.trim_start().starts_with('#')) {
                     return Err("unexpected text follows the closing quote".to_owned());
                 }
-                let filled = match quote {
-                    '"' => known.expand(&value, MAX_DEPTH, gaps),
+                let expanded = match quote {
+                    '"' => known.expand(&value, MAX_DEPTH, errors),
                     _ => value,
                 };
-                return Ok((filled, indent + at + 1 + line.len()));
+                return Ok((expanded, indent + at + 1 + line.len()));
             }
             c => value.push(c),
         }
@@ -287,7 +294,7 @@ mod tests {
 
     #[test]
     fn all_interpolation_forms_are_supported() {
-        for (text, filled, gaps) in [
+        for (text, expanded, errors) in [
             ("$A ${A} $$A", "one one $A", 0),
             ("${A:-x} ${EMPTY:-x} ${EMPTY-x} ${NONE-x}", "one x  x", 0),
             ("${A:+x} ${EMPTY:+x} ${EMPTY+x} ${NONE+x}", "x  x ", 0),
@@ -301,20 +308,20 @@ mod tests {
             ("Grüße $A", "Grüße one", 0),
         ] {
             let mut found = Vec::new();
-            assert_eq!(known().expand(text, MAX_DEPTH, &mut found), filled, "{text}");
-            assert_eq!(found.len(), gaps, "{text}: {found:?}");
+            assert_eq!(known().expand(text, MAX_DEPTH, &mut found), expanded, "{text}");
+            assert_eq!(found.len(), errors, "{text}: {found:?}");
         }
         let deep = "${N:-".repeat(100_000) + &"}".repeat(100_000);
-        let mut gaps = Vec::new();
-        known().expand(&deep, MAX_DEPTH, &mut gaps);
-        assert_eq!(gaps, [InterpolationError::Malformed]);
+        let mut errors = Vec::new();
+        known().expand(&deep, MAX_DEPTH, &mut errors);
+        assert_eq!(errors, [InterpolationError::Malformed]);
     }
 
     #[test]
     fn env_file_is_parsed_as_in_docker() {
         let text = "\u{feff}# first\r\n\r\nPLAIN= a b  # said\r\nHASH=a#b\nexport X=1\nLITERAL='$A # \\'it\\''\nDOUBLE=\"$A\\n\\$A \\\"x\\\"\" # more\n\
                     LINES='one\ntwo'\nAFTER=$X${X}\nSHELL_ONE\nCOLON: yes\nNOTHING=\nQ=\"a\\qb\"";
-        let read = entries(text, &known(), &mut Vec::new()).expect("all are good");
+        let read = entries(text, &known(), &mut Vec::new()).expect("all entries are valid");
         let values: Vec<_> = read
             .iter()
             .map(|(line, name, value)| (*line, &**name, value.as_deref()))

@@ -20,7 +20,7 @@ const MAX_VALUES: usize = 100_000;
 /// A value with its location.
 #[derive(Debug, Clone)]
 pub(crate) struct Node {
-    pub(crate) place: SourceLocation,
+    pub(crate) location: SourceLocation,
     pub(crate) value: Value,
     pub(crate) merge: Merge,
 }
@@ -81,9 +81,13 @@ impl Node {
 
     /// Returns another value with this node's location and merge mode.
     pub(crate) fn with(&self, value: Value) -> Self {
-        let place = self.place.clone();
+        let location = self.location.clone();
         let merge = self.merge;
-        Self { place, value, merge }
+        Self {
+            location,
+            value,
+            merge,
+        }
     }
 
     /// Returns this node nested under the keys in `path`.
@@ -127,7 +131,7 @@ pub(crate) fn load(
         documents: 0,
     };
     let read = loader.document();
-    let stopped = |(place, what, help): SyntaxError| findings.add(Kind::Syntax, &place, what, help);
+    let stopped = |(location, what, help): SyntaxError| findings.add(Kind::Syntax, &location, what, help);
     read.map_err(stopped).ok()
 }
 
@@ -145,9 +149,9 @@ struct Loader<'a> {
 /// A fatal parse error: location, reason and hint.
 type SyntaxError = (SourceLocation, String, &'static str);
 
-fn syntax_error<T>(place: &SourceLocation, why: impl Into<String>) -> Result<T, SyntaxError> {
+fn syntax_error<T>(location: &SourceLocation, why: impl Into<String>) -> Result<T, SyntaxError> {
     Err((
-        place.clone(),
+        location.clone(),
         why.into(),
         "reduce the nesting, or split it into several files",
     ))
@@ -177,21 +181,25 @@ impl<'a> Loader<'a> {
     }
 
     fn malformed(&self, error: &ScanError) -> SyntaxError {
-        let place = self.root.on_line(error.marker().line());
-        let line = self.text.lines().nth(place.line.saturating_sub(1));
+        let location = self.root.on_line(error.marker().line());
+        let line = self.text.lines().nth(location.line.saturating_sub(1));
         let help = if line.is_some_and(|text| text.trim_start_matches(' ').starts_with('\t')) {
             "YAML indents with spaces, never with tabs"
         } else {
             "check this line and the previous one: the indentation, the quotes, and that a space follows \
              each ':'"
         };
-        (place, error.info(), help)
+        (location, error.info(), help)
     }
 
     fn document(&mut self) -> Result<Node, SyntaxError> {
         let Some((event, line)) = self.next()? else {
-            let (place, value, merge) = (self.root.clone(), Value::Null, Merge::Add);
-            return Ok(Node { place, value, merge });
+            let (location, value, merge) = (self.root.clone(), Value::Null, Merge::Add);
+            return Ok(Node {
+                location,
+                value,
+                merge,
+            });
         };
         let node = self.node(event, self.root.on_line(line), 0)?;
         self.next()?; // fails on a second document
@@ -199,67 +207,76 @@ impl<'a> Loader<'a> {
     }
 
     /// Parses the value that starts with `event`.
-    fn node(&mut self, event: Event<'a>, place: SourceLocation, depth: usize) -> Result<Node, SyntaxError> {
-        self.count(&place)?;
+    fn node(
+        &mut self,
+        event: Event<'a>,
+        location: SourceLocation,
+        depth: usize,
+    ) -> Result<Node, SyntaxError> {
+        self.count(&location)?;
         if depth > MAX_DEPTH {
-            return syntax_error(&place, format!("more than {MAX_DEPTH} levels"));
+            return syntax_error(&location, format!("more than {MAX_DEPTH} levels"));
         }
         let (value, anchor, tag) = match event {
-            Event::Scalar(text, style, anchor, tag) => (self.scalar(&text, style, &place), anchor, tag),
-            Event::SequenceStart(_, anchor, tag) => (self.list(&place, depth)?, anchor, tag),
-            Event::MappingStart(_, anchor, tag) => (self.map(&place, depth)?, anchor, tag),
+            Event::Scalar(text, style, anchor, tag) => (self.scalar(&text, style, &location), anchor, tag),
+            Event::SequenceStart(_, anchor, tag) => (self.list(&location, depth)?, anchor, tag),
+            Event::MappingStart(_, anchor, tag) => (self.map(&location, depth)?, anchor, tag),
             Event::Alias(anchor) => match self.anchors.get(&anchor) {
                 Some(value) => (value.clone(), 0, None),
-                None => return syntax_error(&place, "the alias refers to an anchor that contains it"),
+                None => return syntax_error(&location, "the alias refers to an anchor that contains it"),
             },
-            _ => return syntax_error(&place, "a value is expected here"),
+            _ => return syntax_error(&location, "a value is expected here"),
         };
         if anchor > 0 {
             self.anchors.insert(anchor, value.clone());
         }
-        let merge = self.merge(tag.as_deref(), &place);
-        Ok(Node { place, value, merge })
+        let merge = self.merge(tag.as_deref(), &location);
+        Ok(Node {
+            location,
+            value,
+            merge,
+        })
     }
 
-    fn list(&mut self, place: &SourceLocation, depth: usize) -> Result<Value, SyntaxError> {
+    fn list(&mut self, location: &SourceLocation, depth: usize) -> Result<Value, SyntaxError> {
         let mut items = Vec::new();
         while let Some((event, line)) = self.next()?.filter(|(event, _)| *event != Event::SequenceEnd) {
-            let place = place.step(Name::Item(items.len()), line);
-            items.push(self.node(event, place, depth + 1)?);
+            let location = location.step(Name::Item(items.len()), line);
+            items.push(self.node(event, location, depth + 1)?);
         }
         Ok(Value::List(Rc::new(items)))
     }
 
-    fn map(&mut self, place: &SourceLocation, depth: usize) -> Result<Value, SyntaxError> {
+    fn map(&mut self, location: &SourceLocation, depth: usize) -> Result<Value, SyntaxError> {
         let (mut entries, mut keys) = (Map::new(), BTreeSet::new());
         // The maps merged in with `<<`.
         let mut merged: Vec<Node> = Vec::new();
         while let Some((event, line)) = self.next()?.filter(|(event, _)| *event != Event::MappingEnd) {
             let key: Rc<str> = match event {
                 Event::Scalar(text, ..) => text.into(),
-                Event::Alias(_) => return syntax_error(&place.on_line(line), "a key cannot be an alias"),
-                _ => return syntax_error(&place.on_line(line), "a key must be a scalar"),
+                Event::Alias(_) => return syntax_error(&location.on_line(line), "a key cannot be an alias"),
+                _ => return syntax_error(&location.on_line(line), "a key must be a scalar"),
             };
             let Some((event, _)) = self.next()? else { break };
-            let node = self.node(event, place.step(Name::Key(key.clone()), line), depth + 1)?;
+            let node = self.node(event, location.step(Name::Key(key.clone()), line), depth + 1)?;
             match (&*key, &node.value) {
                 ("<<", Value::Map(_)) => merged.push(node),
                 ("<<", Value::List(list)) => merged.extend(list.iter().cloned()),
                 ("<<", _) => {
                     let what = "'<<' takes a map, or a list of maps";
                     let help = "write <<: *NAME, and mark the map with &NAME";
-                    self.findings.add(Kind::WrongType, &node.place, what, help);
+                    self.findings.add(Kind::WrongType, &node.location, what, help);
                 }
                 _ if keys.insert(key.clone()) => entries.push((key, node)),
                 _ => {
                     let what = format!("'{key}' is a duplicate key");
                     let help = "merge both under one key, since YAML keeps only one of them";
-                    self.findings.add(Kind::DuplicateKey, &node.place, what, help);
+                    self.findings.add(Kind::DuplicateKey, &node.location, what, help);
                 }
             }
         }
         for (key, node) in merged.iter().flat_map(Node::entries) {
-            self.count(place)?;
+            self.count(location)?;
             if keys.insert(key.clone()) {
                 entries.push((key.clone(), node.clone()));
             }
@@ -267,7 +284,7 @@ impl<'a> Loader<'a> {
         Ok(Value::Map(Rc::new(entries)))
     }
 
-    fn scalar(&mut self, text: &str, style: ScalarStyle, place: &SourceLocation) -> Value {
+    fn scalar(&mut self, text: &str, style: ScalarStyle, location: &SourceLocation) -> Value {
         if style == ScalarStyle::Plain {
             match text {
                 "" | "~" | "null" | "Null" | "NULL" => return Value::Null,
@@ -276,11 +293,11 @@ impl<'a> Loader<'a> {
                 _ => {}
             }
         }
-        Value::Text(self.variables.interpolate(text, place, self.findings).into())
+        Value::Text(self.variables.interpolate(text, location, self.findings).into())
     }
 
     /// Returns the merge mode that a tag selects. Standard YAML tags are ignored.
-    fn merge(&mut self, tag: Option<&Tag>, place: &SourceLocation) -> Merge {
+    fn merge(&mut self, tag: Option<&Tag>, location: &SourceLocation) -> Merge {
         let tag = tag
             .filter(|candidate| candidate.is_custom())
             .map(ToString::to_string);
@@ -291,17 +308,18 @@ impl<'a> Loader<'a> {
             Some(tag) => {
                 let what = format!("the tag {tag} is not supported");
                 let help = "the supported tags are !reset and !override";
-                self.findings.add(Kind::BadValue, place, what, help);
+                self.findings.add(Kind::BadValue, location, what, help);
             }
         }
         Merge::Add
     }
 
-    fn count(&mut self, place: &SourceLocation) -> Result<(), SyntaxError> {
+    fn count(&mut self, location: &SourceLocation) -> Result<(), SyntaxError> {
         self.values += 1;
-        match self.values > MAX_VALUES {
-            true => syntax_error(place, format!("more than {MAX_VALUES} values")),
-            false => Ok(()),
+        if self.values > MAX_VALUES {
+            syntax_error(location, format!("more than {MAX_VALUES} values"))
+        } else {
+            Ok(())
         }
     }
 }

@@ -8,10 +8,10 @@ pub const SECRETS_DIR: &str = "/run/secrets/";
 /// Returns a reference that mounts a secret at `path`. Within the secrets directory, only the file name is
 /// stored.
 pub fn secret_reference(source: String, path: &str, owner: Option<FileOwner>) -> SecretReference {
-    let own = path.strip_prefix(SECRETS_DIR).filter(|name| !name.contains('/'));
+    let file_name = path.strip_prefix(SECRETS_DIR).filter(|name| !name.contains('/'));
     SecretReference {
-        name: own.unwrap_or(&source).to_owned(),
-        path: own.map_or(path, |_| "").to_owned(),
+        name: file_name.unwrap_or(&source).to_owned(),
+        path: file_name.map_or(path, |_| "").to_owned(),
         source,
         owner,
         ..SecretReference::default()

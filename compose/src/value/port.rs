@@ -106,8 +106,9 @@ fn range(text: &str) -> Result<std::ops::Range<u32>, String> {
     };
     let (first, last) = text.split_once('-').unwrap_or((text, text));
     let (first, last) = (port(first)?, port(last)?);
-    match first <= last {
-        true => Ok(first..last + 1),
-        false => Err(format!("'{text}' is a range whose end is below its start")),
+    if first <= last {
+        Ok(first..last + 1)
+    } else {
+        Err(format!("'{text}' is a range whose end is below its start"))
     }
 }

@@ -16,7 +16,7 @@ const DURATION_UNITS: &[(&str, u128)] = &[
     ("d", 86_400_000_000_000),
 ];
 
-/// A century. A longer duration is a typo, and could overflow clock arithmetic.
+/// Maximum duration: a century. A longer duration is a typo, and could overflow clock arithmetic.
 const MAX_DURATION: Duration = Duration::from_secs(100 * 365 * 86_400);
 
 /// Binary units, as Docker reads them: `k` and `kib` alike are 1024.
@@ -28,7 +28,7 @@ const SIZE_UNITS: &[(&str, u128)] = &[
     ("t", 1 << 40),
 ];
 
-/// Digits accepted before and after the point; enough for any value in range, too few to overflow 128 bits.
+/// Maximum number of digits before and after the decimal point: enough for any value in range, too few to overflow 128 bits.
 const MAX_DIGITS: usize = 18;
 
 /// Parses `1m30s`, `1.5h`, `500ms` or `0`.
@@ -112,7 +112,7 @@ pub fn cpus(text: &str) -> Result<u64, ComposeError> {
     u64::try_from(number.scaled(1_000)).map_err(|_| invalid("is too large"))
 }
 
-/// A decimal number kept exact: binary fractions would turn `0.3` into 299 thousandths.
+/// An exact decimal number: binary fractions would turn `0.3` into 299 thousandths.
 struct Decimal {
     digits: u128,
     fraction_digits: u32,
@@ -205,7 +205,7 @@ mod tests {
     }
 
     #[test]
-    fn cpus_are_thousandths() {
+    fn cpu_count_is_parsed_into_thousandths() {
         for (text, millis) in [("0.3", 300), ("2", 2_000), ("1.001", 1_001)] {
             assert_eq!(cpus(text), Ok(millis), "{text}");
         }

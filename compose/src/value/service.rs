@@ -94,8 +94,8 @@ pub fn egress(text: &str) -> Result<wire::Egress, String> {
 }
 
 /// Formats an egress destination in the syntax that [`egress`] parses.
-pub fn egress_text(place: &wire::Egress) -> String {
-    Egress::try_from(place).map_or_else(|_| place.host.clone(), |parsed| parsed.to_string())
+pub fn egress_text(destination: &wire::Egress) -> String {
+    Egress::try_from(destination).map_or_else(|_| destination.host.clone(), |parsed| parsed.to_string())
 }
 
 #[cfg(test)]
@@ -103,7 +103,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn constraints_compare_known_keys() {
+    fn constraint_requires_a_known_key() {
         for (text, key, equal, value) in [
             ("node.role==worker", "node.role", true, "worker"),
             ("node.labels.zone != a", "node.labels.zone", false, "a"),

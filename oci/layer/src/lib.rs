@@ -230,7 +230,7 @@ impl<'a> Layer<'a> {
             self.summary.masked.insert(hidden);
             return Ok(None);
         }
-        let make = match &entry.kind {
+        let kind = match &entry.kind {
             None => {
                 self.summary.skipped += 1;
                 return Ok(None);
@@ -241,7 +241,7 @@ impl<'a> Layer<'a> {
                 return Err(INVALID_NAME);
             }
             Some(EntryKind::Hardlink(target)) => EntryKind::Hardlink(normalize(target, self.limits)?),
-            Some(make) => make.clone(),
+            Some(kind) => kind.clone(),
         };
         self.summary.bytes = self.summary.bytes.saturating_add(entry.size);
         if self.summary.bytes > self.limits.bytes {
@@ -249,7 +249,7 @@ impl<'a> Layer<'a> {
                 "the files exceed the size limit of a layer",
             ));
         }
-        let Some((implied, path, before, make)) = self.tree.insert(&path, make)? else {
+        let Some((implied, path, before, kind)) = self.tree.insert(&path, kind)? else {
             return Ok(None); // a hard link to itself
         };
         self.count(implied.len() as u64)?;
@@ -257,7 +257,7 @@ impl<'a> Layer<'a> {
             implied,
             path,
             existing: before,
-            kind: make,
+            kind,
             mode: entry.mode,
             owner: entry.owner,
             modified: entry.modified,
@@ -266,9 +266,10 @@ impl<'a> Layer<'a> {
 
     fn count(&mut self, entries: u64) -> Result<(), LayerError> {
         self.summary.entries += entries;
-        match self.summary.entries > self.limits.entries {
-            true => Err(LayerError::Malformed("more entries than a layer may have")),
-            false => Ok(()),
+        if self.summary.entries > self.limits.entries {
+            Err(LayerError::Malformed("more entries than a layer may have"))
+        } else {
+            Ok(())
         }
     }
 }
@@ -290,9 +291,9 @@ const INVALID_NAME: LayerError = LayerError::Malformed("a name that contains .. 
 fn normalize(path: &[u8], limits: &Limits) -> Result<Vec<u8>, LayerError> {
     let parts = path.split(|byte| *byte == b'/');
     let parts: Vec<&[u8]> = parts.filter(|part| !part.is_empty() && *part != b".").collect();
-    let fine = |part: &&[u8]| part.len() <= 255 && *part != b"..";
+    let is_valid = |part: &&[u8]| part.len() <= 255 && *part != b"..";
     let clean = !path.iter().any(|byte| matches!(byte, 0 | b'\n'));
-    if path.len() > limits.path_bytes || !clean || parts.len() > limits.depth || !parts.iter().all(fine) {
+    if path.len() > limits.path_bytes || !clean || parts.len() > limits.depth || !parts.iter().all(is_valid) {
         return Err(INVALID_NAME);
     }
     Ok(parts.join(&b'/'))

@@ -6,7 +6,7 @@ use sha2::{Digest as _, Sha256};
 
 use crate::{Compression, Hash, LayerError};
 
-/// 128 MiB, the window size that decoders should support (RFC 8878, section 3.1.1.1.2).
+/// Base-2 logarithm of the maximum zstd window size: 128 MiB, which decoders should support (RFC 8878, section 3.1.1.1.2).
 const ZSTD_WINDOW_LOG: u32 = 27;
 /// The read buffer size, which avoids one system call per header.
 const BUFFER_BYTES: usize = 64 << 10;

@@ -20,7 +20,7 @@ const SPARSE: LayerError = LayerError::Malformed(
 /// One archive entry, with unnormalized names.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Entry {
-    /// The name.
+    /// The entry's path, as written in the archive.
     pub path: Vec<u8>,
     /// The kind of entry, or `None` for a device or pipe.
     pub kind: Option<EntryKind>,
@@ -56,7 +56,7 @@ pub struct Archive<R> {
 }
 
 impl<R: Read> Archive<R> {
-    /// Starts at the beginning of an archive.
+    /// Creates a reader that starts at the beginning of an archive.
     pub fn new(source: R) -> Self {
         Archive {
             source,
@@ -127,7 +127,7 @@ impl<R: Read> Archive<R> {
     fn parse_fields(
         path: &[u8],
         header: &[u8; BLOCK],
-        kind: u8,
+        type_flag: u8,
         size: u64,
         pending: Pending,
     ) -> Result<Entry, LayerError> {
@@ -140,7 +140,7 @@ impl<R: Read> Archive<R> {
         let link = pending
             .link
             .unwrap_or_else(|| until_zero(&header[157..257]).to_vec());
-        let make = match kind {
+        let kind = match type_flag {
             // Pre-POSIX archives mark a directory with a trailing slash.
             b'0' | 0 if path.ends_with(b"/") && size == 0 => Some(EntryKind::Directory),
             b'0' | b'7' | 0 => Some(EntryKind::File),
@@ -157,8 +157,8 @@ impl<R: Read> Archive<R> {
             path: Vec::new(),
             // Only regular files have content. For other types the size field means something else or
             // nothing.
-            size: if make == Some(EntryKind::File) { size } else { 0 },
-            kind: make,
+            size: if kind == Some(EntryKind::File) { size } else { 0 },
+            kind,
             mode: u32::try_from(parse_number(&header[100..108])?)
                 .map_err(|_| LayerError::Malformed("an invalid mode"))?,
             owner: (
@@ -171,7 +171,9 @@ impl<R: Read> Archive<R> {
 
     fn begin_content(&mut self, size: u64) {
         self.remaining = size;
-        self.padding = (BLOCK - usize::try_from(size % BLOCK as u64).expect("below a block")) % BLOCK;
+        self.padding = (BLOCK
+            - usize::try_from(size % BLOCK as u64).expect("the remainder is smaller than a block"))
+            % BLOCK;
     }
 
     fn skip_rest(&mut self) -> Result<(), LayerError> {
@@ -270,18 +272,19 @@ fn header_path(header: &[u8; BLOCK]) -> Result<Vec<u8>, LayerError> {
 
 /// Parses a numeric field: octal with optional surrounding spaces, or binary if the highest bit is set.
 fn parse_number(field: &[u8]) -> Result<u64, LayerError> {
-    const WRONG: LayerError = LayerError::Malformed("a corrupt number");
+    const CORRUPT_NUMBER: LayerError = LayerError::Malformed("a corrupt number");
     if field[0] == 0x80 {
         let (high, low) = field.split_at(field.len() - 8.min(field.len() - 1));
-        return match high[1..].iter().all(|byte| *byte == 0) {
-            true => Ok(low.iter().fold(0, |sum, byte| sum << 8 | u64::from(*byte))),
-            false => Err(WRONG),
+        return if high[1..].iter().all(|byte| *byte == 0) {
+            Ok(low.iter().fold(0, |sum, byte| sum << 8 | u64::from(*byte)))
+        } else {
+            Err(CORRUPT_NUMBER)
         };
     }
     let text = until_zero(field).trim_ascii();
     text.iter().try_fold(0u64, |sum, byte| match byte {
         b'0'..=b'7' => Ok(sum * 8 + u64::from(byte - b'0')),
-        _ => Err(WRONG),
+        _ => Err(CORRUPT_NUMBER),
     })
 }
 
@@ -294,7 +297,7 @@ fn time(field: &[u8]) -> Result<u64, LayerError> {
     }
 }
 
-/// Key and value.
+/// The key and the value of a PAX record.
 type PaxRecord<'a> = (&'a [u8], &'a [u8]);
 
 /// Parses records of the form `LENGTH KEY=VALUE\n`, where the length covers the whole record.
@@ -341,9 +344,10 @@ fn parse_pax(content: &[u8], pending: &mut Pending) -> Result<(), LayerError> {
 fn parse_global(content: &[u8]) -> Result<(), LayerError> {
     let changes =
         |key: &[u8]| matches!(key, b"path" | b"linkpath" | b"size") || key.starts_with(b"GNU.sparse.");
-    match pax_records(content)?.iter().any(|(key, _)| changes(key)) {
-        true => Err(LayerError::Malformed("a global PAX header")),
-        false => Ok(()),
+    if pax_records(content)?.iter().any(|(key, _)| changes(key)) {
+        Err(LayerError::Malformed("a global PAX header"))
+    } else {
+        Ok(())
     }
 }
 

@@ -22,9 +22,11 @@ fn archive(entries: &[&str]) -> Vec<u8> {
         header.set_mode(0o755);
         header.set_cksum();
         let content: &[u8] = if kind == "f" { b"abc" } else { b"" };
-        archive.append(&header, content).expect("memory");
+        archive
+            .append(&header, content)
+            .expect("writing to memory succeeds");
     }
-    archive.into_inner().expect("memory")
+    archive.into_inner().expect("writing to memory succeeds")
 }
 
 /// Renders the steps for `entries`, one word each. Implied directories are in parentheses, and `!` marks a
@@ -116,7 +118,8 @@ fn invalid_entry_is_rejected_with_its_name() {
 fn total_name_length_and_entry_count_are_limited() {
     let archive = archive(&["s a 0123456789", "s b 0123456789"]);
     let read_with = |limits: Limits| {
-        let mut layer = Layer::open(&archive[..], Compression::None, Hash::Skip, &limits).expect("plain");
+        let mut layer = Layer::open(&archive[..], Compression::None, Hash::Skip, &limits)
+            .expect("the archive is uncompressed");
         while layer.next_step().map_err(|error| error.to_string())?.is_some() {}
         Ok::<_, String>(())
     };
@@ -141,7 +144,7 @@ fn digest_covers_whole_archive() {
         .iter()
         .map(|byte| format!("{byte:02x}"))
         .collect();
-    let zstd = zstd::encode_all(&archive[..], 1).expect("memory");
+    let zstd = zstd::encode_all(&archive[..], 1).expect("writing to memory succeeds");
     for (blob, compression) in [(&archive, Compression::None), (&zstd, Compression::Zstd)] {
         let summary = check(&blob[..], compression, Hash::Sha256).expect("a layer");
         assert_eq!(summary.digest.as_ref(), Some(&expected));

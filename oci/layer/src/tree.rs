@@ -32,25 +32,25 @@ pub(crate) struct Tree {
 type Insertion = (Vec<Vec<u8>>, Vec<u8>, ExistingEntry, EntryKind);
 
 impl Tree {
-    pub(crate) fn new(room: usize) -> Self {
+    pub(crate) fn new(budget: usize) -> Self {
         Tree {
             root: Directory::new(),
-            name_budget: room,
+            name_budget: budget,
         }
     }
 
     /// Charges a stored name against the budget.
     pub(crate) fn charge_name(&mut self, bytes: usize) -> Result<(), LayerError> {
-        let room = self.name_budget.checked_sub(bytes);
-        self.name_budget = room.ok_or(LayerError::Malformed("longer names than a layer may have"))?;
+        let budget = self.name_budget.checked_sub(bytes);
+        self.name_budget = budget.ok_or(LayerError::Malformed("longer names than a layer may have"))?;
         Ok(())
     }
 
     /// Inserts an entry and returns the work needed to create it, or `None` for a hard link to itself.
-    pub(crate) fn insert(&mut self, path: &[u8], make: EntryKind) -> Result<Option<Insertion>, LayerError> {
+    pub(crate) fn insert(&mut self, path: &[u8], kind: EntryKind) -> Result<Option<Insertion>, LayerError> {
         if path.is_empty() {
-            return match make {
-                EntryKind::Directory => Ok(Some((Vec::new(), Vec::new(), ExistingEntry::Directory, make))),
+            return match kind {
+                EntryKind::Directory => Ok(Some((Vec::new(), Vec::new(), ExistingEntry::Directory, kind))),
                 _ => Err(LayerError::Malformed(
                     "a non-directory entry for the layer's root",
                 )),
@@ -59,9 +59,9 @@ impl Tree {
         let (parent, name) = split(path);
         let (directory, implied) = self.ensure_directory(parent)?;
         let path = join(&directory, name);
-        let (make, node) = match make {
-            EntryKind::Directory => (make, Node::Directory(Directory::new())),
-            EntryKind::File => (make, Node::File),
+        let (kind, node) = match kind {
+            EntryKind::Directory => (kind, Node::Directory(Directory::new())),
+            EntryKind::File => (kind, Node::File),
             EntryKind::Symlink(target) => {
                 self.charge_name(target.len())?;
                 (EntryKind::Symlink(target.clone()), Node::Symlink(target))
@@ -88,7 +88,7 @@ impl Tree {
         if before != ExistingEntry::Directory {
             siblings.insert(name.to_vec(), node);
         }
-        Ok(Some((implied, path, before, make)))
+        Ok(Some((implied, path, before, kind)))
     }
 
     /// Resolves the target of a hard link. A symlink as the target is linked itself, not followed.

@@ -290,7 +290,8 @@ mod tests {
         let mut add = |path: &str, content: &[u8]| {
             let mut header = tar::Header::new_gnu();
             header.set_size(content.len() as u64);
-            tar.append_data(&mut header, path, content).expect("memory");
+            tar.append_data(&mut header, path, content)
+                .expect("writing to memory succeeds");
         };
         let layer = [0; 1_024]; // no entries
         let digest = Digest::of(&layer);
@@ -304,8 +305,8 @@ mod tests {
         link.set_entry_type(tar::EntryType::Symlink);
         link.set_size(0);
         tar.append_link(&mut link, "two/layer.tar", "../one/layer.tar")
-            .expect("memory");
-        tar.into_inner().expect("memory")
+            .expect("writing to memory succeeds");
+        tar.into_inner().expect("writing to memory succeeds")
     }
 
     fn read(archive: &[u8]) -> Result<(Option<String>, usize), LayoutErrorKind> {
@@ -321,9 +322,9 @@ mod tests {
     fn docker_archive_is_read_with_any_compression() {
         let tar = saved(&["one/layer.tar", "two/layer.tar"]);
         let mut gzip = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::fast());
-        gzip.write_all(&tar).expect("memory");
-        let zstd = zstd::encode_all(&*tar, 1).expect("memory");
-        for archive in [&tar, &gzip.finish().expect("memory"), &zstd] {
+        gzip.write_all(&tar).expect("writing to memory succeeds");
+        let zstd = zstd::encode_all(&*tar, 1).expect("writing to memory succeeds");
+        for archive in [&tar, &gzip.finish().expect("writing to memory succeeds"), &zstd] {
             assert_eq!(
                 read(archive).expect("a valid archive"),
                 (Some("shop/web:v1".into()), 2)

@@ -67,7 +67,7 @@ pub enum LayoutErrorKind {
         /// The names of all images in the layout.
         names: Vec<String>,
     },
-    /// A worker would refuse to unpack a layer.
+    /// A layer is invalid, so a worker would not unpack it.
     #[error(transparent)]
     InvalidLayer(LayerError),
     /// A digest is not a valid SHA-256 digest.

@@ -45,9 +45,10 @@ impl Layer {
     /// Returns how to hash the layer. An uncompressed layer's diff id is its blob digest, which the blob
     /// store verifies.
     fn hash(&self) -> Hash {
-        match self.compression == Compression::None && self.diff_id == self.blob.digest {
-            true => Hash::Skip,
-            false => Hash::Sha256,
+        if self.compression == Compression::None && self.diff_id == self.blob.digest {
+            Hash::Skip
+        } else {
+            Hash::Sha256
         }
     }
 }

@@ -15,7 +15,7 @@ use crate::output::lines;
 /// Maximum number of attempts to read the log, which keeps changing while it is read.
 const MAX_ATTEMPTS: usize = 5;
 /// The subject of most errors in this module.
-const LOG: &str = "audit log";
+const ERROR_SUBJECT: &str = "audit log";
 /// Maximum size of a file that contains a head.
 const MAX_HEAD_FILE_BYTES: u64 = 4 << 10;
 
@@ -46,7 +46,7 @@ pub(super) async fn fetch(connection: &mut Connection) -> Result<AuditLog, CliEr
         }
     }
     let reason = "the oldest records were deleted faster than they could be read";
-    Err(CliError::new(Code::Busy, LOG, reason, "try again"))
+    Err(CliError::new(Code::Busy, ERROR_SUBJECT, reason, "try again"))
 }
 
 /// Reads the log once. Returns `None` if records were compacted away during the read.
@@ -56,12 +56,14 @@ async fn try_fetch(connection: &mut Connection) -> Result<Option<AuditLog>, CliE
         let first = log.records.is_empty();
         let after = log.records.last().map_or(0, |record| record.sequence);
         let request = ListAuditRequest { after };
-        let response = connection.query(LOG, request, Control::list_audit).await?;
+        let response = connection
+            .query(ERROR_SUBJECT, request, Control::list_audit)
+            .await?;
         let head = response.head.as_ref().and_then(Head::from_wire);
         let anchor = response.anchor.as_ref().and_then(Head::from_wire);
         let (Some(head), Some(anchor)) = (head, anchor) else {
             return Err(integrity_error(
-                LOG,
+                ERROR_SUBJECT,
                 "the manager's response does not include the head of the audit log",
             ));
         };
@@ -79,7 +81,7 @@ async fn try_fetch(connection: &mut Connection) -> Result<Option<AuditLog>, CliE
         // Require progress, so that a manager that repeats the same page cannot hang the command.
         if response.records.first().map(|record| record.sequence) <= Some(after) {
             return Err(integrity_error(
-                LOG,
+                ERROR_SUBJECT,
                 "the manager sent records that were not requested",
             ));
         }
@@ -147,9 +149,10 @@ pub(super) async fn run(
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     };
-    match app.global.quiet {
-        true => app.print(&format!("{}\n", verdict.head)),
-        false => app.show(|| format_text(&verdict), || json(&verdict)),
+    if app.global.quiet {
+        app.print(&format!("{}\n", verdict.head))
+    } else {
+        app.show(|| format_text(&verdict), || json(&verdict))
     }
 }
 
@@ -170,7 +173,7 @@ fn verify_chain(
     let mut head = log.anchor;
     for record in &log.records {
         head.verify_next(record)
-            .map_err(|error| integrity_error(LOG, error.to_string()))?;
+            .map_err(|error| integrity_error(ERROR_SUBJECT, error.to_string()))?;
     }
     let hash_at = |sequence: u64| -> Option<[u8; 32]> {
         if sequence == log.anchor.sequence {
@@ -330,7 +333,7 @@ mod tests {
     #[test]
     fn intact_log_verifies() {
         let (whole, heads) = log(6, 4);
-        let verdict = verify_chain(&whole, &[manager(heads[5])], Some(heads[3])).expect("sound");
+        let verdict = verify_chain(&whole, &[manager(heads[5])], Some(heads[3])).expect("the log verifies");
         assert_eq!((verdict.anchor, verdict.head), (heads[2], heads[6]));
         assert_eq!(
             verdict.managers,
@@ -341,7 +344,8 @@ mod tests {
             text.contains("4 records, 3 to 6") && text.contains("nothing up to record 3"),
             "{text}"
         );
-        let nothing = verify_chain(&AuditLog::default(), &[manager(Head::default())], None).expect("sound");
+        let nothing =
+            verify_chain(&AuditLog::default(), &[manager(Head::default())], None).expect("the log verifies");
         assert!(format_text(&nothing).contains("the log is empty"));
         // This head is the anchor, just before the retained records, and can still be verified.
         assert_eq!(code(&whole, &[manager(heads[2])], Some(heads[2])), Ok(()));
@@ -376,7 +380,8 @@ mod tests {
         let (mut log, heads) = log(6, 6);
         log.records.truncate(4);
         assert_eq!(code(&log, &[], Some(heads[5])), Err(Code::AuditBroken));
-        let verdict = verify_chain(&log, &[manager(heads[5])], None).expect("it may only lag");
+        let verdict =
+            verify_chain(&log, &[manager(heads[5])], None).expect("a short log may only be lagging");
         assert!(verdict.needs_retry());
     }
 
@@ -387,7 +392,7 @@ mod tests {
             who: "manager-2".into(),
             head: Err("no response".into()),
         };
-        let verdict = verify_chain(&log, &[manager(heads[1]), silent], None).expect("sound");
+        let verdict = verify_chain(&log, &[manager(heads[1]), silent], None).expect("the log verifies");
         let text = format_text(&verdict);
         assert!(
             text.contains("is at 1, before the retained records")
@@ -403,10 +408,10 @@ mod tests {
         let text = heads[2].to_string();
         assert_eq!(parse_head(&text), Ok(heads[2]));
         let file = tempfile::NamedTempFile::new().expect("a file");
-        std::fs::write(&file, format!("{text}\n")).expect("its own");
+        std::fs::write(&file, format!("{text}\n")).expect("the path is writable");
         let path = file.path().to_str().expect("UTF-8");
         assert_eq!(parse_head(path), Ok(heads[2]));
-        std::fs::write(&file, "nothing of the kind").expect("its own");
+        std::fs::write(&file, "nothing of the kind").expect("the path is writable");
         assert!(parse_head(path).is_err() && parse_head("/nowhere").is_err());
     }
 }

@@ -30,9 +30,9 @@ use crate::output::{lines, text};
 /// Maximum time to wait for the next chunk from the manager.
 const CHUNK_TIMEOUT: Duration = Duration::from_secs(30);
 /// The hint for a corrupt backup.
-const OTHER_COPY: &str = "use another copy of the file, or an older backup";
+const OTHER_COPY_HINT: &str = "use another copy of the file, or an older backup";
 /// The hint for a recovery key that does not decrypt a backup.
-pub(super) const OTHER_KEY: &str = "use the recovery key that was active when the backup was created";
+pub(super) const OTHER_KEY_HINT: &str = "use the recovery key that was active when the backup was created";
 
 /// Subcommands of `cluster backup`.
 #[derive(Debug, Subcommand)]
@@ -109,7 +109,7 @@ async fn create(path: &Path, app: &mut App<'_>) -> Result<(), CliError> {
 pub(super) struct BackupSummary {
     pub(super) header: BackupHeader,
     bytes: u64,
-    /// Available only with the recovery key.
+    /// The summary of the decrypted contents, which requires the recovery key.
     contents: Option<BackupContents>,
 }
 
@@ -173,7 +173,7 @@ fn format_text(
     BackupSummary {
         header,
         bytes,
-        contents: held,
+        contents,
     }: &BackupSummary,
 ) -> String {
     let images = if header.images { "included" } else { "not included" };
@@ -186,14 +186,14 @@ fn format_text(
         format!("version       {}", header.binary_version),
         format!("size          {}", text::bytes(*bytes)),
     ];
-    if let Some(held) = held {
-        let kinds = held.kinds.iter().filter(|(kind, _)| *kind != CLUSTERS);
+    if let Some(contents) = contents {
+        let kinds = contents.kinds.iter().filter(|(kind, _)| *kind != CLUSTERS);
         let counted = kinds.map(|(kind, count)| match count {
             1 => format!("1 {}", kind.trim_end_matches('s')),
             count => format!("{count} {kind}"),
         });
-        let epochs: Vec<String> = held.epochs().iter().map(u32::to_string).collect();
-        out.push(format!("root          {}", held.root));
+        let epochs: Vec<String> = contents.epochs().iter().map(u32::to_string).collect();
+        out.push(format!("root          {}", contents.root));
         out.push(format!("contains      {}", Vec::from_iter(counted).join(", ")));
         out.push(format!("key ring      epochs {}", epochs.join(", ")));
     }
@@ -204,7 +204,7 @@ fn format_json(
     BackupSummary {
         header,
         bytes,
-        contents: held,
+        contents,
     }: &BackupSummary,
 ) -> Value {
     json!({
@@ -217,10 +217,10 @@ fn format_json(
         "level": header.feature_version,
         "binary_version": header.binary_version,
         "bytes": bytes,
-        "verified": held.is_some(),
-        "root": held.as_ref().map(|held| &held.root),
-        "objects": held.as_ref().map(|held| &held.kinds),
-        "key_ring": held.as_ref().map(BackupContents::epochs),
+        "verified": contents.is_some(),
+        "root": contents.as_ref().map(|contents| &contents.root),
+        "objects": contents.as_ref().map(|contents| &contents.kinds),
+        "key_ring": contents.as_ref().map(BackupContents::epochs),
     })
 }
 
@@ -233,11 +233,11 @@ pub(super) fn inspect_header(path: &Path) -> Result<BackupSummary, CliError> {
     let offset = file.read_to_end(&mut start).or_unreadable(path)? as u64;
     let header = read_header(&start).and_then(|header| header.ok_or(BackupError::Truncated { offset }));
     let header = header.map_err(|error| backup_error(path, &error))?;
-    let held = None;
+    let contents = None;
     Ok(BackupSummary {
         header,
         bytes,
-        contents: held,
+        contents,
     })
 }
 
@@ -247,12 +247,12 @@ fn backup_error(path: &Path, error: &BackupError) -> CliError {
             Code::NotBackup,
             "specify a file that was created by 'bulkhead cluster backup create'",
         ),
-        BackupError::Key { .. } => (Code::WrongRecoveryKey, OTHER_KEY),
+        BackupError::Key { .. } => (Code::WrongRecoveryKey, OTHER_KEY_HINT),
         BackupError::Header
         | BackupError::Chunk { .. }
         | BackupError::Truncated { .. }
         | BackupError::TrailingData { .. }
-        | BackupError::TooLarge => (Code::CorruptBackup, OTHER_COPY),
+        | BackupError::TooLarge => (Code::CorruptBackup, OTHER_COPY_HINT),
     };
     CliError::new(code, path.display().to_string(), error.to_string(), help)
 }
@@ -264,34 +264,34 @@ fn verify_backup(path: &Path, key: &RecoveryKey) -> Result<BackupSummary, CliErr
             Code::CorruptBackup,
             path.display().to_string(),
             reason,
-            OTHER_COPY,
+            OTHER_COPY_HINT,
         )
     };
     let mut file = File::open(path).or_unreadable(path)?;
     let mut opener = Opener::new(key);
     let mut buffer = vec![0; limits::CHUNK_BYTES];
-    let mut held = BackupContents::default();
+    let mut contents = BackupContents::default();
     let mut bytes = 0;
     while let read @ 1.. = file.read(&mut buffer).or_unreadable(path)? {
         bytes += read as u64;
         for chunk in opener.push(&buffer[..read]).map_err(|e| backup_error(path, &e))? {
-            held.add_chunk(&chunk).map_err(corrupt)?;
+            contents.add_chunk(&chunk).map_err(corrupt)?;
         }
     }
     let header = opener.header().cloned();
     opener.finish().map_err(|error| backup_error(path, &error))?;
-    if held.chunks == 0 {
+    if contents.chunks == 0 {
         return Err(corrupt("the manifest is missing"));
     }
-    if held.manifest.objects != held.objects || held.manifest.digest != held.digest.bytes() {
+    if contents.manifest.objects != contents.objects || contents.manifest.digest != contents.digest.bytes() {
         return Err(corrupt("the objects do not match the manifest"));
     }
     let header = header.ok_or_else(|| corrupt("the header is missing"))?;
-    let held = Some(held);
+    let contents = Some(contents);
     Ok(BackupSummary {
         header,
         bytes,
-        contents: held,
+        contents,
     })
 }
 
@@ -300,7 +300,7 @@ pub(super) fn root(der: &[u8]) -> String {
     Root::from_der(der).map_or_else(|_| "none".into(), |root| ca::root(root.key_id().as_bytes()))
 }
 
-/// Every backup has exactly one cluster object, so the summary omits it.
+/// The plural name of the cluster kind. Every backup has exactly one cluster object, so the summary omits it.
 const CLUSTERS: &str = "clusters";
 
 /// Returns the plural name of an object's kind.

@@ -24,7 +24,7 @@ use crate::error::{CHECK_PATH_HINT, CliError, Code};
 use crate::output::{lines, table, text};
 
 /// The subject of rotation errors.
-const ROTATE: &str = "cluster ca rotate";
+const ROTATE_SUBJECT: &str = "cluster ca rotate";
 
 /// Subcommands of `cluster ca`.
 #[derive(Debug, Subcommand)]
@@ -165,13 +165,16 @@ fn signer(url: &Url, ca: &Path) -> Result<ExternalSigner, CliError> {
 /// Reads a PEM file and parses it with `parse`.
 fn read_pem<T>(path: &Path, parse: impl FnOnce(&[u8]) -> Result<T, PemError>) -> Result<T, CliError> {
     let limit = limits::MAX_PEM_BYTES;
-    let Input { source: place, bytes } = input::read(path, limit, CHECK_PATH_HINT)?;
+    let Input {
+        source: subject,
+        bytes,
+    } = input::read(path, limit, CHECK_PATH_HINT)?;
     if bytes.len() > limit {
         let reason = format!("the file is too large for one certificate or key (the limit is {limit} bytes)");
         let help = "use a file that contains only the certificate or key";
-        return Err(CliError::new(Code::OverLimit, place, reason, help));
+        return Err(CliError::new(Code::OverLimit, subject, reason, help));
     }
-    parse(&bytes).map_err(|e| CliError::new(Code::BadRoot, place, e.to_string(), e.hint()))
+    parse(&bytes).map_err(|e| CliError::new(Code::BadRoot, subject, e.to_string(), e.hint()))
 }
 
 async fn rotation_status(connection: &mut Connection) -> Result<RotationStatus, CliError> {
@@ -203,12 +206,17 @@ async fn rotate(options: Rotate, app: &mut App<'_>) -> Result<(), CliError> {
         external_signer: external.map(|(url, ca)| signer(&url, &ca)).transpose()?,
     };
     let mut connection = app.connect()?;
-    let begun = connection.change_within(RequestTimeouts::SIGNING, ROTATE, request, Control::rotate_root);
-    begun.await?;
+    let started = connection.change_within(
+        RequestTimeouts::SIGNING,
+        ROTATE_SUBJECT,
+        request,
+        Control::rotate_root,
+    );
+    started.await?;
     if !options.waiting.detach {
         let help = "run 'bulkhead cluster ca status' to see the progress";
-        let ended = watch_rotation(&mut connection, app);
-        wait::with_timeout(options.waiting.patience, ROTATE, help, ended).await?;
+        let finished = watch_rotation(&mut connection, app);
+        wait::with_timeout(options.waiting.patience, ROTATE_SUBJECT, help, finished).await?;
         connection = app.connect()?;
     }
     show(&mut connection, app).await
@@ -229,7 +237,7 @@ async fn watch_rotation(connection: &mut Connection, app: &mut App<'_>) -> Resul
             }
             let reason = "the rotation was canceled; the old root is still signing";
             let help = "run 'bulkhead cluster ca rotate' to start a new one";
-            return Err(CliError::new(Code::Conflict, ROTATE, reason, help));
+            return Err(CliError::new(Code::Conflict, ROTATE_SUBJECT, reason, help));
         }
         next.clone_from(&status.next);
         let left = text::relative_time(status.deadline, status.now);
@@ -306,7 +314,7 @@ fn format_text(status: &RotationStatus) -> String {
 /// Formats the status of an external signer on one line.
 pub(super) fn format_signer_status(signer: &SignerStatus, now: i64) -> String {
     let of = root(&signer.root);
-    let how = match (signer.failing_since, signer.last_success_at) {
+    let signer_state = match (signer.failing_since, signer.last_success_at) {
         (0, 0) => "has not been used yet".to_owned(),
         (0, at) => format!("signed {}", text::relative_time(at, now)),
         (since, _) => format!(
@@ -315,7 +323,7 @@ pub(super) fn format_signer_status(signer: &SignerStatus, now: i64) -> String {
             signer.reason
         ),
     };
-    format!("{} of root {of} {how}", signer.url)
+    format!("{} of root {of} {signer_state}", signer.url)
 }
 
 pub(super) fn signers_json(signers: &[SignerStatus]) -> Value {

@@ -143,10 +143,10 @@ pub(crate) async fn run(arguments: JoinTokenArgs, app: &mut App<'_>) -> Result<(
         JoinTokenCommand::Revoke { all: true, .. } => {
             app.confirm("Revoke all join tokens?")?;
             let mut connection = app.connect()?;
-            let place = "cluster join-token revoke --all";
+            let subject = "cluster join-token revoke --all";
             let request_id = text::new_id().to_vec();
             let request = RevokeAllJoinTokensRequest { request_id };
-            let revoked = connection.change(place, request, Control::revoke_all_join_tokens);
+            let revoked = connection.change(subject, request, Control::revoke_all_join_tokens);
             let ids = revoked.await?.ids;
             ids.iter().try_for_each(|id| app.print_id(id))?;
             app.info(&format!("revoked {} join tokens", ids.len()));
@@ -264,9 +264,10 @@ impl Printable for wire::JoinToken {
             self.uses_left.to_string(),
             text::from_now(self.expires_at),
             text::or_dash(&self.for_node),
-            match self.approve {
-                false => "-".into(),
-                true => format!("{} pending", self.pending_joins.len()),
+            if self.approve {
+                format!("{} pending", self.pending_joins.len())
+            } else {
+                "-".into()
             },
         ]
     }
@@ -329,14 +330,14 @@ mod tests {
         let directory = tempfile::tempdir().expect("a temporary directory");
         let worker = directory.path().join("worker");
         let mode = |path: &Path| {
-            let facts = std::fs::metadata(path).expect("it is there");
-            facts.permissions().mode() & 0o777
+            let metadata = std::fs::metadata(path).expect("it exists");
+            metadata.permissions().mode() & 0o777
         };
         for text in ["T", "U"] {
             write_file(&worker, text).expect("a writable directory");
             let join_token = worker.join("token");
             assert_eq!(
-                std::fs::read_to_string(&join_token).expect("it is there"),
+                std::fs::read_to_string(&join_token).expect("it exists"),
                 format!("{text}\n")
             );
             assert_eq!((mode(&worker), mode(&join_token)), (0o700, 0o600));
@@ -345,7 +346,7 @@ mod tests {
     }
 
     #[test]
-    fn roles_and_lifetimes_are_bounded() {
+    fn invalid_token_role_or_lifetime_is_rejected() {
         assert!(
             parse_node_role("operator").is_err()
                 && parse_any_role("operator").is_ok()

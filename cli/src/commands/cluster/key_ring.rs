@@ -25,8 +25,8 @@ pub(super) async fn run(command: KeyRingCommand, app: &mut App<'_>) -> Result<()
     let subject = "cluster key-ring rotate";
     let request_id = text::new_id().to_vec();
     let request = RotateKeyRingRequest { request_id };
-    let begun = connection.change(subject, request, Control::rotate_key_ring);
-    app.print_id(&begun.await?.id)?;
+    let started = connection.change(subject, request, Control::rotate_key_ring);
+    app.print_id(&started.await?.id)?;
     if detach {
         return Ok(());
     }

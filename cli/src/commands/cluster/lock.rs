@@ -18,7 +18,7 @@ use zeroize::Zeroizing;
 
 use crate::app::App;
 use crate::args::input;
-use crate::client::connection::{Connection, Control, READ_LOG, call_once};
+use crate::client::connection::{Connection, Control, READ_LOG_HINT, call_once};
 use crate::client::daemon;
 use crate::client::wait;
 use crate::error::{CHECK_PATH_HINT, CliError, CliResultExt as _, Code};
@@ -30,7 +30,7 @@ const UNLOCK_TIMEOUT: Duration = Duration::from_secs(60);
 const KEY_ADOPTION_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The subject of errors in this module.
-const KEY: &str = "unlock key";
+const ERROR_SUBJECT: &str = "unlock key";
 /// The notice that is printed with every new unlock key.
 pub(super) const STORE_KEY_NOTICE: &str = "store this unlock key separately from the managers; without it, a restarted manager cannot be \
      unlocked";
@@ -69,11 +69,11 @@ pub(super) async fn run(command: UnlockKeyCommand, app: &mut App<'_>) -> Result<
             }
         }
         UnlockKeyCommand::Rotate => {
-            let place = "cluster unlock-key rotate";
+            let subject = "cluster unlock-key rotate";
             let request_id = text::new_id().to_vec();
             let request = RotateUnlockKeyRequest { request_id };
             connection
-                .change(place, request, Control::rotate_unlock_key)
+                .change(subject, request, Control::rotate_unlock_key)
                 .await?;
             show_new(&mut connection, app).await
         }
@@ -82,7 +82,9 @@ pub(super) async fn run(command: UnlockKeyCommand, app: &mut App<'_>) -> Result<
 
 async fn fetch_key(connection: &mut Connection, generation: u32) -> Result<GetUnlockKeyResponse, CliError> {
     let request = GetUnlockKeyRequest { generation };
-    connection.query(KEY, request, Control::get_unlock_key).await
+    connection
+        .query(ERROR_SUBJECT, request, Control::get_unlock_key)
+        .await
 }
 
 /// Prints the latest key, and waits until the running managers are locked with it.
@@ -101,7 +103,7 @@ async fn confirm(connection: &mut Connection, generation: u32, app: &mut App<'_>
         generation,
     };
     connection
-        .change(KEY, request, Control::confirm_unlock_key)
+        .change(ERROR_SUBJECT, request, Control::confirm_unlock_key)
         .await?;
     wait_for_adoption(connection, generation, app).await
 }
@@ -121,9 +123,9 @@ pub(super) async fn wait_for_adoption(
             let help = "'bulkhead cluster status' shows the current setting";
             return Err(CliError::new(Code::Conflict, "autolock", reason, help));
         }
-        let mut late = status.members;
-        late.retain(|member| member.unlock_key_generation != generation);
-        if late.is_empty() {
+        let mut lagging = status.members;
+        lagging.retain(|member| member.unlock_key_generation != generation);
+        if lagging.is_empty() {
             app.info(&match generation {
                 0 => "no manager is locked anymore".to_owned(),
                 key => format!("every manager is locked with unlock key {key}"),
@@ -135,7 +137,7 @@ pub(super) async fn wait_for_adoption(
                 name,
                 unlock_key_generation: locked_with,
                 ..
-            } in late
+            } in lagging
             {
                 app.info(&match locked_with {
                     0 => format!("{name} is not locked yet; it may be down"),
@@ -184,7 +186,7 @@ pub(super) async fn unlock(options: Unlock, app: &mut App<'_>) -> Result<(), Cli
 async fn send(manager: &Connection, key: &UnlockKey) -> Result<UnlockResponse, CliError> {
     let unlock_key = key.to_text().to_string();
     let call = async { manager.local().unlock(UnlockRequest { unlock_key }).await };
-    call_once("cluster unlock", UNLOCK_TIMEOUT, READ_LOG, call).await
+    call_once("cluster unlock", UNLOCK_TIMEOUT, READ_LOG_HINT, call).await
 }
 
 /// Fetches an older unlock key from the cluster of the selected context. Returns `None` on any failure.
@@ -200,10 +202,10 @@ fn from_file(path: &Path) -> Result<UnlockKey, CliError> {
     parse(input.text(), &input.source)
 }
 
-fn parse(text: &str, place: &str) -> Result<UnlockKey, CliError> {
+fn parse(text: &str, subject: &str) -> Result<UnlockKey, CliError> {
     let help =
         "copy the complete key; 'bulkhead cluster unlock-key show' prints it if another manager is running";
-    text.parse().or_cli_error(Code::WrongUnlockKey, place, help)
+    text.parse().or_cli_error(Code::WrongUnlockKey, subject, help)
 }
 
 /// Prompts for the key without echo. Without a terminal, reads it from stdin.
@@ -221,9 +223,9 @@ fn prompt_for_key(app: &mut App<'_>, generation: u32) -> Result<UnlockKey, CliEr
 fn read_line_without_echo() -> std::io::Result<Zeroizing<String>> {
     let stdin = std::io::stdin();
     let before = termios::tcgetattr(&stdin)?;
-    let mut silent = before.clone();
-    silent.local_flags.remove(LocalFlags::ECHO);
-    termios::tcsetattr(&stdin, SetArg::TCSAFLUSH, &silent)?;
+    let mut without_echo = before.clone();
+    without_echo.local_flags.remove(LocalFlags::ECHO);
+    termios::tcsetattr(&stdin, SetArg::TCSAFLUSH, &without_echo)?;
     let limit = limits::MAX_UNLOCK_KEY_TEXT_BYTES + 1;
     let mut text = Zeroizing::new(String::with_capacity(limit));
     let line = stdin.lock().take(limit as u64).read_line(&mut text);
@@ -237,7 +239,9 @@ mod tests {
 
     #[test]
     fn invalid_key_is_rejected_without_being_echoed() {
-        let key = UnlockKey::from_bytes(2, &[5; 32]).expect("its length").to_text();
+        let key = UnlockKey::from_bytes(2, &[5; 32])
+            .expect("the key has the right length")
+            .to_text();
         let text = format!("{}\n", key.as_str());
         assert_eq!(parse(&text, "stdin").expect("a key").generation(), 2);
         for wrong in [

@@ -19,7 +19,7 @@ use super::{
 };
 use crate::app::App;
 use crate::args::input::chunks;
-use crate::client::connection::{Connection, READ_LOG, call_once};
+use crate::client::connection::{Connection, READ_LOG_HINT, call_once};
 use crate::client::daemon;
 use crate::error::{CliError, CliResultExt as _, Code};
 use crate::output::text;
@@ -73,15 +73,15 @@ pub(super) async fn restore(options: Restore, app: &mut App<'_>) -> Result<(), C
         let needed = fingerprint(&header.recovery_key);
         let given = key.fingerprint();
         let reason = format!("the backup is encrypted to recovery key {needed}, but this key is {given}");
-        let place = options.file.display().to_string();
-        let help = backup::OTHER_KEY;
-        return Err(CliError::new(Code::WrongRecoveryKey, place, reason, help));
+        let subject = options.file.display().to_string();
+        let help = backup::OTHER_KEY_HINT;
+        return Err(CliError::new(Code::WrongRecoveryKey, subject, reason, help));
     }
     let help = "restore on a manager with an empty --data directory; for a manager that still has its data, try \
      'bulkhead cluster recover'";
-    let program = connect_empty_manager(app, "cluster restore", help).await?;
+    let connection = connect_empty_manager(app, "cluster restore", help).await?;
     let restore = async |operator_csr| {
-        let order = RestoreOptions {
+        let restore_options = RestoreOptions {
             recovery_key: key.expose().to_vec(),
             listen,
             advertise: advertise.clone(),
@@ -92,15 +92,16 @@ pub(super) async fn restore(options: Restore, app: &mut App<'_>) -> Result<(), C
             operator_name: operator_name(options.operator.as_deref(), app),
         };
         let file = File::open(&options.file).or_unreadable(&options.file)?;
-        let messages = std::iter::once(Message::Options(order)).chain(chunks(file).map(Message::Data));
+        let messages =
+            std::iter::once(Message::Options(restore_options)).chain(chunks(file).map(Message::Data));
         let messages = tokio_stream::iter(messages.map(|message| RestoreRequest {
             message: Some(message),
         }));
-        let mut manager = program.local();
+        let mut manager = connection.local();
         call_once(
             "cluster restore",
             RESTORE_TIMEOUT,
-            READ_LOG,
+            READ_LOG_HINT,
             manager.restore(messages),
         )
         .await
@@ -179,7 +180,7 @@ async fn request_recovery(
 ) -> Result<RecoverResponse, CliError> {
     let forget = forget.to_vec();
     let call = async { manager.local().recover(RecoverRequest { dry_run, forget }).await };
-    call_once("cluster recover", RECOVER_REQUEST_TIMEOUT, READ_LOG, call).await
+    call_once("cluster recover", RECOVER_REQUEST_TIMEOUT, READ_LOG_HINT, call).await
 }
 
 /// Waits until the manager is ready in the new epoch. Fails if it returns to the old one.

@@ -12,7 +12,7 @@ use clap::Subcommand;
 use serde_json::json;
 use zeroize::Zeroizing;
 
-use super::NO_ENTROPY;
+use super::NO_ENTROPY_HINT;
 use crate::app::App;
 use crate::args::input;
 use crate::client::connection::Control;
@@ -21,7 +21,7 @@ use crate::output::new_file::{create_private, discard, unwritable};
 use crate::output::text;
 
 /// The subject of errors in this module.
-const KEY: &str = "recovery key";
+const ERROR_SUBJECT: &str = "recovery key";
 
 /// Subcommands of `cluster recovery-key`.
 #[derive(Debug, Subcommand)]
@@ -56,7 +56,11 @@ async fn create(path: &Path, replace: bool, app: &mut App<'_>) -> Result<(), Cli
     let mut connection = app.connect_daemon()?;
     let mut file = create_private(path)?;
     let created = async {
-        let key = RecoveryKey::generate(&SystemEntropy).or_cli_error(Code::Internal, KEY, NO_ENTROPY)?;
+        let key = RecoveryKey::generate(&SystemEntropy).or_cli_error(
+            Code::Internal,
+            ERROR_SUBJECT,
+            NO_ENTROPY_HINT,
+        )?;
         let cluster = text::id(&connection.status().await?.cluster_id);
         let content = Zeroizing::new(format!(
             "# Recovery key {} of the Bulkhead cluster {cluster}.\n\
@@ -73,7 +77,9 @@ async fn create(path: &Path, replace: bool, app: &mut App<'_>) -> Result<(), Cli
             public_key: key.public().to_vec(),
             replace,
         };
-        connection.change(KEY, request, Control::set_recovery_key).await?;
+        connection
+            .change(ERROR_SUBJECT, request, Control::set_recovery_key)
+            .await?;
         Ok(key.fingerprint())
     };
     let fingerprint = created.await.inspect_err(|error: &CliError| {
@@ -118,9 +124,10 @@ pub(super) fn read(path: &Path, app: &mut App<'_>) -> Result<RecoveryKey, CliErr
         ));
     }
     // Content that is not text or is too long is rejected as an invalid key.
-    let content = match input.bytes.len() <= RECOVERY_FILE_BYTES {
-        true => input.text(),
-        false => "",
+    let content = if input.bytes.len() <= RECOVERY_FILE_BYTES {
+        input.text()
+    } else {
+        ""
     };
     let help = "copy the complete file; the key is the line that starts with BULKHEAD-RECOVERY-1";
     RecoveryKey::parse(content).or_cli_error(Code::BadField, &input.source, help)

@@ -10,7 +10,8 @@ use crate::commands::node::Machine;
 use crate::error::CliError;
 use crate::output::{lines, table, text};
 
-/// A node certificate is renewed before four fifths of its validity have passed. With less than this share left, it is overdue.
+/// A node certificate is reported as overdue if less than its validity divided by this number is left. Renewal
+/// normally happens before four fifths of the validity have passed.
 const OVERDUE_CERTIFICATE_DIVISOR: u64 = 6;
 /// Maximum number of nodes that are listed by name under "Needs attention".
 const MAX_LISTED_NODES: usize = 10;
@@ -32,18 +33,21 @@ pub(super) async fn run(app: &mut App<'_>) -> Result<(), CliError> {
             let mut json = json(&status);
             json["nodes"] = json!((!status.stale).then_some(machines.len()));
             json["nodes_ready"] = json!((!status.stale).then_some(count_ready(&machines)));
-            json["attention"] = attention(&status, &machines, now).into();
+            json["attention"] = attention_items(&status, &machines, now).into();
             json
         },
     )
 }
 
 fn format_text(status: &ClusterStatus, machines: &[Machine], now: i64) -> String {
-    let lab = status
+    let fault_injection_note = status
         .allow_fault_injection
         .then_some(" (fault injection is allowed)");
     let id = text::id(&status.cluster_id);
-    let mut out = vec![format!("cluster    {id}{}", lab.unwrap_or_default())];
+    let mut out = vec![format!(
+        "cluster    {id}{}",
+        fault_injection_note.unwrap_or_default()
+    )];
     if status.stale {
         out.push("managers   NO QUORUM: the responding manager has no contact with a majority; its data may be outdated".into());
     } else {
@@ -61,7 +65,7 @@ fn format_text(status: &ClusterStatus, machines: &[Machine], now: i64) -> String
     if status.unlock_generation != 0 {
         out.push(format!("autolock   {}", autolock(status)));
     }
-    let items = attention(status, machines, now);
+    let items = attention_items(status, machines, now);
     if !items.is_empty() {
         out.extend([String::new(), "Needs attention:".into()]);
         out.extend(items.iter().map(|item| format!("  - {item}")));
@@ -87,7 +91,7 @@ fn count_ready(machines: &[Machine]) -> usize {
 }
 
 /// Returns one sentence for each condition that an operator should know about or act on.
-fn attention(status: &ClusterStatus, machines: &[Machine], now: i64) -> Vec<String> {
+fn attention_items(status: &ClusterStatus, machines: &[Machine], now: i64) -> Vec<String> {
     let mut items = Vec::new();
     if status.stale {
         items.push(
@@ -191,10 +195,10 @@ fn key_ring(status: &ClusterStatus) -> String {
 
 /// Describes which managers still have data on disk that has not been re-encrypted.
 pub(super) fn describe_reencryption(status: &ClusterStatus) -> String {
-    let late = status.members.iter().filter(|m| m.resealed < status.reseal);
-    match Vec::from_iter(late.map(|m| &*m.name)).join(", ").as_str() {
+    let lagging = status.members.iter().filter(|m| m.resealed < status.reseal);
+    match Vec::from_iter(lagging.map(|m| &*m.name)).join(", ").as_str() {
         "" => "no old keys or entries remain on any manager's disk".to_owned(),
-        late => format!("older keys and entries are still on the disk of {late}"),
+        lagging => format!("older keys and entries are still on the disk of {lagging}"),
     }
 }
 
@@ -219,11 +223,12 @@ fn autolock(status: &ClusterStatus) -> String {
 
 /// Returns a warning if the number of voters is 1 or even.
 fn quorum_advice(voters: usize) -> Option<String> {
-    const HOW: &str = "add a manager with 'bulkhead cluster join-token manager' or 'bulkhead node promote'";
+    const ADD_MANAGER_HINT: &str =
+        "add a manager with 'bulkhead cluster join-token manager' or 'bulkhead node promote'";
     match voters {
         0 => None,
         1 => Some(format!(
-            "1 manager: if it fails, the cluster cannot be changed; 3 managers tolerate one failure; {HOW}"
+            "1 manager: if it fails, the cluster cannot be changed; 3 managers tolerate one failure; {ADD_MANAGER_HINT}"
         )),
         even if even % 2 == 0 => {
             let (quorum, spare) = (even / 2 + 1, even / 2 - 1);
@@ -231,7 +236,9 @@ fn quorum_advice(voters: usize) -> Option<String> {
                 0 => "so the failure of either one stops the cluster".to_owned(),
                 spare => format!("so {spare} may fail, the same as with {}", even - 1),
             };
-            Some(format!("{even} managers: a quorum is {quorum}, {spare}; {HOW}"))
+            Some(format!(
+                "{even} managers: a quorum is {quorum}, {spare}; {ADD_MANAGER_HINT}"
+            ))
         }
         _ => None,
     }
@@ -320,7 +327,7 @@ mod tests {
     fn status_names_unreachable_managers_and_omits_healthy_internals() {
         let member = |id: u64, leader| MemberStatus {
             member_id: id,
-            node_id: vec![u8::try_from(id).expect("small"); 16],
+            node_id: vec![u8::try_from(id).expect("the number fits"); 16],
             name: format!("manager-{id}"),
             address: format!("127.77.0.{id}:7443"),
             voter: true,

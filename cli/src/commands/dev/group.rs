@@ -32,7 +32,7 @@ pub(super) enum ProcessGroup {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Process {
     pub(super) pid: i32,
-    pub(super) program: String,
+    pub(super) binary: String,
 }
 
 impl ProcessGroup {
@@ -94,7 +94,7 @@ impl ProcessGroup {
             }
             Self::Started(started) => started.processes(),
         };
-        let known = |pid| executable_name(pid).map(|program| Process { pid, program });
+        let known = |pid| executable_name(pid).map(|binary| Process { pid, binary });
         pids.into_iter().filter_map(known).collect()
     }
 
@@ -229,8 +229,12 @@ mod tests {
 
     #[test]
     fn executable_name_is_found_by_pid() {
-        let own = std::env::current_exe().expect("a test has a path");
-        let name = own.file_name().expect("a name").to_string_lossy().into_owned();
+        let executable = std::env::current_exe().expect("a test has a path");
+        let name = executable
+            .file_name()
+            .expect("a name")
+            .to_string_lossy()
+            .into_owned();
         let pid = i32::try_from(std::process::id()).expect("a pid");
         assert_eq!(executable_name(pid), Some(name));
         assert_eq!(executable_name(0), None);

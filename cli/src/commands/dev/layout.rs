@@ -48,17 +48,17 @@ impl Kind {
     }
 
     /// Returns the binary that the node's unit starts.
-    pub(super) fn program(self) -> &'static str {
-        self.programs()[0]
+    pub(super) fn binary(self) -> &'static str {
+        self.binaries()[0]
     }
 
     /// Returns the binary that communicates with the cluster.
     pub(super) fn agent(self) -> &'static str {
-        self.programs()[usize::from(self == Kind::Worker)]
+        self.binaries()[usize::from(self == Kind::Worker)]
     }
 
     /// Returns all binaries that a node runs, starting with the one that spawns the others.
-    pub(super) fn programs(self) -> &'static [&'static str] {
+    pub(super) fn binaries(self) -> &'static [&'static str] {
         match self {
             Kind::Manager | Kind::Standby => &["bulkhead-manager"],
             Kind::Worker => &["bulkhead-launcher", "bulkhead-worker", "bulkhead-proxy"],
@@ -111,7 +111,7 @@ impl Cluster {
             .into_iter()
             .flat_map(|(kind, count)| (1..=count).map(move |n| (kind, n)));
         let kinds = kinds.chain((simulated > 0).then_some((Kind::Simulated, 1)));
-        let own = nix::unistd::geteuid();
+        let current_uid = nix::unistd::geteuid();
         let node = |(index, (kind, n)): (u8, (Kind, u8))| Node {
             name: match kind {
                 Kind::Simulated => kind.as_str().to_owned(),
@@ -122,7 +122,9 @@ impl Cluster {
             // In rootless mode, managers run as the current user, and workers as users in their launcher's
             // namespace.
             uid: match kind {
-                Kind::Manager | Kind::Standby | Kind::Simulated if !own.is_root() => own.as_raw(),
+                Kind::Manager | Kind::Standby | Kind::Simulated if !current_uid.is_root() => {
+                    current_uid.as_raw()
+                }
                 _ => FIRST_UID + u32::from(index),
             },
         };
@@ -147,8 +149,8 @@ impl Cluster {
     /// Returns whether a context with these managers belongs to this cluster. Its name may have been reused
     /// for another cluster, whose only key it holds.
     pub(super) fn owns_context(&self, managers: &[String]) -> bool {
-        let mut own = self.of(Kind::Manager);
-        own.any(|manager| managers.contains(&manager.listen()))
+        self.of(Kind::Manager)
+            .any(|manager| managers.contains(&manager.listen()))
     }
 
     /// Returns the node with this name.
@@ -183,9 +185,10 @@ impl Cluster {
 
 /// Returns the default directory of the local cluster.
 pub(super) fn default_dir() -> PathBuf {
-    match nix::unistd::geteuid().is_root() {
-        true => DEFAULT_ROOT_DIR.into(),
-        false => crate::args::environment::data_directory().join("bulkhead-dev"),
+    if nix::unistd::geteuid().is_root() {
+        DEFAULT_ROOT_DIR.into()
+    } else {
+        crate::args::environment::data_directory().join("bulkhead-dev")
     }
 }
 
@@ -344,9 +347,10 @@ fn create_private_dir(path: &Path, uid: u32) -> std::io::Result<()> {
 
 /// Changes the owner of an open file or directory to `uid`.
 pub(super) fn set_owner(file: &File, uid: u32) -> std::io::Result<()> {
-    match uid == nix::unistd::geteuid().as_raw() {
-        true => Ok(()),
-        false => std::os::unix::fs::fchown(file, Some(uid), Some(uid)),
+    if uid == nix::unistd::geteuid().as_raw() {
+        Ok(())
+    } else {
+        std::os::unix::fs::fchown(file, Some(uid), Some(uid))
     }
 }
 
@@ -445,17 +449,17 @@ mod tests {
         let uid = nix::unistd::geteuid().as_raw();
         let mut cluster = plan(1, 1);
         cluster.nodes.iter_mut().for_each(|node| node.uid = uid);
-        directory.create(&cluster).expect("made");
+        directory.create(&cluster).expect("the directory is created");
         assert_eq!(directory.load(), Ok(Some(cluster.clone())));
         if uid == 0 {
             let file = directory.path().join(CLUSTER_FILE);
-            std::os::unix::fs::chown(&file, Some(65_534), None).expect("root may");
+            std::os::unix::fs::chown(&file, Some(65_534), None).expect("root can change the owner");
             assert_eq!(directory.load().map_err(|e| e.code()), Err(Code::DevPrivilege));
         }
-        directory.remove().expect("ours");
+        directory.remove().expect("the directory is removable");
 
         std::fs::create_dir(directory.path()).expect("a directory");
-        std::fs::write(directory.path().join("thesis"), "x").expect("written");
+        std::fs::write(directory.path().join("thesis"), "x").expect("the file is writable");
         assert_eq!(
             directory.create(&cluster).map_err(|e| e.code()),
             Err(Code::Unwritable)

@@ -19,7 +19,7 @@ use crate::output::{Filters, Listing, Row, text};
 const LEADER: &str = "leader";
 /// Poll interval while waiting for a node to change state.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(20);
-/// A daemon that exits this many times during startup has failed to start.
+/// Number of exits during startup after which a daemon counts as having failed to start.
 const MAX_STARTUP_EXITS: usize = 3;
 
 /// Lists the nodes.
@@ -33,9 +33,10 @@ pub(super) async fn status(
     for node in &cluster.nodes {
         let group = directory.group_of(&cluster, node);
         let is_running = group.populated().map_err(|e| io_error(directory.path(), &e))?;
-        let status = match is_running {
-            true => local_status(directory, node).await,
-            false => None,
+        let status = if is_running {
+            local_status(directory, node).await
+        } else {
+            None
         };
         rows.push(match node.kind {
             Kind::Simulated => simulated::row(directory, &cluster, node, is_running),
@@ -62,11 +63,11 @@ fn row(node: &Node, is_running: bool, status: Option<&LocalStatus>, processes: &
     let leader = status.is_some_and(|status| status.leader);
     // A standby may have been promoted, or a manager demoted.
     let role = status.map_or(node.kind.as_str(), |status| text::role(status.role()));
-    let is_ours = |process: &&Process| node.kind.programs().contains(&process.program.as_str());
+    let is_ours = |process: &&Process| node.kind.binaries().contains(&process.binary.as_str());
     let ours = processes.iter().filter(is_ours);
     let shown: Vec<String> = ours
         .clone()
-        .map(|p| format!("{} ({})", p.program, p.pid))
+        .map(|p| format!("{} ({})", p.binary, p.pid))
         .collect();
     let detail = status.map(|status| status.detail.as_str()).unwrap_or_default();
     let mut cell = state.to_owned();
@@ -88,7 +89,7 @@ fn row(node: &Node, is_running: bool, status: Option<&LocalStatus>, processes: &
         json: json!({
             "id": node.name, "name": node.name, "role": role, "address": node.address.to_string(),
             "state": state, "leader": leader, "detail": detail,
-            "processes": ours.map(|p| json!({ "name": p.program, "pid": p.pid })).collect::<Vec<_>>(),
+            "processes": ours.map(|p| json!({ "name": p.binary, "pid": p.pid })).collect::<Vec<_>>(),
         }),
     }
 }
@@ -102,8 +103,8 @@ pub(super) async fn start(
     let cluster = directory.cluster()?;
     for name in names {
         let node = cluster.node(name)?;
-        let runs = directory.group_of(&cluster, node).populated();
-        if runs.map_err(|e| io_error(directory.path(), &e))? {
+        let is_running = directory.group_of(&cluster, node).populated();
+        if is_running.map_err(|e| io_error(directory.path(), &e))? {
             let help = "'bulkhead dev status' shows the nodes";
             return Err(CliError::new(
                 Code::DevRunning,
@@ -134,23 +135,25 @@ pub(super) async fn wait_until_started(directory: &ClusterDir, node: &Node) -> R
         Ok(())
     };
     let limit = Duration::from_secs(120);
-    let late = |_| Err("the daemon does not respond".to_owned());
-    let result = tokio::time::timeout(limit, responding).await.unwrap_or_else(late);
+    let timeout_reason = |_| Err("the daemon does not respond".to_owned());
+    let result = tokio::time::timeout(limit, responding)
+        .await
+        .unwrap_or_else(timeout_reason);
     result.map_err(|reason| {
         let help = format!("run 'bulkhead dev logs {}' for the full log", node.name);
         CliError::new(Code::DevFailed, &node.name, reason, help)
     })
 }
 
-/// Awaits a condition on a node. `late` describes the failure if it does not hold within `limit`.
+/// Awaits a condition on a node. `timeout_reason` describes the failure if it does not hold within `limit`.
 pub(super) async fn wait_for_node(
     limit: Duration,
     node: &Node,
-    late: &str,
+    timeout_reason: &str,
     wait: impl Future<Output = ()>,
 ) -> Result<(), CliError> {
     tokio::time::timeout(limit, wait).await.map_err(|_| {
-        let reason = format!("{late} after {} s", limit.as_secs());
+        let reason = format!("{timeout_reason} after {} s", limit.as_secs());
         let help = format!("run 'bulkhead dev logs {}' to see the cause", node.name);
         CliError::new(Code::DevFailed, &node.name, reason, help)
     })
@@ -173,7 +176,7 @@ pub(super) async fn kill(
         let failed = |e: std::io::Error| io_error(directory.path(), &e);
         let killed = if agent_only && node.kind != Kind::Simulated {
             let mut processes = group.processes().into_iter();
-            let agent = processes.find(|process| process.program == node.kind.agent());
+            let agent = processes.find(|process| process.binary == node.kind.agent());
             match agent {
                 Some(agent) => group.kill_process(&agent).map_err(failed)?,
                 None => false,
@@ -248,7 +251,7 @@ pub(super) async fn down(directory: &ClusterDir, app: &mut App<'_>) -> Result<Ex
 fn delete(data: &Path) -> Result<(), CliError> {
     let help = "fix the cause, and run 'bulkhead dev down' again";
     let failed = |reason: String| path_error(data, Code::DevFailed, reason, help);
-    let output = std::process::Command::new(unit::binary_path(Kind::Worker.program())?)
+    let output = std::process::Command::new(unit::binary_path(Kind::Worker.binary())?)
         .arg("--data")
         .arg(data)
         .arg("--delete")

@@ -80,7 +80,8 @@ pub(super) async fn start_workers(
         join_tokens.push('\n');
         left -= uses;
     }
-    write_for(&data.join(TOKENS_FILE), join_tokens.as_bytes(), node.uid).map_err(|e| io_error(&data, &e))?;
+    write_owned_by(&data.join(TOKENS_FILE), join_tokens.as_bytes(), node.uid)
+        .map_err(|e| io_error(&data, &e))?;
     drop(join_tokens);
     unit::spawn(directory, node)?;
     let ready = async {
@@ -101,7 +102,7 @@ pub(super) async fn start_workers(
     .await
 }
 
-fn write_for(path: &Path, bytes: &[u8], uid: u32) -> std::io::Result<()> {
+fn write_owned_by(path: &Path, bytes: &[u8], uid: u32) -> std::io::Result<()> {
     let mut file = File::options()
         .write(true)
         .create_new(true)

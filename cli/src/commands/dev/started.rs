@@ -11,7 +11,7 @@ use rustix::process::{Pid, Signal, getpid, getuid, kill_process, set_child_subre
 #[derive(Debug, Clone)]
 pub(super) struct UnitProcesses {
     pub(super) directory: PathBuf,
-    /// `None` for all nodes.
+    /// The name of the node, or `None` for all nodes.
     pub(super) node: Option<String>,
 }
 

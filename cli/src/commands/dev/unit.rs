@@ -31,25 +31,28 @@ const EXIT_LOG_PREFIX: &str = "unit: ";
 
 /// Returns how often a node's daemon has exited, and its last log line.
 pub(super) fn exit_history(log: &Path) -> (usize, String) {
-    let log = std::fs::read(log).unwrap_or_default(); // there is none yet
+    let log = std::fs::read(log).unwrap_or_default(); // the log may not exist yet
     let log = String::from_utf8_lossy(&log);
-    let ends = log
+    let exit_count = log
         .lines()
         .filter(|line| line.starts_with(EXIT_LOG_PREFIX))
         .count();
     let last = log.lines().rfind(|line| !line.starts_with(EXIT_LOG_PREFIX));
-    (ends, last.unwrap_or("its daemon exits immediately").to_owned())
+    (
+        exit_count,
+        last.unwrap_or("its daemon exits immediately").to_owned(),
+    )
 }
 
 /// Returns the path of a binary in the same directory as this one.
 pub(super) fn binary_path(name: &str) -> Result<PathBuf, CliError> {
-    let own = std::env::current_exe()
+    let executable = std::env::current_exe()
         .map_err(|e| CliError::new(Code::DevFailed, "dev", e.to_string(), "is /proc mounted?"))?;
-    let path = own.with_file_name(name);
+    let path = executable.with_file_name(name);
     if path.is_file() {
         return Ok(path);
     }
-    let help = if name == Kind::Simulated.program() {
+    let help = if name == Kind::Simulated.binary() {
         "--simulated-workers needs this test tool, which the Debian package does not include; build it with \
          'make' and put it in the same directory as bulkhead"
     } else {
@@ -66,8 +69,8 @@ pub(super) fn spawn(directory: &ClusterDir, node: &Node) -> Result<(), CliError>
         let file = std::fs::File::options().create(true).append(true).open(&log);
         file.map_err(|e| io_error(&log, &e))
     };
-    let own = std::env::current_exe().map_err(|e| io_error(directory.path(), &e))?;
-    std::process::Command::new(own)
+    let executable = std::env::current_exe().map_err(|e| io_error(directory.path(), &e))?;
+    std::process::Command::new(executable)
         .args(["dev", "--dir"])
         .arg(directory.path())
         .args(["unit", &node.name])
@@ -97,17 +100,17 @@ pub(super) async fn run(directory: &ClusterDir, name: &str) -> Result<Exit, CliE
     loop {
         let started = tokio::time::Instant::now();
         let mut child = command(directory, &cluster, node)?.spawn().map_err(failed)?;
-        let ended = tokio::select! {
+        let exit_status = tokio::select! {
             biased;
             _ = terminate.recv() => {
                 send_sigterm(&mut child);
                 let _ = child.wait().await; // it exits, or the cgroup is killed
                 break;
             }
-            ended = wait_for_exit(&mut child, &mut children) => ended.map_err(failed)?,
+            exit_status = wait_for_exit(&mut child, &mut children) => exit_status.map_err(failed)?,
         };
-        eprintln!("{EXIT_LOG_PREFIX}{} exited: {ended}", node.kind.program());
-        let Some(after) = restart_delay(ended, started.elapsed(), &mut backoff) else {
+        eprintln!("{EXIT_LOG_PREFIX}{} exited: {exit_status}", node.kind.binary());
+        let Some(after) = restart_delay(exit_status, started.elapsed(), &mut backoff) else {
             break;
         };
         tokio::select! {
@@ -128,30 +131,30 @@ async fn wait_for_exit(child: &mut Child, children: &mut Signal) -> std::io::Res
     loop {
         tokio::select! {
             biased;
-            ended = child.wait() => return ended,
+            exit_status = child.wait() => return exit_status,
             _ = children.recv() => drop(reap(child.id())),
         }
     }
 }
 
-/// Reaps adopted processes that have exited. `own` is awaited elsewhere. Returns whether any child is left.
-fn reap(own: Option<u32>) -> bool {
-    let ended = WaitPidFlag::WEXITED | WaitPidFlag::WNOHANG;
+/// Reaps adopted processes that have exited. `daemon_pid` is awaited elsewhere. Returns whether any child is left.
+fn reap(daemon_pid: Option<u32>) -> bool {
+    let flags = WaitPidFlag::WEXITED | WaitPidFlag::WNOHANG;
     loop {
-        let pid = match waitid(Id::All, ended | WaitPidFlag::WNOWAIT) {
+        let pid = match waitid(Id::All, flags | WaitPidFlag::WNOWAIT) {
             Ok(status) => status.pid(),
             Err(_) => return false, // there is no child
         };
         match pid {
-            Some(pid) if u32::try_from(pid.as_raw()).ok() != own => drop(waitid(Id::Pid(pid), ended)),
+            Some(pid) if u32::try_from(pid.as_raw()).ok() != daemon_pid => drop(waitid(Id::Pid(pid), flags)),
             _ => return true,
         }
     }
 }
 
 /// Returns the delay before the next start, or `None` if a restart would not help.
-fn restart_delay(ended: ExitStatus, ran: Duration, backoff: &mut Backoff) -> Option<Duration> {
-    match ended.code() {
+fn restart_delay(exit_status: ExitStatus, ran: Duration, backoff: &mut Backoff) -> Option<Duration> {
+    match exit_status.code() {
         Some(0) => None,
         Some(code) if FATAL_EXIT_CODES.contains(&code) => None,
         _ if ran >= STABLE_UPTIME => {
@@ -171,7 +174,7 @@ fn send_sigterm(child: &mut Child) {
 }
 
 fn command(directory: &ClusterDir, cluster: &Cluster, node: &Node) -> Result<Command, CliError> {
-    let mut command = Command::new(binary_path(node.kind.program())?);
+    let mut command = Command::new(binary_path(node.kind.binary())?);
     if node.kind == Kind::Simulated {
         let data = directory.data(node);
         command.arg("--token-file").arg(data.join(TOKENS_FILE));
@@ -191,7 +194,12 @@ fn command(directory: &ClusterDir, cluster: &Cluster, node: &Node) -> Result<Com
         }
         command.args(["--", "--publish-address", &node.address.to_string()]);
         command.args(["--name", &node.name]);
-        command.args(cluster.send_logs.iter().flat_map(|place| ["--send-logs", place]));
+        command.args(
+            cluster
+                .send_logs
+                .iter()
+                .flat_map(|destination| ["--send-logs", destination]),
+        );
     } else if nix::unistd::geteuid().is_root() {
         // Setting the user drops the supplementary groups, too.
         command.uid(node.uid).gid(node.uid);
@@ -213,7 +221,7 @@ mod tests {
             Duration::from_secs(60),
             RESTART_BACKOFF.delay(1),
         );
-        for (ended, ran, want) in [
+        for (exit_status, ran, want) in [
             (exited(0), long, None),
             (exited(65), long, None),
             (exited(78), short, None),
@@ -223,7 +231,11 @@ mod tests {
         ] {
             let mut backoff = RESTART_BACKOFF.start();
             backoff.next_delay();
-            assert_eq!(restart_delay(ended, ran, &mut backoff), want, "{ended}");
+            assert_eq!(
+                restart_delay(exit_status, ran, &mut backoff),
+                want,
+                "{exit_status}"
+            );
         }
     }
 }

@@ -25,9 +25,9 @@ use crate::output::Progress;
 
 /// Name of the context to create if none is given.
 const DEFAULT_CONTEXT: &str = "dev";
-/// Nodes are normally ready within seconds, but a loaded machine takes longer.
+/// Maximum time to wait for a node. Nodes are normally ready within seconds, but a loaded machine takes longer.
 const READY_TIMEOUT: Duration = Duration::from_secs(180);
-/// Limited by the capacity of one machine and by the last octet of an address.
+/// Maximum number of workers, limited by the capacity of one machine and by the last octet of an address.
 const MAX_WORKERS: i64 = 100;
 
 /// Flags of `dev up`.
@@ -67,12 +67,12 @@ pub(super) async fn run(directory: &ClusterDir, options: Up, app: &mut App<'_>) 
         return Err(already_exists_error(directory, &running));
     }
     for kind in [Kind::Manager, Kind::Worker] {
-        for program in kind.programs() {
-            unit::binary_path(program)?;
+        for binary in kind.binaries() {
+            unit::binary_path(binary)?;
         }
     }
     if options.simulated_workers > 0 {
-        unit::binary_path(Kind::Simulated.program())?;
+        unit::binary_path(Kind::Simulated.binary())?;
     }
     let context = app
         .global
@@ -84,9 +84,10 @@ pub(super) async fn run(directory: &ClusterDir, options: Up, app: &mut App<'_>) 
         let help = format!("run 'bulkhead context rm {context}', or choose another name with --context");
         return Err(CliError::new(Code::ContextExists, "dev up", reason, help));
     }
-    let group = match nix::unistd::geteuid().is_root() {
-        true => Some(cgroup2_mount_point()?.join(cgroup_name(directory))),
-        false => None,
+    let group = if nix::unistd::geteuid().is_root() {
+        Some(cgroup2_mount_point()?.join(cgroup_name(directory)))
+    } else {
+        None
     };
     let counts = [
         (Kind::Manager, options.managers),
@@ -129,8 +130,8 @@ pub(super) async fn run(directory: &ClusterDir, options: Up, app: &mut App<'_>) 
 }
 
 fn already_exists_error(directory: &ClusterDir, running: &Cluster) -> CliError {
-    let runs = directory.group(running).populated().unwrap_or(true);
-    let state = if runs { "is running" } else { "is stopped" };
+    let is_running = directory.group(running).populated().unwrap_or(true);
+    let state = if is_running { "is running" } else { "is stopped" };
     let why = format!("a local cluster {state} here: {}", running.summary());
     let help = "inspect it with 'bulkhead dev status' or remove it with 'bulkhead dev down'; use --dir and --subnet \
      to create a second cluster";
@@ -191,7 +192,7 @@ async fn start_cluster(
     let init = InitArgs::local(first.listen(), first.name.clone(), timeouts);
     create_cluster(&init, app).await?;
 
-    let mut program = app.connect_daemon()?;
+    let mut connection = app.connect_daemon()?;
     let others = || cluster.real_nodes().filter(|node| node.name != first.name);
     let mut join_tokens = BTreeMap::new();
     for (kind, role) in [
@@ -201,14 +202,14 @@ async fn start_cluster(
     ] {
         let uses = others().filter(|node| node.kind == kind).count();
         if let uses @ 1.. = u32::try_from(uses).unwrap_or(u32::MAX) {
-            join_tokens.insert(kind, join_token::issue_for(&mut program, role, uses).await?);
+            join_tokens.insert(kind, join_token::issue_for(&mut connection, role, uses).await?);
         }
     }
     let progress = RefCell::new(app.progress());
     let joins = others().map(|node| join_node(directory, node, &join_tokens[&node.kind], first, &progress));
     try_join_all(joins).await?;
     try_join_all(cluster.real_nodes().map(|node| wait_until_ready(directory, node))).await?;
-    simulated::start_workers(directory, cluster, &mut program, &progress).await
+    simulated::start_workers(directory, cluster, &mut connection, &progress).await
 }
 
 async fn join_node(
@@ -230,7 +231,7 @@ async fn join_node(
         name: node.name.clone(),
         require_name: true,
     };
-    let program = Connection::to_socket(&directory.socket(node));
+    let daemon = Connection::to_socket(&directory.socket(node));
     progress.borrow_mut().set(&node.name, "joining");
     // A single join prints a line per step. With many nodes, only failures are printed.
     let on_step = |step: &JoinProgress, line: &str| {
@@ -240,7 +241,7 @@ async fn join_node(
                 .set(&node.name, &format!("{}: {line}", step.step));
         }
     };
-    join::join_with_progress(&program, request, on_step).await?;
+    join::join_with_progress(&daemon, request, on_step).await?;
     progress.borrow_mut().set(&node.name, "joined");
     Ok(())
 }

@@ -42,7 +42,7 @@ pub(super) fn listen_for(advertise: &str) -> String {
     SocketAddr::new(wildcard(advertise.starts_with('[')), port.unwrap_or(MANAGER_PORT)).to_string()
 }
 
-/// Asks the kernel for its route. Connecting a UDP socket sends no packet.
+/// Returns the source address of the kernel's route to `target`. Connecting a UDP socket sends no packet.
 fn source_address(target: SocketAddr) -> Option<IpAddr> {
     let socket = UdpSocket::bind((wildcard(target.is_ipv6()), 0)).ok()?;
     socket.connect(target).ok()?;

@@ -385,15 +385,15 @@ async fn check_manager(address: &str) -> Finding {
     Finding::ok(CHECK, format!("{address} responds"))
 }
 
-async fn succeeds(program: &str, arguments: &[&str]) -> bool {
-    Command::new(program)
+async fn succeeds(binary: &str, arguments: &[&str]) -> bool {
+    Command::new(binary)
         .args(arguments)
         .output()
         .await
         .is_ok_and(|output| output.status.success())
 }
 
-/// Reads a file of the kernel. A missing file means that the feature is missing.
+/// Reads a kernel pseudo-file. A missing file means that the feature is missing.
 fn read(path: &str) -> String {
     fs::read_to_string(path).unwrap_or_default()
 }
@@ -431,7 +431,7 @@ mod tests {
     }
 
     #[test]
-    fn port_in_use_fails_the_verdict() {
+    fn port_in_use_fails_the_host_check() {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).expect("a free port");
         let finding = check_port(listener.local_addr().expect("bound").port());
         assert_eq!(

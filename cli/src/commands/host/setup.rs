@@ -11,14 +11,14 @@ use zeroize::Zeroizing;
 
 use super::{address, doctor, ssh};
 use crate::app::App;
-use crate::client::connection::{READ_LOG, call_once};
+use crate::client::connection::{READ_LOG_HINT, call_once};
 use crate::client::daemon::{Daemon, READY_TIMEOUT};
 use crate::client::join;
 use crate::commands::cluster::{self, join_token, read_join_token};
 use crate::error::{CliError, CliResultExt as _, Code};
 use crate::output::text;
 
-/// The token that `init` prints admits the two machines that complete a cluster of three managers.
+/// Number of uses of the join token that `init` prints. It admits the two machines that complete a cluster of three managers.
 const INITIAL_TOKEN_USES: u32 = 2;
 
 /// Flags that describe the node, for `init`, `join` and `node add`.
@@ -130,7 +130,7 @@ pub(crate) async fn init(options: InitOptions, app: &mut App<'_>) -> Result<(), 
             call_once(
                 "init",
                 READY_TIMEOUT,
-                READ_LOG,
+                READ_LOG_HINT,
                 Daemon::Manager.connect().local().init(request),
             )
             .await?;
@@ -267,7 +267,7 @@ async fn finish_manager(node: &NodeOptions, app: &mut App<'_>) -> Result<String,
     Ok(worker.name)
 }
 
-/// Makes a daemon join. It shows only the steps that fail or wait for an operator.
+/// Joins a daemon to the cluster, and shows only the steps that fail or wait for an operator.
 async fn enroll(daemon: Daemon, request: JoinRequest, app: &mut App<'_>) -> Result<(), CliError> {
     let connection = daemon.connect();
     let (step_sender, mut steps) = tokio::sync::watch::channel(false);

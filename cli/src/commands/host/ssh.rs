@@ -20,15 +20,15 @@ use crate::commands::cluster::join_token;
 use crate::error::{CliError, CliResultExt as _, Code};
 use crate::output::text;
 
-/// Bytes that are kept of a remote command's stdout.
+/// Maximum number of bytes kept from a remote command's stdout.
 const MAX_OUTPUT_BYTES: u64 = 4 * MAX_JOIN_TOKEN_BYTES as u64;
-/// Bytes of a remote command's stderr that are printed as one line.
+/// Maximum number of bytes of a remote command's stderr that are printed as one line.
 const MAX_LINE_BYTES: u64 = 4_096;
-/// A rotation changes the trusted roots twice.
+/// Maximum number of retries of a join. A root rotation changes the trusted roots twice.
 const MAX_JOIN_RETRIES: usize = 2;
-/// Sets `$root` to the prefix that runs a command as root.
+/// Shell snippet that sets `$root` to the prefix that runs a command as root.
 const AS_ROOT: &str = r#"root=; [ "$(id -u)" = 0 ] || root='sudo -n';"#;
-/// Installs the Debian package on stdin.
+/// Shell script that installs the Debian package that it reads from stdin.
 const INSTALL: &str = r#"file=$(mktemp) && trap 'rm -f "$file"' EXIT && cat >"$file" && $root dpkg --force-confold -i "$file" >&2"#;
 
 /// Flags of `node add`.

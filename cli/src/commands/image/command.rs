@@ -103,8 +103,8 @@ pub(crate) struct Pack {
     options: PackOptions,
 }
 
-pub(crate) async fn run(verb: ImageCommand, app: &mut App<'_>) -> Result<(), CliError> {
-    match verb {
+pub(crate) async fn run(command: ImageCommand, app: &mut App<'_>) -> Result<(), CliError> {
+    match command {
         ImageCommand::Pack(options) => pack_and_store(&options, app).await,
         ImageCommand::Load { path, tag } => {
             let id = load(&path, tag.as_deref(), app).await?;
@@ -136,14 +136,14 @@ pub(crate) async fn run(verb: ImageCommand, app: &mut App<'_>) -> Result<(), Cli
 }
 
 async fn pack_and_store(options: &Pack, app: &mut App<'_>) -> Result<(), CliError> {
-    let program = input::read_required(&options.program, MAX_BINARY_BYTES)?;
+    let binary = input::read_required(&options.program, MAX_BINARY_BYTES)?;
     let name = options.program.file_name().unwrap_or_default();
     let pack_options = PackOptions {
-        program_name: name.to_string_lossy().into_owned(),
+        binary_name: name.to_string_lossy().into_owned(),
         reference: Some(options.tag.clone()),
         ..options.options.clone()
     };
-    let packed = pack(&program, &pack_options)?;
+    let packed = pack(&binary, &pack_options)?;
     if let Some(path) = &options.output {
         write_new(path, &packed.archive)?;
         return app.print(&format!("{}\n", packed.manifest));
@@ -163,8 +163,8 @@ async fn load(path: &Path, tag: Option<&str>, app: &mut App<'_>) -> Result<Vec<u
     let layout = Layout::open(path).map_err(to_cli_error)?;
     let image = match layout.find(tag).map_err(to_cli_error) {
         // A layout with one image may be given any name.
-        Err(refusal) if tag.is_some() && refusal.code() == Code::AmbiguousImage => {
-            layout.find(None).map_err(|_| refusal)?
+        Err(error) if tag.is_some() && error.code() == Code::AmbiguousImage => {
+            layout.find(None).map_err(|_| error)?
         }
         found => found?,
     };
@@ -172,7 +172,7 @@ async fn load(path: &Path, tag: Option<&str>, app: &mut App<'_>) -> Result<Vec<u
     let (layout, image) = (Arc::new(layout), Arc::new(image));
     let mut connection = app.connect()?;
     let progress = RefCell::new(app.progress());
-    let place = format!("image {name}");
+    let subject = format!("image {name}");
     let request = CreateImageRequest {
         request_id: text::new_id().to_vec(),
         image_id: text::new_id().to_vec(),
@@ -180,27 +180,27 @@ async fn load(path: &Path, tag: Option<&str>, app: &mut App<'_>) -> Result<Vec<u
         manifest_digest: image.manifest.digest.as_bytes().to_vec(),
         manifest_size: image.manifest.size,
     };
-    let mut examined = Some(check_layers_in_background(layout.clone(), image.clone()));
+    let mut layer_check = Some(check_layers_in_background(layout.clone(), image.clone()));
     let send = async |control| push(&control, &layout, &image, &progress).await;
     let mut pushes = 0;
     loop {
-        let pushed = connection.call(Effect::Change, RequestTimeouts::BLOBS, &place, &send);
-        match examined.take() {
-            Some(examined) => drop(tokio::try_join!(examined, pushed)?),
+        let pushed = connection.call(Effect::Change, RequestTimeouts::BLOBS, &subject, &send);
+        match layer_check.take() {
+            Some(layer_check) => drop(tokio::try_join!(layer_check, pushed)?),
             None => pushed.await?,
         }
         pushes += 1;
         // Acknowledged once a majority of managers holds every blob.
         let created = connection.change_within(
             RequestTimeouts::BLOBS,
-            &place,
+            &subject,
             request.clone(),
             Control::create_image,
         );
         match created.await {
             // The manager that received the blobs is unreachable for its peers: upload them to the one that
             // responds now.
-            Err(refusal) if refusal.code() == Code::NotFound && pushes < MAX_PUSH_ATTEMPTS => {}
+            Err(error) if error.code() == Code::NotFound && pushes < MAX_PUSH_ATTEMPTS => {}
             response => return Ok(response?.id),
         }
     }
@@ -221,9 +221,9 @@ fn name_of(image: &LayoutImage, tag: Option<&str>, path: &Path) -> Result<String
 /// Checks that workers can unpack the layers. Runs during the upload, on a detached thread so that a failed
 /// upload does not wait for it.
 async fn check_layers_in_background(layout: Arc<Layout>, image: Arc<LayoutImage>) -> Result<u64, CliError> {
-    let (sender, examined) = oneshot::channel();
+    let (sender, layer_check) = oneshot::channel();
     std::thread::spawn(move || sender.send(layout.check_layers(&image)));
-    examined
+    layer_check
         .await
         .expect("the layer check does not panic")
         .map_err(to_cli_error)
@@ -258,18 +258,18 @@ async fn push_blob(
         size: blob.size,
     });
     let content = layout.blob(blob).map_err(to_cli_error);
-    let content = content.map_err(|refusal| Status::failed_precondition(refusal.one_line()))?;
+    let content = content.map_err(|error| Status::failed_precondition(error.one_line()))?;
     let messages = std::iter::once(header).chain(chunks(content).map(Message::Data));
     let messages = messages.map(|message| PushBlobRequest {
         message: Some(message),
     });
     let response = control.push_blob(tokio_stream::iter(messages)).await?;
-    let there = if response.get_ref().existed {
+    let outcome = if response.get_ref().existed {
         ", already exists"
     } else {
         ""
     };
-    progress.borrow_mut().set(&short, &format!("{size}{there}"));
+    progress.borrow_mut().set(&short, &format!("{size}{outcome}"));
     Ok(())
 }
 
@@ -372,7 +372,7 @@ mod tests {
             write_new(&path, b"two").map_err(|e| e.code()),
             Err(Code::Unwritable)
         );
-        assert_eq!(std::fs::read(&path).expect("it is there"), b"one");
+        assert_eq!(std::fs::read(&path).expect("it exists"), b"one");
     }
 
     #[test]

@@ -47,7 +47,7 @@ pub(super) mod tests {
     use super::*;
 
     /// Returns a minimal ELF file with program headers of these kinds.
-    pub(in crate::commands::image) fn program(kinds: &[u32]) -> Vec<u8> {
+    pub(in crate::commands::image) fn elf_binary(kinds: &[u32]) -> Vec<u8> {
         let mut file = vec![0; HEADER_BYTES];
         file[..6].copy_from_slice(b"\x7fELF\x02\x01");
         file[16] = 2;
@@ -55,7 +55,7 @@ pub(super) mod tests {
         file[24] = 1;
         file[32] = 64;
         file[54] = 56;
-        file[56] = u8::try_from(kinds.len()).expect("a handful");
+        file[56] = u8::try_from(kinds.len()).expect("the count fits in a byte");
         for kind in kinds {
             file.extend(kind.to_le_bytes());
             file.extend([0; PROGRAM_HEADER_BYTES - 4]);
@@ -65,16 +65,16 @@ pub(super) mod tests {
 
     #[test]
     fn only_static_binaries_are_accepted() {
-        assert_eq!(static_architecture(&program(&[1, 1])), Ok("amd64"));
+        assert_eq!(static_architecture(&elf_binary(&[1, 1])), Ok("amd64"));
         let with = |at: usize, byte: u8| {
-            let mut file = program(&[1]);
+            let mut file = elf_binary(&[1]);
             file[at] = byte;
             file
         };
         for bad in [
             Vec::new(),
             b"#!/bin/sh\n".repeat(10),
-            program(&[1, INTERPRETER]),
+            elf_binary(&[1, INTERPRETER]),
             with(4, 1),    // 32 bits
             with(16, 1),   // object file
             with(18, 3),   // i386

@@ -11,7 +11,7 @@ use crate::client::connection::{Connection, Control, Effect, RequestTimeouts};
 use crate::error::{CliError, Code, from_status};
 use crate::output::{Progress, ProgressKind, text};
 
-/// Has a manager pull an image from its registry. Returns the image's id.
+/// Requests that a manager pull an image from its registry. Returns the image's id.
 pub(super) async fn pull(
     progress: &mut Progress<'_>,
     connection: &mut Connection,
@@ -28,7 +28,7 @@ pub(super) async fn pull(
     follow_transfer(progress, connection, &format!("image {image}"), call).await
 }
 
-/// Has a manager push an image to a registry.
+/// Requests that a manager push an image to a registry.
 pub(super) async fn push_to_registry(
     app: &mut App<'_>,
     image: String,
@@ -36,12 +36,13 @@ pub(super) async fn push_to_registry(
 ) -> Result<(), CliError> {
     let mut connection = app.connect()?;
     let found: Result<Image, CliError> = connection.get(&image).await;
-    let found = found.map_err(|refusal| match Path::new(&image).exists() {
-        true => {
+    let found = found.map_err(|error| {
+        if Path::new(&image).exists() {
             let why = "it is a local file, not an image stored in the cluster";
-            CliError::new(refusal.code(), &image, why, "store it with 'bulkhead image load'")
+            CliError::new(error.code(), &image, why, "store it with 'bulkhead image load'")
+        } else {
+            error
         }
-        false => refusal,
     })?;
     let to = to.unwrap_or_else(|| found.name.clone());
     let request = PushImageRequest {
@@ -58,13 +59,13 @@ pub(super) async fn push_to_registry(
 async fn follow_transfer(
     progress: &mut Progress<'_>,
     connection: &mut Connection,
-    place: &str,
+    subject: &str,
     call: impl AsyncFn(Control) -> Result<Response<Streaming<PullImageResponse>>, Status>,
 ) -> Result<Vec<u8>, CliError> {
     let mut tries = 0;
     loop {
-        let begun = connection.call(Effect::Change, RequestTimeouts::BLOBS, place, &call);
-        let mut parts = begun.await?;
+        let started = connection.call(Effect::Change, RequestTimeouts::BLOBS, subject, &call);
+        let mut parts = started.await?;
         let broken = loop {
             match parts.message().await {
                 Ok(Some(part)) => {
@@ -76,12 +77,12 @@ async fn follow_transfer(
                 Ok(None) => {
                     break CliError::new(
                         Code::Unreachable,
-                        place,
+                        subject,
                         "the manager closed the stream early",
                         "try again",
                     );
                 }
-                Err(status) => break from_status(&status, place),
+                Err(status) => break from_status(&status, subject),
             }
         };
         tries += 1;
@@ -97,9 +98,10 @@ fn show(progress: &mut Progress<'_>, blob: &PulledBlob) {
     let size = text::bytes(blob.size);
     // Round to 10%, so that a log does not get a line for every update.
     let tenths = (blob.received * 10).checked_div(blob.size).unwrap_or(10);
-    let state = match blob.received == blob.size {
-        true => size,
-        false => format!("{} % of {size}", tenths * 10),
+    let state = if blob.received == blob.size {
+        size
+    } else {
+        format!("{} % of {size}", tenths * 10)
     };
     progress.set(&short, &state);
 }
@@ -112,26 +114,26 @@ pub(crate) async fn pull_if_missing(
 ) -> Result<(), CliError> {
     let found: Result<Image, CliError> = connection.get(name).await;
     // Any other problem with the name is reported when the service is created.
-    if !found.is_err_and(|refusal| refusal.code() == Code::NotFound) {
+    if !found.is_err_and(|error| error.code() == Code::NotFound) {
         return Ok(());
     }
     progress.note(&format!(
         "image {name} not found in the cluster; pulling it from its registry"
     ));
     let pulled = pull(progress, connection, name, None).await;
-    pulled.map(drop).map_err(|refusal| match refusal.code() {
+    pulled.map(drop).map_err(|error| match error.code() {
         Code::RegistryFailed => {
-            let why = format!("the image is not in the cluster, and {}", refusal.reason());
+            let why = format!("the image is not in the cluster, and {}", error.reason());
             let help = "correct its name, or load it from an archive with 'bulkhead image load'";
             CliError::new(Code::UnknownReference, format!("image {name}"), why, help)
         }
-        _ => refusal,
+        _ => error,
     })
 }
 
 /// Like [`pull_if_missing`], without progress output.
 pub(crate) async fn pull_if_missing_quietly(connection: &mut Connection, name: &str) -> Result<(), CliError> {
-    let mut nowhere = std::io::sink();
-    let mut progress = Progress::new(ProgressKind::None, false, &mut nowhere);
+    let mut discarded = std::io::sink();
+    let mut progress = Progress::new(ProgressKind::None, false, &mut discarded);
     pull_if_missing(&mut progress, connection, name).await
 }

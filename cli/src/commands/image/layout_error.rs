@@ -60,16 +60,18 @@ mod tests {
     use bulkhead_proto::{Digest, limits};
 
     use super::*;
-    use crate::commands::image::elf::tests::program;
+    use crate::commands::image::elf::tests::elf_binary;
     use crate::commands::image::pack::{PackOptions, pack};
 
     fn packed() -> Vec<u8> {
         let options = PackOptions {
-            program_name: "web".into(),
+            binary_name: "web".into(),
             reference: Some("web:1".into()),
             ..Default::default()
         };
-        pack(&program(&[1]), &options).expect("a static binary").archive
+        pack(&elf_binary(&[1]), &options)
+            .expect("a static binary")
+            .archive
     }
 
     fn read(archive: &[u8], wanted: Option<&str>) -> Result<LayoutImage, Code> {
@@ -83,13 +85,13 @@ mod tests {
 
     #[test]
     fn packed_image_is_read_from_tar_and_directory() {
-        let image = read(&packed(), None).expect("our own image");
+        let image = read(&packed(), None).expect("the packed image is valid");
         assert_eq!(image.reference.as_deref(), Some("web:1"));
         assert_eq!(image.layers.len(), 1);
         let directory = tempfile::tempdir().expect("a temporary directory");
         tar::Archive::new(packed().as_slice())
             .unpack(directory.path())
-            .expect("our own archive");
+            .expect("the packed archive is valid");
         let again = Layout::open(directory.path()).and_then(|layout| layout.verify(Some("web:1")));
         assert_eq!(again.map_err(to_cli_error), Ok(image));
     }
@@ -105,14 +107,14 @@ mod tests {
         let mut flipped = 0;
         for entry in tar::Archive::new(archive.as_slice())
             .entries()
-            .expect("our own archive")
+            .expect("the packed archive is valid")
         {
-            let entry = entry.expect("our own archive");
+            let entry = entry.expect("the packed archive is valid");
             if !entry.path_bytes().starts_with(b"blobs/sha256/") || entry.size() == 0 {
                 continue;
             }
             let mut bad = archive.clone();
-            let at = usize::try_from(entry.raw_file_position()).expect("small");
+            let at = usize::try_from(entry.raw_file_position()).expect("the number fits");
             bad[at] ^= 1;
             assert_eq!(read(&bad, None), Err(Code::CorruptBlob));
             flipped += 1;
@@ -129,8 +131,9 @@ mod tests {
             header.set_size(0);
             header.set_cksum();
             let mut tar = tar::Builder::new(Vec::new());
-            tar.append(&header, std::io::empty()).expect("memory");
-            tar.into_inner().expect("memory")
+            tar.append(&header, std::io::empty())
+                .expect("writing to memory succeeds");
+            tar.into_inner().expect("writing to memory succeeds")
         };
         for (kind, path) in [
             (tar::EntryType::Symlink, &b"index.json"[..]),
@@ -149,7 +152,7 @@ mod tests {
         let directory = tempfile::tempdir().expect("a temporary directory");
         tar::Archive::new(packed().as_slice())
             .unpack(directory.path())
-            .expect("our own archive");
+            .expect("the packed archive is valid");
         let (index, real) = (
             directory.path().join("index.json"),
             directory.path().join("real.json"),
@@ -168,7 +171,7 @@ mod tests {
         let directory = tempfile::tempdir().expect("a temporary directory");
         tar::Archive::new(packed().as_slice())
             .unpack(directory.path())
-            .expect("our own archive");
+            .expect("the packed archive is valid");
         let path = directory.path().join("index.json");
         let top = std::fs::read(&path).expect("it was packed");
         let mut top: serde_json::Value = serde_json::from_slice(&top).expect("it was packed");

@@ -23,7 +23,7 @@ const BINARY_DIR: &str = "bin";
 pub(crate) struct PackOptions {
     /// The binary's file name in the image.
     #[arg(skip)]
-    pub(crate) program_name: String,
+    pub(crate) binary_name: String,
     /// The image's name inside the layout.
     #[arg(skip)]
     pub(crate) reference: Option<String>,
@@ -47,11 +47,11 @@ pub(crate) struct PackedImage {
     pub(crate) manifest: Digest,
 }
 
-/// Packs `program` into an image. Rejects a binary that is not self-contained.
-pub(crate) fn pack(program: &[u8], options: &PackOptions) -> Result<PackedImage, CliError> {
-    let name = &options.program_name;
+/// Packs `binary` into an image. Rejects a binary that is not self-contained.
+pub(crate) fn pack(binary: &[u8], options: &PackOptions) -> Result<PackedImage, CliError> {
+    let name = &options.binary_name;
     let help = "link it statically: a musl target, or -C target-feature=+crt-static";
-    let architecture = elf::static_architecture(program).or_cli_error(Code::NotStaticBinary, name, help)?;
+    let architecture = elf::static_architecture(binary).or_cli_error(Code::NotStaticBinary, name, help)?;
     if name.is_empty() || name.len() > 90 || name.contains(['/', '\0']) || matches!(name.as_str(), "." | "..")
     {
         let help = "rename the file: at most 90 bytes, no '/'";
@@ -62,7 +62,7 @@ pub(crate) fn pack(program: &[u8], options: &PackOptions) -> Result<PackedImage,
     let path = format!("{BINARY_DIR}/{name}");
     let layer = [
         (BINARY_DIR, None, owned_by_root(0o755)),
-        (&path, Some(program), owned_by_root(0o755)),
+        (&path, Some(binary), owned_by_root(0o755)),
     ];
     let layer = tar(layer).map_err(archive_error)?;
     let entrypoint = match options.entrypoint.as_slice() {
@@ -143,15 +143,18 @@ pub(crate) fn owned_by_root(mode: u32) -> FileOwner {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::commands::image::elf::tests::program;
+    use crate::commands::image::elf::tests::elf_binary;
 
     #[test]
     fn packing_is_reproducible() {
         let options = PackOptions {
-            program_name: "web".into(),
+            binary_name: "web".into(),
             ..Default::default()
         };
-        let (one, two) = (pack(&program(&[1]), &options), pack(&program(&[1]), &options));
+        let (one, two) = (
+            pack(&elf_binary(&[1]), &options),
+            pack(&elf_binary(&[1]), &options),
+        );
         let (one, two) = (one.expect("a static binary"), two.expect("a static binary"));
         assert_eq!(one.archive, two.archive);
         let other = PackOptions {
@@ -159,7 +162,7 @@ mod tests {
             ..options
         };
         assert_ne!(
-            pack(&program(&[1]), &other).expect("a static binary").manifest,
+            pack(&elf_binary(&[1]), &other).expect("a static binary").manifest,
             one.manifest
         );
     }
@@ -167,13 +170,13 @@ mod tests {
     #[test]
     fn dynamic_binary_or_invalid_name_is_rejected() {
         let named = |name: &str| PackOptions {
-            program_name: name.into(),
+            binary_name: name.into(),
             ..Default::default()
         };
         let code = |file: &[u8], name| pack(file, &named(name)).map(|_| ()).map_err(|e| e.code());
-        assert_eq!(code(&program(&[3]), "web"), Err(Code::NotStaticBinary));
+        assert_eq!(code(&elf_binary(&[3]), "web"), Err(Code::NotStaticBinary));
         for name in ["", "..", "a/b"] {
-            assert_eq!(code(&program(&[1]), name), Err(Code::BadField), "{name}");
+            assert_eq!(code(&elf_binary(&[1]), name), Err(Code::BadField), "{name}");
         }
     }
 }

@@ -68,7 +68,7 @@ fn promotion_step(node: &Node, votes: bool) -> Option<&'static str> {
 /// Returns the step that a demotion is at, or `None` if it is complete.
 fn demotion_step(node: &Node, votes: bool) -> Option<&'static str> {
     match node.role() {
-        // It connects as a standby only after it has wiped its store.
+        // The node connects as a standby only after it has wiped its store.
         Role::Standby if node.status() == NodeStatus::Ready => None,
         Role::Standby => Some("wiping its store"),
         Role::Manager | Role::Worker | Role::Operator | Role::Unspecified => {
@@ -107,11 +107,10 @@ pub(super) async fn demote(
             ended => ended?,
         }
     }
-    match clean {
-        true => app.info(
-            "no keys are rotated: the machine is trusted to have kept no copy of what it could decrypt",
-        ),
-        false => report_manager_exposure(&mut connection, app).await?,
+    if clean {
+        app.info("no keys are rotated: the machine is trusted to have kept no copy of what it could decrypt")
+    } else {
+        report_manager_exposure(&mut connection, app).await?
     }
     Ok(())
 }

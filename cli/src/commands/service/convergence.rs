@@ -80,15 +80,16 @@ fn evaluate<'a>(
     });
     let (mut settled, mut pending, mut fails) = (0, false, None);
     // The slots of a global service depend on its nodes.
-    let wanted: Vec<u32> = match spec.global {
-        true => slots
+    let desired_slots: Vec<u32> = if spec.global {
+        slots
             .keys()
             .copied()
             .filter(|slot| is_wanted(&slots[slot]))
-            .collect(),
-        false => (1..=spec.replicas).collect(),
+            .collect()
+    } else {
+        (1..=spec.replicas).collect()
     };
-    for slot in wanted {
+    for slot in desired_slots {
         let attempts = slots.get(&slot).map(Vec::as_slice).unwrap_or_default();
         match crash_loop::replica_outcome(attempts, &spec, before) {
             ReplicaOutcome::Undecided => {}
@@ -145,7 +146,7 @@ fn evaluate<'a>(
         _ if spec.schedule.is_some() => Verdict::Converged, // runs on its schedule
         UpdateState::Unspecified | UpdateState::Completed | UpdateState::RolledBack => match fails {
             Some(end) => Verdict::Failing(end),
-            // Its nodes have not been counted yet, or there are none.
+            // The global service's nodes have not been counted yet, or there are none.
             None if spec.global && spec.replicas == 0 => Verdict::Waiting { pending: true },
             None if settled == spec.replicas && !has_surplus => Verdict::Converged,
             None => Verdict::Waiting { pending },
@@ -214,7 +215,7 @@ impl ServiceWatcher {
         connection: &mut Connection,
         progress: &mut Progress<'_>,
     ) -> Result<bool, CliError> {
-        let place = format!("service {name}");
+        let subject = format!("service {name}");
         let summary = connection.one(Service::ABOUT, name).await?;
         let tasks = connection.list(super::tasks(name)).await?;
         let now = Instant::now();
@@ -229,13 +230,13 @@ impl ServiceWatcher {
             Verdict::Converged => return Ok(true),
             Verdict::Paused(reason) => {
                 let help = format!("inspect it with 'bulkhead service ps {name}', then update again");
-                return Err(CliError::new(Code::UpdatePaused, place, reason, help));
+                return Err(CliError::new(Code::UpdatePaused, subject, reason, help));
             }
             Verdict::RolledBack(reason) => {
                 let help = format!(
                     "the service runs its previous spec; inspect it with 'bulkhead service ps {name}'"
                 );
-                return Err(CliError::new(Code::RolledBack, place, reason, help));
+                return Err(CliError::new(Code::RolledBack, subject, reason, help));
             }
             Verdict::Failing(end) => return Err(end.report(connection, name, progress).await),
             Verdict::Waiting { pending: false } => self.pending_since = None,
@@ -247,7 +248,7 @@ impl ServiceWatcher {
                         service: name.to_owned(),
                         task: String::new(),
                     };
-                    let response = connection.query(&place, request, Control::explain).await?;
+                    let response = connection.query(&subject, request, Control::explain).await?;
                     if !response.schedulable_when_empty && now - since >= limits::UNPLACEABLE_TIMEOUT {
                         progress.note(explain::format_node_table(&response).trim_end());
                         return Err(unplaceable(name, &response));
@@ -336,7 +337,7 @@ mod tests {
         ListItem {
             object: Some(
                 Task {
-                    id: vec![u8::try_from(slot * 10 + attempt).expect("small")],
+                    id: vec![u8::try_from(slot * 10 + attempt).expect("the number fits")],
                     slot,
                     attempt,
                     desired: DesiredState::Running.into(),
@@ -440,7 +441,7 @@ mod tests {
             "running on w1, monitoring",
             "assigned on w2",
             "running on w3",
-            "pending: no room",
+            "pending: no capacity",
         ];
         let lines: Vec<_> = (1..).zip(lines.map(str::to_owned)).collect();
         assert_eq!(summarize_states(&lines), "1 assigned, 1 pending, 2 running");

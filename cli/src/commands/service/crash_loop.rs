@@ -72,8 +72,8 @@ pub(super) fn replica_outcome<'a>(
     before: &BTreeSet<Vec<u8>>,
 ) -> ReplicaOutcome<'a> {
     let counts = |(task, item): &(&Task, &ListItem)| has_exited(task) && is_current(item, spec);
-    let ends: Vec<_> = attempts.iter().copied().filter(counts).collect();
-    let (Some((task, last)), Some((newest, _))) = (ends.last().copied(), attempts.last()) else {
+    let exits: Vec<_> = attempts.iter().copied().filter(counts).collect();
+    let (Some((task, last)), Some((newest, _))) = (exits.last().copied(), attempts.last()) else {
         return ReplicaOutcome::Undecided;
     };
     let state = task
@@ -82,7 +82,10 @@ pub(super) fn replica_outcome<'a>(
         .map(|status| status.state())
         .unwrap_or_default();
     let goes_on = restart::should_restart(state, task.restarts, &spec.restart.unwrap_or_default());
-    let times = ends.iter().filter(|(task, _)| !before.contains(&task.id)).count();
+    let times = exits
+        .iter()
+        .filter(|(task, _)| !before.contains(&task.id))
+        .count();
     let end = LastExit {
         last,
         exit_count: times,
@@ -111,8 +114,8 @@ impl LastExit<'_> {
         if !lines.is_empty() {
             progress.note(&format!("last log lines of {title}:\n  {}", lines.join("\n  ")));
         }
-        let place = format!("service {service}");
-        CliError::new(Code::CrashLoop, place, self.reason(), self.help(service))
+        let subject = format!("service {service}");
+        CliError::new(Code::CrashLoop, subject, self.reason(), self.help(service))
     }
 
     fn reason(&self) -> String {
@@ -122,8 +125,8 @@ impl LastExit<'_> {
         };
         let title = task::title(self.last);
         let reason = task::reason(self.last);
-        let place = on_node(self.last);
-        format!("{title} exited{times}, most recently{place}: {reason}")
+        let node = on_node(self.last);
+        format!("{title} exited{times}, most recently{node}: {reason}")
     }
 
     fn help(&self, service: &str) -> String {
@@ -167,7 +170,7 @@ mod tests {
         let task = |(state, attempt): (&TaskState, u32)| ListItem {
             object: Some(
                 Task {
-                    id: vec![u8::try_from(attempt).expect("few")],
+                    id: vec![u8::try_from(attempt).expect("the number fits in a byte")],
                     slot: 1,
                     attempt,
                     restarts: attempt - 1,

@@ -23,10 +23,10 @@ pub(super) fn print(
         None => to.and_then(before),
     };
     let Some((from, to)) = from.zip(to) else {
-        let place = format!("service {}", super::newest(service).name);
+        let subject = format!("service {}", super::newest(service).name);
         let help = "'bulkhead service history' lists the retained specs";
         let reason = "the service does not have both of the specs to compare";
-        return Err(CliError::new(Code::NotFound, place, reason, help));
+        return Err(CliError::new(Code::NotFound, subject, reason, help));
     };
     let spec = |version: &ServiceVersion| version.spec.clone().unwrap_or_default();
     let lines = between(&spec(from), &spec(to));
@@ -34,9 +34,10 @@ pub(super) fn print(
     for line in &lines {
         app.print(&format!("{line}\n"))?;
     }
-    match lines.is_empty() {
-        true => Ok(Exit::Done),
-        false => Ok(Exit::Changes),
+    if lines.is_empty() {
+        Ok(Exit::Done)
+    } else {
+        Ok(Exit::Changes)
     }
 }
 

@@ -22,7 +22,7 @@ struct FileOptions {
 
 fn parse_options(text: &str) -> Result<FileOptions, String> {
     let mut all = FileOptions::default();
-    let usual = owned_by_root(0o444);
+    let default_owner = owned_by_root(0o444);
     let id = |value: &str| {
         value
             .parse::<u16>()
@@ -33,11 +33,11 @@ fn parse_options(text: &str) -> Result<FileOptions, String> {
             None if all.source.is_empty() => all.source = file_name(part)?,
             Some(("source" | "src", name)) if all.source.is_empty() => all.source = file_name(name)?,
             Some(("target" | "dst", path)) => all.target = Some(path.to_owned()),
-            Some(("uid", value)) => all.owner.get_or_insert(usual).uid = id(value)?.into(),
-            Some(("gid", value)) => all.owner.get_or_insert(usual).gid = id(value)?.into(),
+            Some(("uid", value)) => all.owner.get_or_insert(default_owner).uid = id(value)?.into(),
+            Some(("gid", value)) => all.owner.get_or_insert(default_owner).gid = id(value)?.into(),
             Some(("mode", value)) => {
-                let wrong = || format!("'{value}' is not an octal mode, like 0440");
-                all.owner.get_or_insert(usual).mode = file_mode(value).ok_or_else(wrong)?;
+                let invalid = || format!("'{value}' is not an octal mode, like 0440");
+                all.owner.get_or_insert(default_owner).mode = file_mode(value).ok_or_else(invalid)?;
             }
             Some(("tls", value)) => {
                 let port = value.parse::<u16>().ok().filter(|number| *number > 0);
@@ -46,9 +46,10 @@ fn parse_options(text: &str) -> Result<FileOptions, String> {
             _ => return Err(OPTIONS_HINT.into()),
         }
     }
-    match all.source.is_empty() {
-        true => Err("the name is missing: expected NAME or source=NAME".into()),
-        false => Ok(all),
+    if all.source.is_empty() {
+        Err("the name is missing: expected NAME or source=NAME".into())
+    } else {
+        Ok(all)
     }
 }
 
@@ -58,9 +59,10 @@ pub(super) fn secret(text: &str) -> Result<SecretReference, String> {
     let target = written.target.unwrap_or_else(|| written.source.clone());
     let directory = if target.starts_with('/') { "" } else { SECRETS_DIR };
     let mut secret = secret_reference(written.source, &format!("{directory}{target}"), written.owner);
-    match secret.path.is_empty() {
-        true => drop(file_name(&secret.name)?),
-        false => drop(path(&secret.path)?),
+    if secret.path.is_empty() {
+        drop(file_name(&secret.name)?)
+    } else {
+        drop(path(&secret.path)?)
     }
     if secret.source == secret.name {
         secret.source.clear();
@@ -134,7 +136,7 @@ mod tests {
             .owner
             .expect("owner is set");
         assert_eq!((owned.uid, owned.gid, owned.mode), (33, 0, 0o440));
-        for wrong in [
+        for invalid in [
             "",
             "a,443",
             "a,tls=0",
@@ -144,18 +146,18 @@ mod tests {
             ",tls=443",
             "a,b",
         ] {
-            assert!(secret(wrong).is_err(), "{wrong}");
+            assert!(secret(invalid).is_err(), "{invalid}");
         }
     }
 
     #[test]
     fn config_target_defaults_to_the_root_directory() {
-        let place = |text: &str| config(text).map(|reference| reference.path);
-        assert_eq!(place("site.conf"), Ok("/site.conf".into()));
+        let target_path = |text: &str| config(text).map(|reference| reference.path);
+        assert_eq!(target_path("site.conf"), Ok("/site.conf".into()));
         assert_eq!(
-            place("site,target=/etc/nginx/nginx.conf"),
+            target_path("site,target=/etc/nginx/nginx.conf"),
             Ok("/etc/nginx/nginx.conf".into())
         );
-        assert!(place("site,tls=443").is_err());
+        assert!(target_path("site,tls=443").is_err());
     }
 }

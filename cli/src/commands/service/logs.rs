@@ -78,16 +78,18 @@ async fn follow(
     app: &mut App<'_>,
 ) -> Result<Exit, CliError> {
     let mut connection = app.connect()?;
-    let place = match &*stack {
+    let subject = match &*stack {
         "" => format!("service {service}"),
         stack => format!("stack {stack}"),
     };
     let since = logs.since.map_or(0, |since| since.resolve(text::now_ms()));
     let until = logs.until.map_or(i64::MAX, |until| until.resolve(text::now_ms()));
     let wanted = |line: &LogLine, titles: &BTreeMap<Vec<u8>, String>| {
-        let has = |pattern: &Regex| pattern.is_match(&String::from_utf8_lossy(&line.text));
+        let line_matches = |pattern: &Regex| pattern.is_match(&String::from_utf8_lossy(&line.text));
         let is_its = |task: &String| matches_task(task, &line.task_id, titles.get(&line.task_id));
-        line.at < until && logs.grep.as_ref().is_none_or(has) && logs.task.as_ref().is_none_or(is_its)
+        line.at < until
+            && logs.grep.as_ref().is_none_or(line_matches)
+            && logs.task.as_ref().is_none_or(is_its)
     };
     let mut request = LogsRequest {
         follow: logs.follow,
@@ -98,13 +100,13 @@ async fn follow(
         ..Default::default()
     };
     let mut titles = titles(&mut connection, &request).await?;
-    let patience = RequestTimeouts {
+    let timeouts = RequestTimeouts {
         attempt: Duration::from_secs(30),
         ..RequestTimeouts::default()
     };
     loop {
         let logs_of = async |mut control: Control| control.logs(request.clone()).await;
-        let mut stream = connection.call(Effect::Read, patience, &place, logs_of).await?;
+        let mut stream = connection.call(Effect::Read, timeouts, &subject, logs_of).await?;
         let broken = loop {
             let response = tokio::select! {
                 biased;
@@ -131,7 +133,7 @@ async fn follow(
         };
         // When following, reconnect and resume after the last line received.
         if !logs.follow {
-            return Err(from_status(&broken, &place));
+            return Err(from_status(&broken, &subject));
         }
         request.tail = None;
         tokio::time::sleep(crate::client::wait::POLL_INTERVAL).await;

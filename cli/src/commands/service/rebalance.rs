@@ -26,9 +26,10 @@ pub(crate) struct Rebalance {
 
 pub(super) async fn run(options: Rebalance, app: &mut App<'_>) -> Result<Exit, CliError> {
     let mut connection = app.connect()?;
-    let services = match options.services.is_empty() {
-        true => vec![String::new()],
-        false => options.services,
+    let services = if options.services.is_empty() {
+        vec![String::new()]
+    } else {
+        options.services
     };
     let (mut has_moves, mut moved) = (false, BTreeSet::new());
     for service in services {
@@ -65,8 +66,9 @@ pub(super) async fn run(options: Rebalance, app: &mut App<'_>) -> Result<Exit, C
     if !has_moves {
         app.info("no task needs to move");
     }
-    match has_moves && options.plan {
-        true => Ok(Exit::Changes),
-        false => Ok(Exit::Done),
+    if has_moves && options.plan {
+        Ok(Exit::Changes)
+    } else {
+        Ok(Exit::Done)
     }
 }

@@ -212,7 +212,7 @@ impl RollbackFlags {
     }
 }
 
-/// A spec has 0 for the default time, so a time of 0 on the command line is stored as 1 ms.
+/// Returns the stored value of an explicit duration. In a spec 0 selects the default, so 0 is stored as 1 ms.
 fn explicit_millis(time: u64) -> u64 {
     time.max(1)
 }
@@ -400,7 +400,7 @@ pub(crate) fn json(spec: &ServiceSpec) -> Value {
         value => json!({ "value": value, "default": false }),
     };
     let bound = |limit: u64| (limit != u64::MAX).then_some(limit);
-    // In two halves, since the macro cannot take more keys.
+    // The object is built in two halves, because `json!` cannot take more keys.
     let mut all = json!({
         "name": spec.name,
         "stack": spec.stack,

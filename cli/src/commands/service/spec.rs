@@ -262,11 +262,11 @@ impl Create {
         }
         self.settings.apply(&mut spec);
         // A command never starts with '-', so such arguments are for the image's entrypoint.
-        let program = spec
+        let starts_with_command = spec
             .arguments
             .first()
             .is_some_and(|first| !first.starts_with('-'));
-        if program && spec.command.is_empty() {
+        if starts_with_command && spec.command.is_empty() {
             spec.command = std::mem::take(&mut spec.arguments);
         }
         for mount in [self.volume, self.tmpfs, self.mount, self.device].concat() {
@@ -305,8 +305,9 @@ impl Changes {
             secret.name == *name
         })
         .map_err(|name| missing("--secret-rm", format!("has no secret '{name}'")))?;
-        let place = |secret: &SecretReference| (secret.name.clone(), secret.path.clone(), secret.tls_port);
-        replace(&mut spec.secrets, &self.secret_add, place);
+        let secret_key =
+            |secret: &SecretReference| (secret.name.clone(), secret.path.clone(), secret.tls_port);
+        replace(&mut spec.secrets, &self.secret_add, secret_key);
         remove(&mut spec.configs, &self.config_rm, |config, name| {
             config.name == *name
         })
@@ -356,7 +357,7 @@ impl Changes {
         add(&mut spec.allow_from, &self.allow_from_add);
         remove(&mut spec.egress, &self.egress_rm, Egress::eq)
             .map_err(value::egress_text)
-            .map_err(|place| missing("--egress-rm", format!("has no egress destination '{place}'")))?;
+            .map_err(|name| missing("--egress-rm", format!("has no egress destination '{name}'")))?;
         add(&mut spec.egress, &self.egress_add);
         Ok(())
     }
@@ -372,10 +373,10 @@ fn set_image(spec: &mut ServiceSpec, name: &str) {
 
 /// Returns whether `text` identifies this upstream: by service, by service and port, or in full with its
 /// alias.
-fn matches_upstream(call: &Upstream, text: &String) -> bool {
-    call.service == *text
-        || value::format_service_port(&call.service, call.port) == *text
-        || value::upstream_text(call) == *text
+fn matches_upstream(upstream: &Upstream, text: &String) -> bool {
+    upstream.service == *text
+        || value::format_service_port(&upstream.service, upstream.port) == *text
+        || value::upstream_text(upstream) == *text
 }
 
 /// Appends the entries that the list does not have yet.
@@ -456,14 +457,14 @@ mod tests {
     }
 
     #[test]
-    fn every_flag_of_create_reaches_the_spec() {
+    fn every_create_flag_is_applied_to_the_spec() {
         let spec = created(
             "--name web web:1 --replicas 3 --env A=1 -e A=2 --secret db-password --secret site,tls=8080 --publish 8080:80 \
              --constraint node.role==worker --reserve-cpu 0.5 --reserve-memory 64m --limit-cpu 1 --limit-memory 128m \
              --limit-pids 9 --restart-condition on-failure --restart-delay 1s --restart-max-attempts 3 --label a=b \
              --upstream api,db:5432 --allow-from proxy --egress *.A.org:443,any --user 1000 --tmpfs /cache --stop-grace-period 3s -- /bin/x --flag -d",
         )
-        .expect("a good line");
+        .expect("the command line is valid");
         let json = json(&spec);
         for (pointer, want) in [
             ("/name", json!("web")),
@@ -504,8 +505,8 @@ mod tests {
 
     #[test]
     fn explicit_zero_duration_does_not_select_the_default() {
-        let spec =
-            created("--name web web:1 --stop-grace-period 0s --update-monitor 0s").expect("a good line");
+        let spec = created("--name web web:1 --stop-grace-period 0s --update-monitor 0s")
+            .expect("the command line is valid");
         assert_eq!(
             (spec.stop_grace_ms, spec.update.map(|update| update.monitor_ms)),
             (1, Some(1))
@@ -530,7 +531,7 @@ mod tests {
 
     #[test]
     fn omitted_flags_use_safe_defaults() {
-        let spec = json(&created("--name web web:1").expect("a short line"));
+        let spec = json(&created("--name web web:1").expect("the command line is valid"));
         assert_eq!(
             spec["limit"]["memory_bytes"],
             json!({ "value": 256 << 20, "default": true })
@@ -569,7 +570,8 @@ mod tests {
         let before = ServiceSpec {
             image_id: vec![1],
             image_digest: vec![2],
-            ..created("--name web web:1 -e A=1 -e B=2 --label x=1 --limit-memory 64m").expect("a good line")
+            ..created("--name web web:1 -e A=1 -e B=2 --label x=1 --limit-memory 64m")
+                .expect("the command line is valid")
         };
         let update = |line: &str| {
             let words = std::iter::once("update").chain(line.split_whitespace());
@@ -578,9 +580,9 @@ mod tests {
             line.changes.apply(&mut spec).map_err(|e| e.to_string())?;
             Ok::<_, String>(spec)
         };
-        let replicas = update("--replicas 5").expect("a good line");
+        let replicas = update("--replicas 5").expect("the command line is valid");
         assert_eq!((replicas.replicas, &replicas.image_id), (5, &vec![1]));
-        let image = update("--image web:2").expect("a good line");
+        let image = update("--image web:2").expect("the command line is valid");
         assert_eq!(
             (
                 image.image_name.as_str(),
@@ -589,9 +591,9 @@ mod tests {
             ),
             ("web:2", 0, 0)
         );
-        let env = update("--env-add B=3 --env-add C=4 --env-rm A").expect("a good line");
+        let env = update("--env-add B=3 --env-add C=4 --env-rm A").expect("the command line is valid");
         assert_eq!(env.environment, ["B=3", "C=4"]);
-        let secrets = update("--secret-add a --secret-add b").expect("a good line");
+        let secrets = update("--secret-add a --secret-add b").expect("the command line is valid");
         let names: Vec<&str> = secrets.secrets.iter().map(|secret| &*secret.name).collect();
         assert_eq!(names, ["a", "b"]);
         assert!(update("--secret-rm a").is_err());
@@ -599,16 +601,17 @@ mod tests {
             assert!(update(&format!("--secret-add {wrong}")).is_err(), "{wrong}");
         }
         let limits = update("--limit-pids 7 --label-add x=2")
-            .expect("a good line")
+            .expect("the command line is valid")
             .limit
             .unwrap_or_default();
         assert_eq!((limits.pids, limits.memory_bytes), (7, 64 << 20));
         assert!(update("--env-rm Z").is_err());
-        let updated = update("--upstream-add api,db:5432 --allow-from-add a,b").expect("a good line");
+        let updated =
+            update("--upstream-add api,db:5432 --allow-from-add a,b").expect("the command line is valid");
         assert_eq!((updated.upstreams.len(), updated.allow_from.len()), (2, 2));
         assert!(update("--upstream-rm api").is_err() && update("--allow-from-rm a").is_err());
-        let reach =
-            update("--egress-add a.org:1,any --publish-add 80:1 --publish-add 80:2").expect("a good line");
+        let reach = update("--egress-add a.org:1,any --publish-add 80:1 --publish-add 80:2")
+            .expect("the command line is valid");
         assert_eq!(
             (reach.egress.len(), reach.ports.len(), reach.ports[0].target),
             (2, 1, 2)

@@ -11,7 +11,7 @@ use bulkhead_proto::{limits, signal};
 
 use crate::args::field::member_name;
 
-// Clap takes a `Vec` for a flag that is repeated, so a flag whose one value is a list needs another name for it.
+// Clap treats a `Vec` field as a repeatable flag, so a flag whose single value is a list needs a type alias.
 pub(super) type Command = Vec<String>;
 pub(super) type Ports = Vec<PublishedPort>;
 
@@ -100,27 +100,28 @@ pub(super) fn sysctl(text: &str) -> Result<Sysctl, &'static str> {
 
 pub(super) fn capability(text: &str) -> Result<String, String> {
     let name = capability_name(text);
-    match !name.is_empty() && name.bytes().all(|b| b.is_ascii_uppercase() || b == b'_') {
-        true => Ok(name),
-        false => Err("expected the name of a capability, like NET_RAW".into()),
+    if !name.is_empty() && name.bytes().all(|b| b.is_ascii_uppercase() || b == b'_') {
+        Ok(name)
+    } else {
+        Err("expected the name of a capability, like NET_RAW".into())
     }
 }
 
 /// Parses an upstream: `db`, `db:5432` or `database=db:5432`.
 pub(super) fn upstream(text: &str) -> Result<Upstream, String> {
     let (alias, text) = text.split_once('=').unwrap_or(("", text));
-    let mut call = Upstream::default();
+    let mut upstream = Upstream::default();
     let mut parts = text.splitn(2, ':');
     let service = parts.next().unwrap_or_default();
     if let Some(port) = parts.next() {
-        let wrong = |_| format!("'{port}' is not a port; expected SERVICE or SERVICE:PORT, like db:5432");
-        call.port = port.parse::<NonZeroU16>().map_err(wrong)?.get().into();
+        let invalid = |_| format!("'{port}' is not a port; expected SERVICE or SERVICE:PORT, like db:5432");
+        upstream.port = port.parse::<NonZeroU16>().map_err(invalid)?.get().into();
     }
-    call.service = member_name(service)?;
+    upstream.service = member_name(service)?;
     if !alias.is_empty() {
-        call.alias = member_name(alias)?;
+        upstream.alias = member_name(alias)?;
     }
-    Ok(call)
+    Ok(upstream)
 }
 
 /// Formats an upstream's service and port: `db:5432`.
@@ -132,10 +133,13 @@ pub(crate) fn format_service_port(service: &str, port: u32) -> String {
 }
 
 /// Formats an upstream with its alias: `database=db:5432`.
-pub(super) fn upstream_text(call: &Upstream) -> String {
-    match call.alias.as_str() {
-        "" => format_service_port(&call.service, call.port),
-        alias => format!("{alias}={}", format_service_port(&call.service, call.port)),
+pub(super) fn upstream_text(upstream: &Upstream) -> String {
+    match upstream.alias.as_str() {
+        "" => format_service_port(&upstream.service, upstream.port),
+        alias => format!(
+            "{alias}={}",
+            format_service_port(&upstream.service, upstream.port)
+        ),
     }
 }
 
