@@ -35,7 +35,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         .bytes("bulkhead.v1.ForwardRequest.transaction")
         // Boxed, so that each entry in a list of changes is not as large as the largest object kind.
         .boxed(".bulkhead.v1.Object.object")
-        // Messages that hold plaintext secrets have a hand-written, redacted `Debug`.
+        // Messages that may hold secrets have a hand-written, redacted `Debug`.
         .skip_debug([
             "bulkhead.v1.AssignedSecret",
             "bulkhead.v1.PortCertificate",
@@ -52,6 +52,8 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
             "bulkhead.v1.RotateRootRequest",
             "bulkhead.v1.RestoreOptions",
             "bulkhead.v1.BackupKey",
+            "bulkhead.v1.ForwardRequest",
+            "bulkhead.v1.CreateConfigRequest",
         ])
         .compile_fds(descriptors)?;
     // A third-party API, so its methods are not in our authorization table.
