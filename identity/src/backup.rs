@@ -45,7 +45,7 @@ pub enum SealError {
     /// The header's recovery key is not a usable public key.
     #[error("the recovery key is not a valid public key")]
     Key,
-    /// No random bytes.
+    /// The random number generator failed.
     #[error(transparent)]
     Entropy(#[from] EntropyError),
 }
@@ -73,9 +73,9 @@ pub enum BackupError {
     /// A chunk failed to decrypt.
     #[error("chunk {chunk}, at byte {offset}, is corrupt")]
     Chunk {
-        /// Its number, from 0.
+        /// The chunk's number, from 0.
         chunk: u64,
-        /// Its offset in the file.
+        /// The chunk's offset in the file.
         offset: u64,
     },
     /// The file ends before its last chunk.
@@ -168,9 +168,10 @@ fn parse_preamble(bytes: &[u8]) -> Result<Option<Preamble>, BackupError> {
     let seen = bytes.len().min(MAGIC.len());
     if bytes[..seen] != MAGIC[..seen] {
         let versioned = bytes.len() > MAGIC_PREFIX.len() && bytes.starts_with(MAGIC_PREFIX);
-        return Err(match versioned {
-            true => BackupError::Version,
-            false => BackupError::NotBackup,
+        return Err(if versioned {
+            BackupError::Version
+        } else {
+            BackupError::NotBackup
         });
     }
     let start = MAGIC.len() + LENGTH_BYTES;
@@ -400,9 +401,9 @@ mod tests {
             );
         }
         for bit in 0..file.len() * 8 {
-            let mut damaged = file.clone();
-            damaged[bit / 8] ^= 1 << (bit % 8);
-            assert!(read(&damaged, &key(1), file.len()).is_err(), "bit {bit}");
+            let mut corrupted = file.clone();
+            corrupted[bit / 8] ^= 1 << (bit % 8);
+            assert!(read(&corrupted, &key(1), file.len()).is_err(), "bit {bit}");
         }
         let longer = [file.as_slice(), b"x"].concat();
         let offset = file.len() as u64;
@@ -426,17 +427,17 @@ mod tests {
         );
         let newer = [b"BHBACKUP3\n".as_slice(), &file[10..]].concat();
         assert_eq!(read(&newer, &key(1), 64), Err(BackupError::Version));
-        let mut damaged = file.clone();
-        damaged[MAGIC.len() + LENGTH_BYTES + 3] ^= 1;
-        assert_eq!(read_header(&damaged), Err(BackupError::Header));
+        let mut corrupted = file.clone();
+        corrupted[MAGIC.len() + LENGTH_BYTES + 3] ^= 1;
+        assert_eq!(read_header(&corrupted), Err(BackupError::Header));
         let at = file.len() - 3;
-        damaged = file.clone();
-        damaged[at] ^= 1;
+        corrupted = file.clone();
+        corrupted[at] ^= 1;
         let last = BackupError::Chunk {
             chunk: 3,
             offset: (file.len() - FRAME_BYTES - CHUNKS[3].len() - TAG_BYTES) as u64,
         };
-        assert_eq!(read(&damaged, &key(1), 64), Err(last));
+        assert_eq!(read(&corrupted, &key(1), 64), Err(last));
     }
 
     #[test]

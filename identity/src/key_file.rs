@@ -61,9 +61,9 @@ pub struct KeyFile {
 /// fails.
 #[derive(Debug, Clone)]
 pub struct ManagerPart {
-    /// Its Raft member id.
+    /// The manager's Raft member id.
     pub member: MemberId,
-    /// The cluster epoch of its store.
+    /// The cluster epoch of the manager's store.
     pub epoch: u64,
     /// The store's random id: part of the associated data of each record.
     pub store: [u8; 16],
@@ -90,9 +90,9 @@ pub struct LockedKeyFile {
     pub path: PathBuf,
     /// The node's name in the cluster.
     pub name: String,
-    /// The identity in its certificate.
+    /// The identity in the node's certificate.
     pub subject: Subject,
-    /// The generation of the unlock key that decrypts it.
+    /// The generation of the unlock key that decrypts the file.
     pub generation: u32,
 }
 
@@ -109,7 +109,7 @@ pub enum StoreError {
     WrongUnlockKey {
         /// The file's path.
         path: PathBuf,
-        /// The generation of the unlock key that decrypts it.
+        /// The generation of the unlock key that decrypts the file.
         generation: u32,
     },
     /// The random number generator failed during encryption.
@@ -137,7 +137,7 @@ pub enum StoreError {
     Exposed {
         /// The file's path.
         path: PathBuf,
-        /// Its permission bits.
+        /// The file's permission bits.
         mode: u32,
     },
     /// The file is too large, has a wrong magic or checksum, or has inconsistent parts.
@@ -234,12 +234,12 @@ impl KeyFile {
             source,
         };
         let bytes = self.encode()?;
-        let former = match self.lock {
+        let previous = match self.lock {
             Some(_) => open(path, true).map_err(io_error)?.filter(is_plaintext),
             None => None,
         };
         replace(path, &bytes).map_err(io_error)?;
-        if let Some(Err(error)) = former.as_ref().map(overwrite) {
+        if let Some(Err(error)) = previous.as_ref().map(overwrite) {
             tracing::warn!(%error, "the previous key file could not be overwritten");
         }
         Ok(())
@@ -363,8 +363,8 @@ fn key_file(
     secrets: &Secrets,
     lock: Option<UnlockKey>,
 ) -> Result<KeyFile, &'static str> {
-    let former = (!node.previous_root.is_empty()).then_some(node.previous_root.as_slice());
-    let bundle = Bundle::from_ders(node.roots).and_then(|bundle| bundle.with_previous_root(former));
+    let previous = (!node.previous_root.is_empty()).then_some(node.previous_root.as_slice());
+    let bundle = Bundle::from_ders(node.roots).and_then(|bundle| bundle.with_previous_root(previous));
     let credentials = Arc::new(Credentials {
         key: Key::from_pkcs8(&secrets.key).map_err(|_| "its private key is not valid")?,
         certificate,
@@ -386,7 +386,7 @@ fn key_file(
 fn manager_part(record: ManagerRecord, secrets: &Secrets) -> Result<ManagerPart, &'static str> {
     let secret =
         |bytes: &[u8]| LockedMemory::from_slice(bytes).ok_or("one of its store keys has the wrong length");
-    let former = Some(&secrets.former_data_key).filter(|key| !key.is_empty());
+    let previous = Some(&secrets.former_data_key).filter(|key| !key.is_empty());
     let store = record.store.try_into();
     Ok(ManagerPart {
         member: MemberId(record.member),
@@ -394,7 +394,7 @@ fn manager_part(record: ManagerRecord, secrets: &Secrets) -> Result<ManagerPart,
         store: store.map_err(|_| "its store id has the wrong length")?,
         store_created: record.store_created,
         data_key: secret(&secrets.data_key)?,
-        former_data_key: former.map(|key| secret(key)).transpose()?,
+        former_data_key: previous.map(|key| secret(key)).transpose()?,
         envelope_key: secret(&secrets.envelope_key)?,
         listen: record.listen,
         advertise: record.advertise,
@@ -428,21 +428,21 @@ pub fn ensure_private_dir(path: &Path) -> io::Result<()> {
 /// Returns the operating system's error.
 pub fn replace(path: &Path, bytes: &[u8]) -> io::Result<()> {
     let directory = parent_dir(path).ok_or(io::ErrorKind::InvalidInput)?;
-    let mut fresh = path.as_os_str().to_owned();
-    fresh.push(".new");
+    let mut temp_path = path.as_os_str().to_owned();
+    temp_path.push(".new");
     // A temporary file left by a crash may have any mode or be a symlink, so remove it first.
-    remove_if_exists(fresh.as_ref())?;
+    remove_if_exists(temp_path.as_ref())?;
     let mut file = OpenOptions::new()
         .write(true)
         .create_new(true)
         .mode(0o600)
-        .open(&fresh)?;
+        .open(&temp_path)?;
     let written = file
         .write_all(bytes)
         .and_then(|()| file.sync_all())
-        .and_then(|()| fs::rename(&fresh, path));
+        .and_then(|()| fs::rename(&temp_path, path));
     if let Err(error) = written {
-        let _ = fs::remove_file(&fresh); // the first error is the one that matters
+        let _ = fs::remove_file(&temp_path); // the first error is the one that matters
         return Err(error);
     }
     File::open(directory)?.sync_all()

@@ -21,14 +21,14 @@ pub enum Peer {
     Anonymous,
     /// The peer holds the key of this certificate, which chains to the bundle and matches the profile.
     Node(Arc<Certificate>),
-    /// A process of this machine, over the local socket.
+    /// A process on this machine, connected through the local socket.
     Local {
-        /// Its user, as reported by the kernel.
+        /// The process's user id, as reported by the kernel.
         uid: u32,
     },
 }
 
-/// The extension of every request: `request.extensions().get::<ConnectInfo>()`.
+/// Connection details attached to every request: `request.extensions().get::<ConnectInfo>()`.
 #[derive(Debug, Clone)]
 pub struct ConnectInfo {
     /// The peer's identity.
@@ -39,7 +39,7 @@ pub struct ConnectInfo {
     pub keys: Arc<[KeyId]>,
     /// The source address; `None` on the local socket.
     pub address: Option<SocketAddr>,
-    /// When it connected, milliseconds since 1970; 0 on the local socket.
+    /// The time of the connection, in milliseconds since 1970; 0 on the local socket.
     pub opened_ms: i64,
 }
 

@@ -47,8 +47,8 @@ pub(crate) fn bundle(authority: &Authority) -> Bundle {
     Bundle::from_ders(vec![authority.root_der().to_vec()]).expect("our own root")
 }
 
-/// A good certificate request for an RSA key: `openssl genrsa 2048`, then `openssl req -new -subj / -sha256`. The key
-/// is thrown away.
+/// A well-formed CSR for an RSA key: `openssl genrsa 2048`, then `openssl req -new -subj / -sha256`. The key
+/// was discarded.
 pub(crate) fn rsa_request() -> Vec<u8> {
     let hex = [
         "308202453082012d020100300030820122300d06092a864886f70d01010105000382010f003082010a0282010100de37c76a",

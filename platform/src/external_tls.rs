@@ -23,10 +23,10 @@ use crate::tls;
 /// HTTP/1.1 (RFC 7301).
 const ALPN: &[u8] = b"http/1.1";
 
-/// `https://host:port/path`, and nothing else: no user, no query, no fragment.
+/// A URL of the form `https://host:port/path`, without user, query or fragment.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Url {
-    /// `host:port`.
+    /// The address, as `host:port`.
     address: String,
     path: String,
 }
@@ -34,16 +34,16 @@ pub struct Url {
 /// An error from parsing a [`Url`].
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum UrlError {
-    /// Too long.
+    /// The URL is too long.
     #[error("it must have at most {} characters", limits::MAX_SIGNER_URL_CHARS)]
     TooLong,
-    /// Another scheme.
+    /// The scheme is not `https`.
     #[error("it must begin with https://")]
     Scheme,
     /// The host or port is missing, or there is something else, such as a password.
     #[error("after https:// it must name host:port, as in https://signer.example:8443/sign")]
     Address,
-    /// A query, a fragment or a character that would be encoded.
+    /// The URL has a query, a fragment or a character that needs percent-encoding.
     #[error("its path may have only letters, digits and - . _ ~ /")]
     Path,
 }
@@ -74,7 +74,7 @@ impl FromStr for Url {
 }
 
 impl Url {
-    /// `host:port`.
+    /// The address, as `host:port`.
     pub fn address(&self) -> &str {
         &self.address
     }
@@ -98,7 +98,7 @@ pub struct TrustAnchor(Arc<RootCertStore>);
 /// A certificate that is not usable as a trust anchor.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum TrustAnchorError {
-    /// Too many bytes.
+    /// The certificate exceeds the size limit.
     #[error("it must have at most {} bytes", limits::MAX_SIGNER_CA_BYTES)]
     TooLarge,
     /// Not X.509, or not usable as an authority.
@@ -229,7 +229,7 @@ mod tests {
                 TrustAnchorError::TooLarge,
             ),
         ] {
-            assert_eq!(TrustAnchor::from_der(&bytes).expect_err("refused"), want);
+            assert_eq!(TrustAnchor::from_der(&bytes).expect_err("must fail"), want);
         }
     }
 }

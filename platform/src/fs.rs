@@ -14,8 +14,9 @@ pub fn remove_if_exists(path: &Path) -> io::Result<()> {
 /// Returns the directory that contains `path`, which is `.` for a bare file name.
 pub fn parent_dir(path: &Path) -> Option<&Path> {
     let directory = path.parent()?;
-    Some(match directory.as_os_str().is_empty() {
-        true => Path::new("."),
-        false => directory,
+    Some(if directory.as_os_str().is_empty() {
+        Path::new(".")
+    } else {
+        directory
     })
 }

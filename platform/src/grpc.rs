@@ -54,8 +54,8 @@ struct MessageProgress {
 impl MessageProgress {
     /// Consumes `bytes` and returns whether they extend past the first message.
     fn goes_past(&mut self, bytes: &[u8]) -> bool {
-        let begun = usize::try_from(self.bytes).unwrap_or(usize::MAX);
-        for (slot, byte) in self.prefix.iter_mut().skip(begun).zip(bytes) {
+        let bytes_read = usize::try_from(self.bytes).unwrap_or(usize::MAX);
+        for (slot, byte) in self.prefix.iter_mut().skip(bytes_read).zip(bytes) {
             *slot = *byte;
         }
         self.bytes = self.bytes.saturating_add(bytes.len() as u64);

@@ -22,9 +22,9 @@ use crate::locked_memory;
 /// The kind of daemon.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum DaemonKind {
-    /// No capability at all.
+    /// A daemon that keeps no capabilities.
     Manager,
-    /// No capability at all.
+    /// A daemon that keeps no capabilities.
     Worker,
     /// Keeps `CAP_NET_BIND_SERVICE` if it has it, for published ports below 1024.
     Proxy,
@@ -43,7 +43,7 @@ impl fmt::Display for DaemonKind {
 /// A failure to drop a privilege. The daemon must not continue.
 #[derive(Debug, thiserror::Error)]
 pub enum ConfineError {
-    /// A process setting.
+    /// A process setting could not be changed.
     #[error("cannot drop {what}")]
     Setting {
         /// The setting.
@@ -51,13 +51,13 @@ pub enum ConfineError {
         /// The cause.
         source: io::Error,
     },
-    /// The system call filter.
+    /// The system call filter could not be installed.
     #[error("cannot install the system call filter; the kernel needs seccomp with TSYNC")]
     Filter(#[from] SeccompError),
 }
 
-/// With fewer file descriptors, a manager cannot serve a thousand workers while unauthenticated clients use
-/// up their share.
+/// The number of file descriptors that a manager needs to serve a thousand workers while unauthenticated
+/// clients use up their share.
 const MIN_RECOMMENDED_DESCRIPTORS: usize = 4_096;
 
 /// Hardens the process: disables core dumps and same-user tracing, sets `no_new_privs` and a 077 umask, locks
@@ -108,8 +108,8 @@ fn raise_descriptors() {
 ///
 /// # Errors
 /// Fails if the kernel rejects a setting or the filter.
-pub fn confine(program: DaemonKind) -> Result<(), ConfineError> {
-    drop_capabilities(program).map_err(|error| ConfineError::Setting {
+pub fn confine(daemon: DaemonKind) -> Result<(), ConfineError> {
+    drop_capabilities(daemon).map_err(|error| ConfineError::Setting {
         what: "capabilities",
         source: error.into(),
     })?;
@@ -117,9 +117,9 @@ pub fn confine(program: DaemonKind) -> Result<(), ConfineError> {
     Ok(())
 }
 
-fn drop_capabilities(program: DaemonKind) -> rustix::io::Result<()> {
+fn drop_capabilities(daemon: DaemonKind) -> rustix::io::Result<()> {
     let had = capabilities(None)?;
-    let keep = match program {
+    let keep = match daemon {
         DaemonKind::Manager | DaemonKind::Worker => CapabilitySet::empty(),
         DaemonKind::Proxy => had.permitted & CapabilitySet::NET_BIND_SERVICE,
     };
@@ -166,7 +166,7 @@ const SIGNALS_AND_TIME: &str =
 const SOCKETS: &str = "accept accept4 bind connect epoll_create1 epoll_ctl epoll_pwait epoll_pwait2 epoll_wait eventfd2
     getpeername getsockname getsockopt listen pipe2 poll ppoll pselect6 recvfrom recvmmsg recvmsg select sendfile
     sendmmsg sendmsg sendto setsockopt shutdown splice";
-/// Randomness.
+/// System calls for random bytes.
 const RANDOM: &str = "getrandom";
 
 /// CLONE_NEW* flags (clone(2)).
@@ -220,7 +220,7 @@ fn filter() -> Result<ScmpFilterContext, SeccompError> {
     Ok(filter)
 }
 
-/// The kernel reads 32 bits of these arguments.
+/// The kernel reads only the low 32 bits of these system call arguments.
 const LOW_32_BITS: u64 = 0xffff_ffff;
 const ENOSYS: i32 = rustix::io::Errno::NOSYS.raw_os_error();
 const EPERM: i32 = rustix::io::Errno::PERM.raw_os_error();
@@ -248,8 +248,8 @@ mod tests {
 
     /// Runs an ignored test of this file in a child process, because confinement is irreversible.
     fn in_child(test: &str) {
-        let program = std::env::current_exe().expect("the path of this binary");
-        let done = Command::new(program)
+        let binary = std::env::current_exe().expect("the path of this binary");
+        let done = Command::new(binary)
             .args([
                 "--ignored",
                 "--exact",
@@ -302,7 +302,7 @@ mod tests {
     #[test]
     fn filter_denies_unneeded_syscalls() {
         const ALLOW: u32 = 0x7fff_0000;
-        let program = program();
+        let program = bpf_program();
         let deny = |errno: i32| 0x0005_0000 | u32::try_from(errno).expect("positive");
         for name in "ptrace bpf keyctl add_key request_key setns unshare mount umount2 pivot_root chroot kexec_load
             kexec_file_load init_module finit_module delete_module execve execveat fork vfork kill tkill pidfd_open
@@ -351,7 +351,7 @@ mod tests {
     type Instruction = (u16, u8, u8, u32);
 
     /// Returns the compiled filter (`struct sock_filter`).
-    fn program() -> Vec<Instruction> {
+    fn bpf_program() -> Vec<Instruction> {
         use std::io::{Read as _, Seek as _};
         let mut file = tempfile::tempfile().expect("a file");
         filter().expect("a filter").export_bpf(&file).expect("written");

@@ -268,7 +268,7 @@ mod tests {
     }
 
     #[test]
-    fn full_region_grows_another() {
+    fn new_region_is_mapped_when_one_is_full() {
         let many: Vec<_> = (0..3 * SLOTS).map(|n| LockedMemory::new([n; 4])).collect();
         assert!(many.iter().enumerate().all(|(n, value)| **value == [n; 4]));
         assert!(regions().0.len() >= 3);
@@ -304,7 +304,7 @@ mod tests {
         });
         assert_eq!(*filled.expect("infallible"), [9, 9]);
         assert_eq!(
-            LockedMemory::<[u8; 2]>::try_fill(|_| Err("no")).expect_err("refused"),
+            LockedMemory::<[u8; 2]>::try_fill(|_| Err("no")).expect_err("must fail"),
             "no"
         );
         assert_eq!(format!("{:?}", LockedMemory::new(42)), "LockedMemory(…)");

@@ -1,7 +1,7 @@
 //! Network primitives: TCP connections, listeners and local socket streams.
 //!
 //! They normally use the operating system. With the `simulated` feature, a simulation can replace them for
-//! its own thread ([`crate::simulated`]). No production binary enables that feature.
+//! its own thread (see the `simulated` module). No production binary enables that feature.
 
 mod connection;
 pub mod dial;
@@ -128,9 +128,10 @@ impl TrackedStream {
     fn open(&mut self, cx: &Context<'_>) -> io::Result<Pin<&mut Stream>> {
         // Register the waker first, so that a concurrent close is not missed.
         self.handle.task.register(cx.waker());
-        match self.handle.is_closed() {
-            true => Err(io::ErrorKind::ConnectionAborted.into()),
-            false => Ok(Pin::new(&mut self.stream)),
+        if self.handle.is_closed() {
+            Err(io::ErrorKind::ConnectionAborted.into())
+        } else {
+            Ok(Pin::new(&mut self.stream))
         }
     }
 }

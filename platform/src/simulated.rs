@@ -26,7 +26,7 @@ pub trait World {
     fn listen_local(&self, path: &Path) -> io::Result<mpsc::Receiver<Box<dyn Io>>>;
     /// Connects to a local socket.
     fn connect_local(&self, path: &Path) -> io::Result<Box<dyn Io>>;
-    /// Milliseconds since 1970.
+    /// Returns the simulated time, in milliseconds since 1970.
     fn wall_millis(&self) -> u64;
     /// Fills `buffer` with random bytes, which need not be cryptographically secure.
     fn fill(&self, buffer: &mut [u8]);

@@ -1,7 +1,7 @@
 //! A daemon's local Unix socket, accessible only to root and the daemon's own user.
 //!
 //! Access is checked twice: by the file mode and by the peer credentials from the kernel. The client in turn
-//! checks the server's peer credentials ([`dial`]). The socket's name identifies the daemon, and before the
+//! checks the server's peer credentials. The socket's name identifies the daemon, and before the
 //! first request both sides exchange a greeting: the server sends what it is, the client what it expects.
 
 mod dial;
@@ -30,7 +30,7 @@ use crate::net::{Connection, Stream};
 const GREETING_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum number of connections whose greeting is pending. Further ones wait in the kernel's queue.
 const MAX_PENDING_GREETINGS: usize = 64;
-/// Connections that wait to be accepted.
+/// Maximum number of connections that wait to be accepted.
 const BACKLOG: i32 = 128;
 /// The daemons that have a local socket.
 const DAEMONS: [DaemonKind; 2] = [DaemonKind::Manager, DaemonKind::Worker];
@@ -38,14 +38,14 @@ const DAEMONS: [DaemonKind; 2] = [DaemonKind::Manager, DaemonKind::Worker];
 /// Returns the daemon that a socket belongs to. The file name must end with `manager.sock` or `worker.sock`.
 fn daemon_for_socket(path: &Path) -> Option<DaemonKind> {
     let name = path.file_name()?.to_str()?;
-    let is_named = |program: &DaemonKind| name.ends_with(&format!("{program}.sock"));
+    let is_named = |daemon_kind: &DaemonKind| name.ends_with(&format!("{daemon_kind}.sock"));
     DAEMONS.into_iter().find(is_named)
 }
 
 /// The process at the other end of a Unix socket.
 #[derive(Debug, Clone, Copy)]
 pub struct LocalPeer {
-    /// Its user, as reported by the kernel.
+    /// The process's user id, as reported by the kernel.
     pub uid: u32,
 }
 
@@ -87,10 +87,10 @@ pub fn listen(path: &Path, own: DaemonKind) -> io::Result<BoxStream<'static, io:
         Ok(_) | Err(_) => {} // stale or missing; binding reports any other problem
     }
     // Bind under a temporary name and rename, so that the final path never has a wider mode.
-    let fresh = path.with_extension("new");
-    crate::fs::remove_if_exists(&fresh)?;
-    let listener = bind(&fresh)?;
-    fs::rename(&fresh, path)?;
+    let temp_path = path.with_extension("new");
+    crate::fs::remove_if_exists(&temp_path)?;
+    let listener = bind(&temp_path)?;
+    fs::rename(&temp_path, path)?;
     let socket = Socket {
         listener,
         path: path.to_owned(),
@@ -118,19 +118,19 @@ fn bind(path: &Path) -> io::Result<UnixListener> {
 }
 
 /// Returns the greeting that identifies a daemon before the first request.
-fn greeting(program: DaemonKind) -> &'static [u8; 16] {
-    match program {
+fn greeting(daemon_kind: DaemonKind) -> &'static [u8; 16] {
+    match daemon_kind {
         DaemonKind::Manager => b"bulkhead-manager",
         DaemonKind::Worker => b"bulkhead-worker\n",
         DaemonKind::Proxy => b"bulkhead-proxy\n\n", // it has no local socket
     }
 }
 
-/// Sends the greeting for `program` and returns the peer's greeting.
-async fn greet(stream: &mut UnixStream, program: DaemonKind) -> io::Result<[u8; 16]> {
+/// Sends the greeting for `daemon_kind` and returns the peer's greeting.
+async fn greet(stream: &mut UnixStream, daemon_kind: DaemonKind) -> io::Result<[u8; 16]> {
     let mut peer_greeting = [0; 16];
     let both = async {
-        stream.write_all(greeting(program)).await?;
+        stream.write_all(greeting(daemon_kind)).await?;
         stream.read_exact(&mut peer_greeting).await
     };
     tokio::time::timeout(GREETING_TIMEOUT, both).await??;
@@ -282,7 +282,7 @@ mod tests {
 
     /// Returns the reason why the client did not send a request.
     async fn dial_error(path: &Path) -> String {
-        let status = query_uid(path).await.expect_err("refused");
+        let status = query_uid(path).await.expect_err("must fail");
         DialError::of(&status)
             .unwrap_or_else(|| panic!("{status:?}"))
             .why
@@ -324,8 +324,9 @@ mod tests {
         let path = directory.path().join("manager.sock");
         let theirs = path.clone();
         let listener = std::thread::spawn(move || {
-            let stranger = rustix::thread::Uid::from_raw(77_100);
-            rustix::thread::set_thread_res_uid(stranger, stranger, stranger).expect("root may");
+            let other_user = rustix::thread::Uid::from_raw(77_100);
+            rustix::thread::set_thread_res_uid(other_user, other_user, other_user)
+                .expect("root can change its user id");
             std::os::unix::net::UnixListener::bind(theirs).expect("anybody may")
         });
         let _listener = listener.join().expect("no panic");
@@ -375,9 +376,15 @@ mod tests {
         let directory = tempfile::tempdir().expect("a directory");
         let path = directory.path().join("worker.sock");
         fs::write(&path, "precious").expect("a file");
-        let refused = |own| listen(&path, own).err().map(|error| error.kind());
-        assert_eq!(refused(DaemonKind::Worker), Some(io::ErrorKind::AlreadyExists));
-        assert_eq!(refused(DaemonKind::Manager), Some(io::ErrorKind::InvalidInput));
+        let listen_error = |own| listen(&path, own).err().map(|error| error.kind());
+        assert_eq!(
+            listen_error(DaemonKind::Worker),
+            Some(io::ErrorKind::AlreadyExists)
+        );
+        assert_eq!(
+            listen_error(DaemonKind::Manager),
+            Some(io::ErrorKind::InvalidInput)
+        );
         assert_eq!(fs::read(&path).expect("it is there"), b"precious");
     }
 

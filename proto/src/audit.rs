@@ -248,14 +248,14 @@ mod tests {
                 let mut bytes = bytes.clone();
                 bytes[bit / 8] ^= 1 << (bit % 8);
                 // A record that does not decode is detected before hashing.
-                let Ok(damaged) = AuditRecord::decode(bytes.as_slice()) else {
+                let Ok(corrupted) = AuditRecord::decode(bytes.as_slice()) else {
                     continue;
                 };
-                if damaged == records[at] {
+                if corrupted == records[at] {
                     continue; // the flip did not change the decoded message
                 }
                 let mut log = records.clone();
-                log[at] = damaged;
+                log[at] = corrupted;
                 assert_ne!(check(&log), Ok(head), "record {at}, bit {bit}");
             }
         }

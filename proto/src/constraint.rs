@@ -70,11 +70,11 @@ impl Relation {
 /// One condition on a node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Constraint {
-    /// Left side.
+    /// The node attribute to test.
     pub attribute: Attribute,
     /// The operator.
     pub relation: Relation,
-    /// Right side.
+    /// The value to compare the attribute with.
     pub value: String,
 }
 
@@ -317,7 +317,7 @@ mod tests {
     }
 
     #[test]
-    fn constraints_compare_by_their_rules() {
+    fn constraint_matches_nodes_by_attribute_and_operator() {
         check("node.labels.zone==eu", SecretExposure::HasSecrets, true);
         check("node.labels.zone==EU", SecretExposure::HasSecrets, false);
         check("node.labels.disk!=ssd", SecretExposure::HasSecrets, true);

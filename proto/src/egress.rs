@@ -147,9 +147,10 @@ impl FromStr for Host {
             };
         }
         let name = parse_hostname(text).ok_or_else(invalid)?;
-        match name == "localhost" || name.ends_with(".localhost") {
-            true => Err(EgressError::Blocked(quoted(text))),
-            false => Ok(Self::Name(name)),
+        if name == "localhost" || name.ends_with(".localhost") {
+            Err(EgressError::Blocked(quoted(text)))
+        } else {
+            Ok(Self::Name(name))
         }
     }
 }

@@ -51,9 +51,10 @@ pub fn is_valid_device_target(path: &str) -> bool {
 
 /// Returns whether `grant` allows the service to use the requested resource.
 pub fn covers(grant: &Grant, spec: &ServiceSpec, requested: HostAccess<'_>) -> bool {
-    let matches_service = match grant.stack.is_empty() {
-        true => grant.service == spec.name,
-        false => grant.stack == spec.stack,
+    let matches_service = if grant.stack.is_empty() {
+        grant.service == spec.name
+    } else {
+        grant.stack == spec.stack
     };
     let matches_resource = match requested {
         HostAccess::Network => grant.host_network,
@@ -77,9 +78,10 @@ pub fn missing<'a>(grants: &[&Grant], spec: &'a ServiceSpec) -> Option<HostAcces
 
 /// Returns the command that grants the service exactly this resource.
 pub fn command(spec: &ServiceSpec, requested: HostAccess<'_>) -> String {
-    let whose = match spec.stack.is_empty() {
-        true => format!("--service {}", spec.name),
-        false => format!("--stack {}", spec.stack),
+    let scope_flag = if spec.stack.is_empty() {
+        format!("--service {}", spec.name)
+    } else {
+        format!("--stack {}", spec.stack)
     };
     let what = match requested {
         HostAccess::Network => "host-network".to_owned(),
@@ -88,7 +90,7 @@ pub fn command(spec: &ServiceSpec, requested: HostAccess<'_>) -> String {
     };
     let is_read = matches!(requested, HostAccess::Path(mount) if mount.read_only);
     let read_only = if is_read { " --read-only" } else { "" };
-    format!("bulkhead grant create {what} {whose}{read_only}")
+    format!("bulkhead grant create {what} {scope_flag}{read_only}")
 }
 
 #[cfg(test)]

@@ -12,9 +12,9 @@ use std::sync::LazyLock;
 
 use crate::wire;
 
-/// Bytes of an object id.
+/// Size of an object id in bytes.
 pub const ID_BYTES: usize = 16;
-/// Characters of an object id as text.
+/// Length of an object id's text form.
 pub const ID_CHARS: usize = 26;
 /// The length of the short ids in tables, and the minimum length of an id prefix for kinds that have names.
 pub const SHORT_ID_CHARS: usize = 12;
@@ -65,12 +65,12 @@ macro_rules! object_ids {
                 Self(bytes)
             }
 
-            /// The id's bytes, as on the wire.
+            /// Returns the id's bytes.
             pub const fn as_bytes(&self) -> &[u8; ID_BYTES] {
                 &self.0
             }
 
-            /// The id as the owned bytes of a wire field.
+            /// Returns the id as a byte vector for a protobuf field.
             pub fn to_wire(self) -> Vec<u8> {
                 self.0.to_vec()
             }
@@ -116,23 +116,23 @@ macro_rules! object_ids {
 }
 
 object_ids! {
-    /// A cluster, for its whole life; the `O=` of every certificate and the trust domain of every SPIFFE id.
+    /// A cluster's permanent id: the `O=` of every certificate and the trust domain of every SPIFFE id.
     ClusterId = "cluster";
-    /// A node: one daemon with one role on one host. The `CN=` of its certificate.
+    /// The id of a node (one daemon with one role on one host), and the `CN=` of its certificate.
     NodeId = "node";
-    /// A service.
+    /// The id of a service.
     ServiceId = "service";
-    /// A task: one attempt to fill one slot of a service.
+    /// The id of a task: one attempt to fill one slot of a service.
     TaskId = "task";
-    /// A secret.
+    /// The id of a secret.
     SecretId = "secret";
-    /// A volume.
+    /// The id of a volume.
     VolumeId = "volume";
-    /// An image known to the cluster's own store.
+    /// The id of an image in the cluster's image store.
     ImageId = "image";
-    /// A join token.
+    /// The id of a join token.
     JoinTokenId = "token";
-    /// One request of a client, the same on each of its retries.
+    /// The id of a client's request, which stays the same across retries.
     RequestId = "request";
 }
 
@@ -161,12 +161,12 @@ impl KeyId {
         Self(bytes)
     }
 
-    /// The id's bytes, as on the wire.
+    /// Returns the id's bytes.
     pub const fn as_bytes(&self) -> &[u8; 32] {
         &self.0
     }
 
-    /// The id as the owned bytes of a wire field.
+    /// Returns the id as a byte vector for a protobuf field.
     pub fn to_wire(self) -> Vec<u8> {
         self.0.to_vec()
     }
@@ -200,7 +200,7 @@ impl TryFrom<&[u8]> for KeyId {
 pub struct Digest([u8; 32]);
 
 impl Digest {
-    /// The digest of these bytes.
+    /// Computes the digest of these bytes.
     pub fn of(content: &[u8]) -> Self {
         Self(Sha256::digest(content).into())
     }
@@ -210,7 +210,7 @@ impl Digest {
         Self(bytes)
     }
 
-    /// The hash itself.
+    /// Returns the raw SHA-256 hash.
     pub const fn as_bytes(&self) -> &[u8; 32] {
         &self.0
     }
@@ -233,7 +233,7 @@ impl fmt::Debug for Digest {
     }
 }
 
-/// A text that is not `sha256:<64 lower-case hex>`.
+/// An error from parsing a digest that is not `sha256:<64 lower-case hex>`.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("'{0}' is not a digest: expected sha256: and 64 lower-case hex characters")]
 pub struct ParseDigestError(String);

@@ -178,7 +178,7 @@ pub const MAX_PEM_BYTES: usize = 64 << 10;
 pub const JOIN_TOKEN_VALIDITY: Duration = Duration::from_secs(3_600);
 /// Maximum validity of a join token.
 pub const JOIN_TOKEN_VALIDITY_MAX: Duration = Duration::from_secs(30 * 86_400);
-/// Time for which an expired join token is kept. Until then a client is told that the token expired;
+/// Time for which an expired join token is kept. Until then a client gets the error that the token expired;
 /// afterward, that it is unknown.
 pub const JOIN_TOKEN_RETENTION: Duration = Duration::from_secs(86_400);
 /// Default number of uses of a join token.
@@ -189,7 +189,7 @@ pub const JOIN_TOKEN_USES_MAX: u32 = 1_000;
 /// the token.
 pub const MAX_PENDING_JOINS: usize = 64;
 
-/// A manager closes its streams this long after it stops being fresh.
+/// Time after which a manager whose replica has become stale closes its streams.
 pub const STREAM_GRACE: Duration = Duration::from_secs(1);
 /// Interval between a worker's heartbeats.
 pub const WORKER_HEARTBEAT_INTERVAL: Duration = Duration::from_millis(500);
@@ -241,9 +241,9 @@ pub const HEALTH_RETRIES: u32 = 3;
 pub const HEALTH_START_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum size of an exec command, including its arguments and environment.
 pub const MAX_EXEC_COMMAND_BYTES: usize = 64 << 10;
-/// A stopped task is started again after this delay.
+/// Delay before a stopped task is restarted.
 pub const RESTART_DELAY: Duration = Duration::from_secs(5);
-/// A task that is asked to stop is killed after this time.
+/// Grace period after which a stopping task is killed.
 pub const STOP_GRACE: Duration = Duration::from_secs(10);
 /// Delay between removing a stopping task from load balancing and signaling it. An application that exits
 /// immediately would otherwise lose the requests that it has not read yet.

@@ -140,7 +140,7 @@ mod tests {
     use prost::Message as _;
 
     #[test]
-    fn every_described_method_has_a_row_under_its_own_path() {
+    fn every_protobuf_method_is_found_by_its_path() {
         let set =
             prost_types::FileDescriptorSet::decode(crate::wire::DESCRIPTORS).expect("compiled at build time");
         let mut described = 0;
@@ -158,7 +158,7 @@ mod tests {
     }
 
     #[test]
-    fn no_worker_reaches_raft_peers_or_control() {
+    fn worker_may_not_call_raft_peer_or_control_methods() {
         for &method in Method::ALL {
             let path = method.path();
             let managers_only = ["/bulkhead.v1.Raft/", "/bulkhead.v1.Peer/"]

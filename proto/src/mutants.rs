@@ -76,7 +76,7 @@ bugs! {
         RepeatsRequest,
         /// A transaction has different effects on different replicas.
         AppliesDifferently,
-        /// An entry is skipped now and then.
+        /// An entry is occasionally skipped.
         SkipsEntry,
         /// A successful write is reported as rejected.
         ReportsSuccessAsRejected,
@@ -153,7 +153,7 @@ bugs! {
         RotationDropsPreviousRoot,
         /// A rotation completes with the old root's key.
         RotationKeepsOldKey,
-        /// Nodes are not told to trust the new root before it signs.
+        /// Nodes are not instructed to trust the new root before it signs.
         RotationSkipsBundleUpdate,
         /// A certificate is issued without the cross-certificate from the old root.
         CertificateWithoutCross,
@@ -185,7 +185,7 @@ bugs! {
         SkipsInboundPolicy,
         /// A Workload API certificate is accepted as the task's own certificate.
         AcceptsWorkloadCertificateAsTask,
-        /// A node is not told when a service's endpoints change.
+        /// A node is not notified when a service's endpoints change.
         KeepsStaleEndpoints,
     }
 }

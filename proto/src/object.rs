@@ -1,4 +1,4 @@
-//! The kinds of objects in the replicated state. The table in [`objects!`] defines each kind: its name for
+//! The kinds of objects in the replicated state. The table in `objects!` defines each kind: its name for
 //! people, how it is listed, its unique name, the objects that it refers to, and the fields that are hidden
 //! from operators. The state, its watchers, the audit log, the managers' lists and the command line all use
 //! that table.
@@ -79,12 +79,12 @@ impl Key {
         Self::parse(kind, &reference.id)
     }
 
-    /// The first key that an object of this kind can have.
+    /// Returns the first key that an object of this kind can have.
     pub const fn first(kind: Kind) -> Self {
         Self { kind, id: [0; 16] }
     }
 
-    /// The last key that an object of this kind can have.
+    /// Returns the last key that an object of this kind can have.
     pub const fn last(kind: Kind) -> Self {
         Self { kind, id: [0xff; 16] }
     }
@@ -108,7 +108,7 @@ fn strong_reference(kind: Kind, id: &[u8]) -> Reference<'_> {
 
 /// A message type that is stored as an object in the replicated state.
 pub trait Stored: Clone + prost::Message + 'static {
-    /// Its kind.
+    /// The type's object kind.
     const KIND: Kind;
     /// The user-facing description of its kind.
     const ABOUT: KindInfo;
@@ -169,7 +169,7 @@ impl<T: Stored> IntoObject for T {
     }
 }
 
-/// For lists of several kinds.
+/// Supports lists that mix several object kinds.
 impl IntoObject for Any {
     fn into_object(self) -> Object {
         Object { object: Some(self) }
@@ -256,7 +256,7 @@ macro_rules! objects {
                 match self { $(Any::$kind(inner) => Any::$kind(Box::new(inner.shown())),)* }
             }
 
-            /// The objects that this one refers to.
+            /// Returns this object's references to other objects.
             pub fn references(&self) -> Vec<Reference<'_>> {
                 let mut references = match self {
                     $(Any::$kind(inner) => {
@@ -411,7 +411,7 @@ impl wire::Node {
 }
 
 impl wire::Task {
-    /// The observed state. A task that has no status yet is pending.
+    /// Returns the task's observed state. A task that has no status yet is pending.
     pub fn state(&self) -> TaskState {
         match self.status.as_ref().map(wire::TaskStatus::state) {
             None | Some(TaskState::Unspecified) => TaskState::Pending,
@@ -432,7 +432,7 @@ impl wire::Task {
 }
 
 impl wire::Service {
-    /// The spec with this version number, if the service still keeps it.
+    /// Returns the spec with this version number, if the service still keeps it.
     pub fn spec(&self, number: u64) -> Option<&wire::ServiceSpec> {
         self.versions
             .iter()

@@ -186,10 +186,10 @@ pub enum PermissionError {
     /// The method is neither an HTTP method nor `*`.
     #[error("'{0}' is not a valid method")]
     Method(String),
-    /// Not a regular expression, or one that takes too much memory.
+    /// The pattern is not a valid regular expression, or needs too much memory.
     #[error("'{0}' is not a valid regular expression for a path: {1}")]
     Resource(String, String),
-    /// It can match no path.
+    /// The pattern cannot match any path.
     #[error("'{0}' is not a valid path: it must begin with '/'")]
     Relative(String),
     /// The pattern contains `/*`, which as a regular expression means any number of `/`.
@@ -232,9 +232,10 @@ pub fn check_method(method: &str) -> Result<(), PermissionError> {
         && method
             .bytes()
             .all(|byte| byte.is_ascii_uppercase() || byte == b'-');
-    match is_method || method == "*" {
-        true => Ok(()),
-        false => Err(PermissionError::Method(method.to_owned())),
+    if is_method || method == "*" {
+        Ok(())
+    } else {
+        Err(PermissionError::Method(method.to_owned()))
     }
 }
 
@@ -311,19 +312,19 @@ fn compile(resource: &str) -> Result<Regex, String> {
 /// A request path that is rejected because servers may interpret it in different ways.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum PathError {
-    /// Not a path.
+    /// The path does not begin with `/`.
     #[error("it does not begin with '/'")]
     Relative,
-    /// `%` without two hexadecimal digits.
+    /// The path has a `%` without two hexadecimal digits.
     #[error("it has a '%' without two hexadecimal digits")]
     Escape,
-    /// An encoded `/` or `%`, a backslash, or a control character.
+    /// The path has an encoded `/` or `%`, a backslash, or a control character.
     #[error("it has an encoded '/' or '%', a backslash or a control character")]
     Ambiguous,
-    /// `.` or `..`.
+    /// The path has a `.` or `..` segment.
     #[error("it has a '.' or '..' segment")]
     Dots,
-    /// Two `/` in a row.
+    /// The path has two consecutive `/`.
     #[error("it has two '/' in a row")]
     Empty,
 }
@@ -495,7 +496,7 @@ mod tests {
             ("old", "tcp/80", Access::Any),
             ("backup", "tcp/5432", Access::Any),
             ("backup", "udp/5432", Access::Denied),
-            ("stranger", "tcp/80", Access::Denied),
+            ("unknown", "tcp/80", Access::Denied),
             (EXTERNAL_CLIENT, "tcp/80", Access::Requests),
         ] {
             assert_eq!(
@@ -506,7 +507,7 @@ mod tests {
         }
         let watched = example_policy(&["old"], true);
         assert_eq!(watched.access("old", "tcp/80"), Access::Audited);
-        assert_eq!(watched.access("stranger", "tcp/80"), Access::Denied);
+        assert_eq!(watched.access("unknown", "tcp/80"), Access::Denied);
         assert_eq!(
             InboundPolicy::default().external_access("tcp/80"),
             Access::Any,

@@ -101,9 +101,10 @@ pub fn validate_name(text: &str) -> Result<(), NameError> {
         && text.starts_with(|c: char| c.is_ascii_lowercase())
         && !text.ends_with('-')
         && text.chars().all(inner);
-    match good {
-        true => Ok(()),
-        false => Err(NameError::Characters(quoted(text))),
+    if good {
+        Ok(())
+    } else {
+        Err(NameError::Characters(quoted(text)))
     }
 }
 
@@ -121,9 +122,10 @@ pub fn validate_member_name(text: &str) -> Result<(), NameError> {
         && validate_name(stack).is_ok()
         && own.starts_with(|c: char| c.is_ascii_alphanumeric())
         && own.chars().all(inner);
-    match good {
-        true => Ok(()),
-        false => Err(NameError::Characters(quoted(text))),
+    if good {
+        Ok(())
+    } else {
+        Err(NameError::Characters(quoted(text)))
     }
 }
 
@@ -148,9 +150,10 @@ pub fn validate_new_file_name(text: &str) -> Result<(), NameError> {
 /// [`NameError`].
 pub fn validate_new_name(text: &str) -> Result<(), NameError> {
     validate_name(text)?;
-    match is_id(text) {
-        true => Err(NameError::Id(quoted(text))),
-        false => Ok(()),
+    if is_id(text) {
+        Err(NameError::Id(quoted(text)))
+    } else {
+        Ok(())
     }
 }
 

@@ -41,9 +41,10 @@ fn escape_with(text: &str, write_out: impl Fn(&mut String, char)) -> String {
     let mut before = None;
     let mut rest = text.chars().peekable();
     while let Some(c) = rest.next() {
-        match c == '\t' || !is_hidden(c) || is_meaningful_in_context(before, c, rest.peek().copied()) {
-            true => shown.push(c),
-            false => write_out(&mut shown, c),
+        if c == '\t' || !is_hidden(c) || is_meaningful_in_context(before, c, rest.peek().copied()) {
+            shown.push(c);
+        } else {
+            write_out(&mut shown, c);
         }
         before = Some(c);
     }
@@ -137,7 +138,7 @@ mod tests {
     }
 
     #[test]
-    fn every_language_stays_readable() {
+    fn non_latin_text_is_not_escaped() {
         for text in [
             "plain text, 100 % of it: \\n 'quoted' \"twice\"",
             "Ünïcode – naïve, Zürich, cafe\u{301}",

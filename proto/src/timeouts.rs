@@ -10,7 +10,7 @@ pub const ELECTION_TIMEOUTS: RangeInclusive<Duration> = Timeouts::SHORTEST.elect
 /// The allowed values of [`Timeouts::node`].
 pub const NODE_TIMEOUTS: RangeInclusive<Duration> = Timeouts::SHORTEST.node..=Duration::from_secs(600);
 
-/// The two timeouts after which a cluster treats silence as a failure.
+/// The two timeouts after which a cluster treats missing heartbeats as a failure.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Timeouts {
     /// The longest time that a follower waits for a heartbeat of the leader before it starts an election.
@@ -68,7 +68,7 @@ impl Timeouts {
         election.saturating_mul(10).checked_div(9).expect("9 is not zero")
     }
 
-    /// Returns the silence after which either end closes a worker's session. The rest of the node timeout lets the worker
+    /// Returns the idle time after which either end closes a worker's session. The rest of the node timeout lets the worker
     /// connect to another manager.
     pub fn session(node: Duration) -> Duration {
         node * 3 / 5

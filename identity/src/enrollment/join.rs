@@ -51,15 +51,15 @@ const MAX_QUOTED_CHARS: usize = 512;
 pub struct JoinOptions {
     /// The join token.
     pub join_token: JoinToken,
-    /// Managers, `host:port`, tried in turn. If the list is empty, the addresses in the token are used.
+    /// Manager addresses (`host:port`) to try in turn. If empty, the token's addresses are used.
     pub addresses: Vec<String>,
     /// The role of this process. It cannot use a certificate for another role.
     pub role: Role,
     /// The node's self-reported description.
     pub description: NodeDescription,
-    /// Managers: the listen address, `IP:PORT`. It is not sent to the cluster.
+    /// For a manager, the listen address, `IP:PORT`. It is not sent to the cluster.
     pub listen: String,
-    /// Managers: the advertised address, `host:port`. Empty for other roles.
+    /// For a manager, the advertised address, `host:port`. Empty for other roles.
     pub advertise: String,
     /// The preferred name. If it is empty, the cluster chooses one.
     pub name: String,
@@ -72,17 +72,17 @@ pub struct JoinOptions {
 pub struct Enrolled {
     /// Key, certificate and roots.
     pub credentials: Credentials,
-    /// The name that the cluster gave.
+    /// The node name that the cluster assigned.
     pub name: String,
-    /// Managers: the Raft member id.
+    /// For a manager, the Raft member id.
     pub member: Option<MemberId>,
     /// The cluster epoch.
     pub epoch: u64,
     /// The commit index of the node's record.
     pub index: u64,
-    /// The managers.
+    /// The cluster's managers.
     pub managers: Vec<ManagerAddress>,
-    /// Managers, if autolock is on: the key to encrypt the key file with.
+    /// For a manager with autolock, the key to encrypt the key file with.
     pub lock: Option<UnlockKey>,
     /// The cluster's election timeout.
     pub election_timeout: Duration,

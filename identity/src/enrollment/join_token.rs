@@ -258,7 +258,7 @@ mod tests {
     }
 
     #[test]
-    fn another_secret_does_not_match() {
+    fn secret_does_not_match_hash_of_other_secret() {
         let hash = join_token().secret().hash();
         for (at, bit) in [(0, 1), (JOIN_TOKEN_SECRET_BYTES - 1, 0x80)] {
             let mut near = [0xC3; JOIN_TOKEN_SECRET_BYTES];

@@ -154,8 +154,8 @@ fn directory_writable_by_others_is_rejected() {
     if rustix::process::geteuid().is_root() {
         fs::set_permissions(&directory, fs::Permissions::from_mode(0o700)).expect("chmod");
         std::os::unix::fs::chown(&directory, Some(77_300), None).expect("root may");
-        let refused = ensure_private_dir(&directory).expect_err("another's").to_string();
-        assert!(refused.contains("user 77300"), "{refused}");
+        let message = ensure_private_dir(&directory).expect_err("another's").to_string();
+        assert!(message.contains("user 77300"), "{message}");
     }
 }
 
@@ -192,9 +192,9 @@ fn truncation_and_corruption_are_detected() {
         assert!(decode(&bytes[..length]).is_err(), "cut at {length}");
     }
     for at in 0..bytes.len() {
-        let mut damaged = bytes.clone();
-        damaged[at] ^= 0x20;
-        assert!(decode(&damaged).is_err(), "flipped at {at}");
+        let mut corrupted = bytes.clone();
+        corrupted[at] ^= 0x20;
+        assert!(decode(&corrupted).is_err(), "flipped at {at}");
     }
     assert!(decode(&vec![0; MAX_FILE_BYTES + 1]).is_err());
 }

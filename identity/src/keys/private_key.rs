@@ -164,7 +164,7 @@ impl Signer for Key {
     }
 }
 
-/// Bytes of an uncompressed P-256 point (SEC 1 §2.3.3).
+/// Size of an uncompressed P-256 point (SEC 1 §2.3.3).
 const POINT_BYTES: usize = 65;
 
 /// SubjectPublicKeyInfo of a P-256 key up to its point (RFC 5480 §2): id-ecPublicKey, prime256v1.
@@ -218,7 +218,7 @@ mod tests {
             ed25519.serialized_der(),
             &[0; 4096],
         ] {
-            assert_eq!(Key::from_pkcs8(bytes).expect_err("refused"), KeyError::Pkcs8);
+            assert_eq!(Key::from_pkcs8(bytes).expect_err("must fail"), KeyError::Pkcs8);
         }
     }
 

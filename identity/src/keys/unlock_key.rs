@@ -18,7 +18,7 @@ use crate::keys::key_text;
 use bulkhead_platform::environment::{Entropy, EntropyError, random};
 use bulkhead_platform::locked_memory::LockedMemory;
 
-/// Bytes of the key itself.
+/// Size of the raw key in bytes.
 pub const UNLOCK_KEY_BYTES: usize = 32;
 const NONCE_BYTES: usize = 24;
 const PREFIX: &str = "BULKHEAD";
@@ -212,9 +212,9 @@ mod tests {
         let other = UnlockKey::from_bytes(1, &[8; UNLOCK_KEY_BYTES]).expect("its length");
         assert_eq!(other.open(b"here", &sealed), Err(DecryptError));
         for bit in 0..sealed.len() * 8 {
-            let mut damaged = sealed.clone();
-            damaged[bit / 8] ^= 1 << (bit % 8);
-            assert_eq!(key(1).open(b"here", &damaged), Err(DecryptError), "bit {bit}");
+            let mut corrupted = sealed.clone();
+            corrupted[bit / 8] ^= 1 << (bit % 8);
+            assert_eq!(key(1).open(b"here", &corrupted), Err(DecryptError), "bit {bit}");
         }
         for bytes in 0..sealed.len() {
             assert_eq!(

@@ -1,8 +1,8 @@
 //! Tracks which managers a worker or standby currently trusts.
 //!
 //! While the node has a session, its manager sends it the list. After losing contact, the node queries a
-//! majority of the managers that it knew ([`crate::peers::manager_discovery`]), because one of them may have been removed in the
-//! meantime.
+//! majority of the managers that it knew ([`crate::peers::manager_discovery`]), because one of them may
+//! have been removed in the meantime.
 
 use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;

@@ -59,7 +59,7 @@ pub struct DiscoveryResponses {
 pub struct ManagerList {
     /// The responding manager.
     pub responder: NodeId,
-    /// The managers that it lists.
+    /// The managers listed in the response.
     pub managers: Vec<ManagerAddress>,
     /// Whether the manager is in contact with a quorum. Otherwise the list is its last known state.
     pub fresh: bool,
@@ -105,14 +105,15 @@ pub fn select_trusted(
     let fresh: Vec<&ManagerList> = answers.iter().filter(|answer| answer.fresh).collect();
     // A stale manager may have missed a removal. Stale responses are used only if too few are fresh, as after
     // a power outage.
-    let usable = match fresh.len() >= needed.max(1) {
-        true => fresh,
-        false => answers.iter().collect(),
+    let usable = if fresh.len() >= needed.max(1) {
+        fresh
+    } else {
+        answers.iter().collect()
     };
     if usable.len() < needed {
         let answered = usable.len();
         return Err(match &responses.denial {
-            Some(refusal) => DiscoveryError::Denied(refusal.clone()),
+            Some(reason) => DiscoveryError::Denied(reason.clone()),
             None => DiscoveryError::TooFewResponses { answered, needed },
         });
     }
@@ -128,9 +129,10 @@ pub fn select_trusted(
             trusted.extend(count.trusted_entry(manager));
         }
     }
-    match needed > 0 && !trusted.iter().any(|manager| manager.node_id != own.as_bytes()) {
-        true => Err(DiscoveryError::Disputed),
-        false => Ok(trusted),
+    if needed > 0 && !trusted.iter().any(|manager| manager.node_id != own.as_bytes()) {
+        Err(DiscoveryError::Disputed)
+    } else {
+        Ok(trusted)
     }
 }
 
@@ -171,11 +173,12 @@ impl Tally<'_> {
         let is_other = |answer: &&&ManagerList| answer.responder.as_bytes() != manager.node_id.as_slice();
         let others = self.responses.iter().filter(is_other);
         let all = others.clone().count();
-        let yes = others.filter(|answer| lists(&answer.managers)).count();
-        let (no, needed) = (all - yes, self.needed.max(1));
-        match lists(self.known) {
-            true => no < needed || no <= yes,
-            false => yes >= needed && yes > no,
+        let votes_for = others.filter(|answer| lists(&answer.managers)).count();
+        let (votes_against, needed) = (all - votes_for, self.needed.max(1));
+        if lists(self.known) {
+            votes_against < needed || votes_against <= votes_for
+        } else {
+            votes_for >= needed && votes_for > votes_against
         }
     }
 }

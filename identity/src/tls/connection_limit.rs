@@ -161,10 +161,14 @@ fn select_victim(connections: &[(Owner, Duration)]) -> Option<usize> {
     for (owner, _) in connections {
         *held.entry(*owner).or_default() += 1;
     }
-    let order = |(_, (owner, last_active)): &(usize, &(Owner, Duration))| {
+    let eviction_rank = |(_, (owner, last_active)): &(usize, &(Owner, Duration))| {
         (held.get(owner).copied(), Reverse(*last_active))
     };
-    connections.iter().enumerate().max_by_key(order).map(|(at, _)| at)
+    connections
+        .iter()
+        .enumerate()
+        .max_by_key(eviction_rank)
+        .map(|(at, _)| at)
 }
 
 /// Tracks and limits all connections of one listener.
@@ -264,10 +268,10 @@ mod tests {
         let check = |guests: &[(u8, u64)], goes: Option<usize>| {
             let guests: Vec<_> = guests
                 .iter()
-                .map(|(last, heard)| {
+                .map(|(last, last_active_secs)| {
                     (
                         Owner::from_address(address(*last)),
-                        SECOND * u32::try_from(*heard).expect("small"),
+                        SECOND * u32::try_from(*last_active_secs).expect("small"),
                     )
                 })
                 .collect();
@@ -292,12 +296,12 @@ mod tests {
         for descriptors in [0, 64, 256, 300, 1_024, 4_096, 1 << 20, usize::MAX] {
             let ConnectionLimits {
                 handshakes,
-                unauthenticated: strangers,
+                unauthenticated,
                 nodes,
             } = ConnectionLimits::of(descriptors);
-            assert!(handshakes > 0 && strangers > 0, "{descriptors}");
-            assert!(nodes >= handshakes + strangers, "{descriptors}");
-            let all = handshakes + strangers + nodes;
+            assert!(handshakes > 0 && unauthenticated > 0, "{descriptors}");
+            assert!(nodes >= handshakes + unauthenticated, "{descriptors}");
+            let all = handshakes + unauthenticated + nodes;
             assert!(
                 all <= descriptors.saturating_sub(RESERVED_DESCRIPTORS).max(8),
                 "{descriptors}"

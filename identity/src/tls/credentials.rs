@@ -15,7 +15,7 @@ use crate::{Bundle, Certificate, Key, KeyError, Subject, tls};
 pub struct Credentials {
     /// The private key.
     pub key: Key,
-    /// Its certificate.
+    /// The certificate for the private key.
     pub certificate: Certificate,
     /// The cross-certificates that link it to older roots, in DER. For a manager, its key rollover notes
     /// follow ([`Credentials::with_rollover_from`]).
@@ -38,25 +38,25 @@ impl Credentials {
             .chain(self.chain.iter().filter(is_presented).map(Vec::as_slice))
     }
 
-    /// Adds a note, signed with the key of `former`, that names this key as its successor, for peers that
+    /// Adds a note, signed with the key of `previous`, that names this key as its successor, for peers that
     /// pinned the old key. Only managers need notes, because no other node accepts connections.
     ///
     /// # Errors
     /// Fails if signing fails.
-    pub fn with_rollover_from(mut self, former: &Credentials) -> Result<Self, KeyError> {
+    pub fn with_rollover_from(mut self, previous: &Credentials) -> Result<Self, KeyError> {
         if !self.certificate.subject().role.serves_api() {
             return Ok(self);
         }
-        let notes = former.chain.iter().filter(|der| is_note(der));
+        let notes = previous.chain.iter().filter(|der| is_note(der));
         let mut notes: Vec<Vec<u8>> = notes.cloned().collect();
-        notes.push(sign_note(&former.key, self.key.key_id())?);
+        notes.push(sign_note(&previous.key, self.key.key_id())?);
         notes.drain(..notes.len().saturating_sub(MAX_ROLLOVER_NOTES));
         self.chain.retain(|der| !is_note(der));
         self.chain.extend(notes);
         Ok(self)
     }
 
-    /// The same key and certificate with other roots.
+    /// Returns the same key and certificate with another trust bundle.
     pub fn with_bundle(&self, bundle: Bundle) -> Self {
         Self {
             bundle,

@@ -19,13 +19,13 @@ pub struct IngressCertificate {
 /// An error from parsing a secret as an ingress certificate.
 #[derive(Debug, Clone, PartialEq, thiserror::Error)]
 pub enum IngressCertificateError {
-    /// It has no certificate in PEM (RFC 7468).
+    /// The secret has no certificate in PEM (RFC 7468).
     #[error(
         "it has no certificate in PEM format; concatenate the certificate, its intermediates and its \
          private key"
     )]
     NoCertificate,
-    /// It has no key in PEM, or an encrypted one.
+    /// The secret has no unencrypted private key in PEM.
     #[error("it has no private key in unencrypted PEM format; append the key to the certificate")]
     NoKey,
     /// The key does not match the certificate, or its type is not supported.

@@ -37,7 +37,8 @@ const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(20);
 /// Returns the stream of incoming connections, for `serve_with_incoming_shutdown`.
 ///
 /// Handshakes run concurrently, each for at most [`HANDSHAKE_TIMEOUT`]. `listed` returns whether a verified
-/// certificate's key is registered in the cluster. Such clients have reserved capacity (see [`super::connection_limit`]).
+/// certificate's key is registered in the cluster. Such clients have reserved capacity (see the
+/// `connection_limit` module).
 /// The stream yields no errors and never ends.
 pub fn incoming(
     listener: impl Into<Listener>,
@@ -89,7 +90,7 @@ struct Acceptor {
 }
 
 impl Acceptor {
-    /// The next connection whose handshake succeeded.
+    /// Returns the next connection whose handshake succeeded.
     async fn next(&mut self) -> TlsConnection {
         loop {
             tokio::select! {

@@ -233,8 +233,8 @@ async fn client_rejects_unexpected_server() {
         ("a certificate not yet valid", &ours, future(&ours), manager(1)),
     ] {
         let server = serve(authority, credentials).await;
-        let refused = get_root(channel(&client, &server.address, expect).expect("an address")).await;
-        assert_eq!(refused.expect_err(why).code(), tonic::Code::Unavailable, "{why}");
+        let rejected = get_root(channel(&client, &server.address, expect).expect("an address")).await;
+        assert_eq!(rejected.expect_err(why).code(), tonic::Code::Unavailable, "{why}");
         assert!(server.recorder.peers.lock().expect("peers").is_empty(), "{why}");
     }
 }
@@ -263,8 +263,8 @@ async fn server_rejects_invalid_client_certificates() {
         ("expired", forged(&ours, -HOUR_MS, -60_000)),
         ("not yet valid", forged(&ours, 60_000, HOUR_MS)),
     ] {
-        let refused = get_root(channel(&client, &server.address, manager(1)).expect("an address")).await;
-        assert!(refused.is_err(), "{why}");
+        let rejected = get_root(channel(&client, &server.address, manager(1)).expect("an address")).await;
+        assert!(rejected.is_err(), "{why}");
     }
     assert!(server.recorder.peers.lock().expect("peers").is_empty());
 }
@@ -324,8 +324,8 @@ async fn join_token_selects_trusted_root() {
         (vec![ours.root_der().to_vec()], CLUSTER, 12_345)
     );
 
-    let refused = fetch(join_token(&other)).await.expect_err("another root");
-    assert!(matches!(refused, DialError::WrongRoot { .. }), "{refused}");
+    let rejected = fetch(join_token(&other)).await.expect_err("another root");
+    assert!(matches!(rejected, DialError::WrongRoot { .. }), "{rejected}");
     assert!(server.recorder.secrets.lock().expect("secrets").is_empty());
 }
 
@@ -564,25 +564,30 @@ async fn all_rotation_stages_connect_until_old_root_is_retired() {
             let anonymous = bundle_channel(&credentials.bundle, &server.address, ExpectedServer::AnyManager)
                 .expect("an address");
             let client = Identity::new(credentials).expect("credentials");
-            let met = get_root(channel(&client, &server.address, manager(1)).expect("an address")).await;
+            let connected =
+                get_root(channel(&client, &server.address, manager(1)).expect("an address")).await;
             let ordinarily =
                 get_root(channel(&client, &server.address, ExpectedServer::AnyManager).expect("an address"))
                     .await;
             assert_eq!(
-                met.is_ok(),
+                connected.is_ok(),
                 ordinarily.is_ok(),
                 "{calling:?} calls any, {serving:?}"
             );
             let is_old = |stand| matches!(stand, Away | TrustsBoth);
-            let (refuses, refused) = (
+            let (client_rejects, server_rejects) = (
                 calling == After && is_old(serving),
                 serving == After && is_old(calling),
             );
-            assert_eq!(met.is_ok(), !refuses && !refused, "{calling:?} calls {serving:?}");
+            assert_eq!(
+                connected.is_ok(),
+                !client_rejects && !server_rejects,
+                "{calling:?} calls {serving:?}"
+            );
             // A node that was offline can always try to re-enroll.
             assert_eq!(
                 get_root(anonymous).await.is_ok(),
-                !refuses,
+                !client_rejects,
                 "{calling:?} asks {serving:?}"
             );
         }
@@ -610,14 +615,14 @@ async fn only_managers_accept_previous_root() {
     let server = serve(&rotating.new, remembers(Role::Manager, 1)).await;
     for role in Role::ALL {
         let away = Identity::new(stands(Away, role, 2)).expect("credentials");
-        let met = get_root(channel(&away, &server.address, manager(1)).expect("an address")).await;
-        assert_eq!(met.is_ok(), role == Role::Manager, "{role}");
+        let connected = get_root(channel(&away, &server.address, manager(1)).expect("an address")).await;
+        assert_eq!(connected.is_ok(), role == Role::Manager, "{role}");
     }
     let server = serve(&rotating.new, stands(Away, Role::Manager, 1)).await;
-    for (expect, meets) in [(manager(1), true), (ExpectedServer::AnyManager, false)] {
+    for (expect, should_connect) in [(manager(1), true), (ExpectedServer::AnyManager, false)] {
         let back = Identity::new(remembers(Role::Manager, 2)).expect("credentials");
-        let met = get_root(channel(&back, &server.address, expect.clone()).expect("an address")).await;
-        assert_eq!(met.is_ok(), meets, "{expect:?}");
+        let connected = get_root(channel(&back, &server.address, expect.clone()).expect("an address")).await;
+        assert_eq!(connected.is_ok(), should_connect, "{expect:?}");
     }
     // Without the cross-certificate, the old root does not verify the new certificate.
     let bare = Credentials {
@@ -665,7 +670,7 @@ async fn recently_expired_certificates_are_accepted_only_between_managers() {
             bundle: bundle(&authority),
         }
     };
-    let meets = async |serving: Credentials, calling: Credentials, expect| {
+    let try_connect = async |serving: Credentials, calling: Credentials, expect| {
         let server = serve(&authority, serving).await;
         let client = Identity::new(calling).expect("credentials");
         get_root(channel(&client, &server.address, expect).expect("an address"))
@@ -675,17 +680,17 @@ async fn recently_expired_certificates_are_accepted_only_between_managers() {
     let fresh = |role, node| credentials(&authority, role, node);
     for (days, meet) in [(0, true), (29, true), (30, false), (60, false)] {
         let (one, two) = (ended(Role::Manager, 1, days), ended(Role::Manager, 2, days));
-        assert_eq!(meets(one, two, manager(1)).await, meet, "{days} days");
+        assert_eq!(try_connect(one, two, manager(1)).await, meet, "{days} days");
         let one = ended(Role::Manager, 1, days);
         assert_eq!(
-            meets(one, fresh(Role::Manager, 2), manager(1)).await,
+            try_connect(one, fresh(Role::Manager, 2), manager(1)).await,
             meet,
             "{days} days"
         );
     }
     for role in [Role::Worker, Role::Operator] {
         assert!(
-            !meets(
+            !try_connect(
                 ended(Role::Manager, 1, 0),
                 fresh(role, 2),
                 ExpectedServer::AnyManager
@@ -693,7 +698,7 @@ async fn recently_expired_certificates_are_accepted_only_between_managers() {
             .await
         );
         assert!(
-            !meets(
+            !try_connect(
                 fresh(Role::Manager, 1),
                 ended(role, 2, 0),
                 ExpectedServer::AnyManager

@@ -17,7 +17,7 @@ use crate::x509::template::{CertificateKind, CertificateTemplate, TemplateMismat
 use crate::{Key, Subject};
 use bulkhead_platform::environment::{SystemEntropy, millis, random};
 
-/// A root with its key.
+/// A certificate authority: a root certificate and its private key.
 #[derive(Debug)] // rcgen prints no key
 pub struct Authority {
     root: Root,
@@ -85,7 +85,7 @@ impl Authority {
         Ok(Self { root, issuer })
     }
 
-    /// The root certificate.
+    /// Returns the root certificate.
     pub fn root_der(&self) -> &[u8] {
         self.root.der()
     }
@@ -95,7 +95,7 @@ impl Authority {
         self.issuer.key().pkcs8()
     }
 
-    /// The cluster that it signs for.
+    /// Returns the cluster that this authority signs for.
     pub fn cluster(&self) -> ClusterId {
         self.root.cluster()
     }
@@ -133,9 +133,13 @@ impl Authority {
     /// # Errors
     /// Fails if the template is for another cluster, its times are out of range, or the result does not match
     /// it.
-    pub fn sign(&self, order: &CertificateTemplate) -> Result<Vec<u8>, IssueError> {
-        let params = base_params(order.serial(), order.not_before_ms(), order.not_after_ms())?;
-        let der = match order.kind() {
+    pub fn sign(&self, template: &CertificateTemplate) -> Result<Vec<u8>, IssueError> {
+        let params = base_params(
+            template.serial(),
+            template.not_before_ms(),
+            template.not_after_ms(),
+        )?;
+        let der = match template.kind() {
             CertificateKind::Leaf { subject, key } if subject.cluster == self.cluster() => {
                 sign_leaf(node_params(params, subject)?, key, &self.issuer)?
             }
@@ -146,7 +150,7 @@ impl Authority {
                 return Err(IssueError::Cluster(self.cluster()));
             }
         };
-        order.check(&self.root, &der)?;
+        template.check(&self.root, &der)?;
         Ok(der)
     }
 

@@ -34,7 +34,7 @@ pub struct Root {
     der: CertificateDer<'static>,
     cluster: ClusterId,
     key_id: KeyId,
-    /// DER of its name.
+    /// The root's subject name in DER.
     pub(crate) name: Vec<u8>,
     not_before_ms: i64,
     not_after_ms: i64,
@@ -43,25 +43,25 @@ pub struct Root {
 /// An invalid root certificate.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum RootError {
-    /// It violates the rules that apply to all certificates.
+    /// The certificate violates the rules that apply to all certificates.
     #[error(transparent)]
     Profile(#[from] ProfileError),
-    /// Its subject or issuer has the wrong form.
+    /// The subject or issuer has the wrong form.
     #[error("a root's subject and issuer must both be O=<cluster id>, CN=<name>")]
     Name,
-    /// It is not a CA certificate.
+    /// The certificate is not a CA.
     #[error("a root must be a CA certificate, with critical basic constraints")]
     Authority,
-    /// Its path length allows no intermediates.
+    /// The path length allows no intermediates.
     #[error("a root's path length must be at least 1, but it is 0")]
     PathLength,
     /// A cross-certificate has the wrong path length.
     #[error("a cross-certificate's path length must be {CROSS_PATH_LENGTH}")]
     CrossPathLength,
-    /// Its key usage is not exactly `keyCertSign`.
+    /// The key usage is not exactly `keyCertSign`.
     #[error("a root's key usage must be critical and allow only certificate signing")]
     KeyUsage,
-    /// It is not self-signed.
+    /// The certificate is not self-signed.
     #[error("a root must be self-signed")]
     Signature,
 }
@@ -98,7 +98,7 @@ impl Root {
         self.name == certificate.issuer
     }
 
-    /// The certificate itself.
+    /// Returns the certificate in DER.
     pub fn der(&self) -> &[u8] {
         &self.der
     }
@@ -108,7 +108,7 @@ impl Root {
         self.cluster
     }
 
-    /// The id of its public key.
+    /// Returns the id of the certificate's public key.
     pub fn key_id(&self) -> KeyId {
         self.key_id
     }
@@ -118,18 +118,18 @@ impl Root {
         self.name == other.name
     }
 
-    /// Start of validity, milliseconds since 1970.
+    /// Returns the start of validity, in milliseconds since 1970.
     pub fn not_before_ms(&self) -> i64 {
         self.not_before_ms
     }
 
-    /// End of validity, milliseconds since 1970.
+    /// Returns the end of validity, in milliseconds since 1970.
     pub fn not_after_ms(&self) -> i64 {
         self.not_after_ms
     }
 }
 
-/// Bit 5 of a key usage (RFC 5280 §4.2.1.3), as x509-parser counts.
+/// The `keyCertSign` key usage (RFC 5280 §4.2.1.3), in x509-parser's bit order.
 const KEY_CERT_SIGN: u16 = 1 << 5;
 
 /// Returns the `O=` and `CN=` of a root's subject, which must have no other attributes.
@@ -227,7 +227,7 @@ impl Verifiers {
 /// An invalid trust bundle.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum BundleError {
-    /// None, or too many.
+    /// The bundle has no roots, or too many.
     #[error("a trust bundle must have 1 to {MAX_ROOTS} roots")]
     Count,
     /// One of the roots is invalid.
@@ -287,7 +287,7 @@ impl Bundle {
         self.roots.iter().map(|root| root.der.to_vec()).collect()
     }
 
-    /// The roots.
+    /// Returns the roots.
     pub fn roots(&self) -> &[Root] {
         &self.roots
     }
@@ -297,12 +297,12 @@ impl Bundle {
         self.roots[0].cluster
     }
 
-    /// The ids of the roots' keys.
+    /// Returns the ids of the roots' keys.
     pub fn key_ids(&self) -> Vec<Vec<u8>> {
         self.roots.iter().map(|root| root.key_id.to_wire()).collect()
     }
 
-    /// The root that this certificate names as its issuer, if it is one of these.
+    /// Returns the root that the certificate names as its issuer, if it is in this bundle.
     pub fn issuer_of(&self, certificate: &Certificate) -> Option<&Root> {
         self.roots.iter().find(|root| root.is_issuer_of(certificate))
     }
@@ -392,9 +392,10 @@ impl Bundle {
             .map_or(&self.verifiers, |previous| &previous.verifiers);
         let end = Duration::from_millis(u64::try_from(certificate.not_after_ms()).unwrap_or(0));
         let late = Duration::from_secs(now.as_secs()).saturating_sub(end);
-        match !late.is_zero() && late <= limits::REENROLL_GRACE {
-            true => (verifiers, UnixTime::since_unix_epoch(end)),
-            false => (verifiers, now),
+        if !late.is_zero() && late <= limits::REENROLL_GRACE {
+            (verifiers, UnixTime::since_unix_epoch(end))
+        } else {
+            (verifiers, now)
         }
     }
 
@@ -446,7 +447,7 @@ pub enum VerifyError {
          was removed"
     )]
     UnknownManager(bulkhead_proto::NodeId),
-    /// A chain that is too long.
+    /// The certificate chain is too long.
     #[error("the certificate chain has more than {MAX_INTERMEDIATES} intermediates")]
     Intermediates,
     /// Chain or validity verification failed.

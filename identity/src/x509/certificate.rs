@@ -25,16 +25,16 @@ const SERIAL_BYTES_MAX: usize = 20;
 /// The identity in a certificate.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct Subject {
-    /// `O=` and the SPIFFE trust domain.
+    /// The cluster id, used as `O=` and as the SPIFFE trust domain.
     pub cluster: ClusterId,
-    /// `CN=` and the SPIFFE path.
+    /// The node id, used as `CN=` and in the SPIFFE path.
     pub node: NodeId,
-    /// `OU=`.
+    /// The node's role, used as `OU=`.
     pub role: Role,
 }
 
 impl Subject {
-    /// `spiffe://<cluster id>/node/<node id>`.
+    /// Returns the SPIFFE id, `spiffe://<cluster id>/node/<node id>`.
     pub fn uri(&self) -> String {
         format!("spiffe://{}/node/{}", self.cluster, self.node)
     }
@@ -61,16 +61,16 @@ pub struct Certificate {
 /// A violation of the certificate profile.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum ProfileError {
-    /// Too many bytes.
+    /// The certificate exceeds the size limit.
     #[error("certificate too large (the limit is {MAX_CERTIFICATE_BYTES} bytes)")]
     TooLarge,
     /// Not X.509 version 3 in DER, or followed by trailing data.
     #[error("this is not an X.509 version 3 certificate in DER")]
     Encoding,
-    /// Signed with another algorithm.
+    /// The signature algorithm is not ECDSA with SHA-256.
     #[error("the certificate must be signed with ECDSA and SHA-256")]
     Signature,
-    /// Another kind of key.
+    /// The key is not an ECDSA P-256 key.
     #[error("the certificate's key must be ECDSA on P-256")]
     Key,
     /// The serial number is invalid.
@@ -94,7 +94,7 @@ pub enum ProfileError {
     /// Key usage is not exactly that of the role.
     #[error("the key usages do not match the role")]
     KeyUsage,
-    /// An extension that the profile does not have, or one twice.
+    /// An extension is duplicated or not allowed by the profile.
     #[error("the certificate has an extension that the profile does not allow, or has one twice")]
     Extension,
 }
@@ -120,7 +120,7 @@ impl Certificate {
         })
     }
 
-    /// The certificate itself.
+    /// Returns the certificate in DER.
     pub fn der(&self) -> &[u8] {
         &self.der
     }
@@ -130,22 +130,22 @@ impl Certificate {
         self.subject
     }
 
-    /// The id of its public key.
+    /// Returns the id of the certificate's public key.
     pub fn key_id(&self) -> KeyId {
         self.key_id
     }
 
-    /// Its serial number.
+    /// Returns the certificate's serial number.
     pub fn serial(&self) -> [u8; SERIAL_BYTES] {
         self.serial
     }
 
-    /// Start of validity, milliseconds since 1970.
+    /// Returns the start of validity, in milliseconds since 1970.
     pub fn not_before_ms(&self) -> i64 {
         self.not_before_ms
     }
 
-    /// End of validity, milliseconds since 1970.
+    /// Returns the end of validity, in milliseconds since 1970.
     pub fn not_after_ms(&self) -> i64 {
         self.not_after_ms
     }
@@ -176,7 +176,7 @@ pub(crate) fn parse(der: &[u8]) -> Result<X509Certificate<'_>, ProfileError> {
     Ok(x509)
 }
 
-/// Start and end in milliseconds since 1970.
+/// Returns the start and end of validity, in milliseconds since 1970.
 pub(crate) fn validity(x509: &X509Certificate<'_>) -> Result<(i64, i64), ProfileError> {
     let validity = x509.validity();
     match [validity.not_before, validity.not_after].map(|time| time.timestamp().checked_mul(1000)) {
@@ -217,7 +217,7 @@ fn subject(name: &X509Name<'_>) -> Result<Subject, ProfileError> {
     })
 }
 
-/// Bit 0 of a key usage (RFC 5280 §4.2.1.3), as x509-parser counts.
+/// The `digitalSignature` key usage (RFC 5280 §4.2.1.3), in x509-parser's bit order.
 const DIGITAL_SIGNATURE: u16 = 1;
 
 fn check_extensions(x509: &X509Certificate<'_>, subject: &Subject) -> Result<(), ProfileError> {

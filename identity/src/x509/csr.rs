@@ -29,7 +29,7 @@ impl PublicKey {
         }
     }
 
-    /// The SubjectPublicKeyInfo's DER.
+    /// Returns the SubjectPublicKeyInfo in DER.
     pub fn spki_der(&self) -> &[u8] {
         &self.spki_der
     }
@@ -43,7 +43,7 @@ impl PublicKey {
 /// An invalid CSR.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum CsrError {
-    /// Too many bytes.
+    /// The CSR exceeds the size limit.
     #[error("certificate request too large (the limit is {MAX_CSR_BYTES} bytes)")]
     TooLarge,
     /// Not PKCS#10, or followed by trailing data.
@@ -55,10 +55,10 @@ pub enum CsrError {
     /// The CSR requests extensions or has attributes.
     #[error("a certificate request must not have extensions or attributes")]
     HasExtensions,
-    /// Another kind of key.
+    /// The key is not an uncompressed P-256 key.
     #[error("the key must be ECDSA on P-256, uncompressed")]
     Key,
-    /// Another signature algorithm, or it does not verify.
+    /// The signature is invalid or uses an unsupported algorithm.
     #[error("the certificate request's signature is not a valid ECDSA SHA-256 signature by its key")]
     Signature,
 }
@@ -129,7 +129,7 @@ mod tests {
             (authority, CsrError::HasExtensions),
         ] {
             let csr = params.serialize_request(&key).expect("a request");
-            assert_eq!(public_key(csr.der()).expect_err("refused"), error);
+            assert_eq!(public_key(csr.der()).expect_err("must fail"), error);
         }
     }
 
@@ -138,12 +138,12 @@ mod tests {
         for algorithm in [&rcgen::PKCS_ECDSA_P384_SHA384, &rcgen::PKCS_ED25519] {
             let pair = KeyPair::generate_for(algorithm).expect("a key");
             let csr = empty().serialize_request(&pair).expect("a request");
-            assert_eq!(public_key(csr.der()).expect_err("refused"), CsrError::Key);
+            assert_eq!(public_key(csr.der()).expect_err("must fail"), CsrError::Key);
         }
         let rsa = rsa_request();
         let (_, read) = X509CertificationRequest::from_der(&rsa).expect("PKCS#10");
         read.verify_signature().expect("only the key type is wrong");
-        assert_eq!(public_key(&rsa).expect_err("refused"), CsrError::Key);
+        assert_eq!(public_key(&rsa).expect_err("must fail"), CsrError::Key);
     }
 
     #[test]
@@ -153,7 +153,7 @@ mod tests {
         let mut flipped = csr.clone();
         let middle = csr.len() - 20;
         flipped[middle] ^= 1;
-        assert_eq!(public_key(&flipped).expect_err("refused"), CsrError::Signature);
+        assert_eq!(public_key(&flipped).expect_err("must fail"), CsrError::Signature);
         // Another key with our signature.
         let (own, others) = (public_key(&csr), public_key(&other));
         let (own, others) = (own.expect("our own request"), others.expect("another's request"));
@@ -163,13 +163,13 @@ mod tests {
         let at = at.expect("the request holds its key");
         let mut stolen = csr.clone();
         stolen[at..at + own.spki_der.len()].copy_from_slice(&others.spki_der);
-        assert_eq!(public_key(&stolen).expect_err("refused"), CsrError::Signature);
+        assert_eq!(public_key(&stolen).expect_err("must fail"), CsrError::Signature);
         let mut longer = csr.clone();
         longer.push(0);
-        assert_eq!(public_key(&longer).expect_err("refused"), CsrError::Encoding);
-        assert_eq!(public_key(&[]).expect_err("refused"), CsrError::Encoding);
+        assert_eq!(public_key(&longer).expect_err("must fail"), CsrError::Encoding);
+        assert_eq!(public_key(&[]).expect_err("must fail"), CsrError::Encoding);
         assert_eq!(
-            public_key(&vec![0x30; MAX_CSR_BYTES + 1]).expect_err("refused"),
+            public_key(&vec![0x30; MAX_CSR_BYTES + 1]).expect_err("must fail"),
             CsrError::TooLarge
         );
     }

@@ -7,13 +7,13 @@ use zeroize::Zeroizing;
 /// An invalid PEM file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum PemError {
-    /// No such block.
+    /// The file has no block with the expected label.
     #[error("the file has no '{0}' block")]
     Missing(&'static str),
-    /// There is more than one such block.
+    /// The file has several blocks with the expected label.
     #[error("the file has more than one '{0}' block")]
     Several(&'static str),
-    /// A block that does not decode.
+    /// A block cannot be decoded.
     #[error("the file is not valid PEM: a block does not decode")]
     Encoding,
     /// The private key has an unsupported format.
@@ -60,7 +60,7 @@ pub fn private_key(text: &[u8]) -> Result<Zeroizing<Vec<u8>>, PemError> {
 
 /// Encodes a DER certificate as PEM.
 pub fn encode(certificate: &[u8]) -> String {
-    /// Characters of a line (RFC 7468 §2).
+    /// Number of characters per line (RFC 7468 §2).
     const LINE_CHARS: usize = 64;
     let text = data_encoding::BASE64.encode(certificate);
     let mut pem = format!("-----BEGIN {CERTIFICATE}-----\n");
@@ -124,8 +124,8 @@ mod tests {
         for none in ["", "text", &block(PRIVATE_KEY)] {
             assert_eq!(certificate(none), Err(PemError::Missing(CERTIFICATE)), "{none}");
         }
-        let damaged = block(CERTIFICATE).replace("AQID", "A*ID");
-        assert_eq!(certificate(&damaged), Err(PemError::Encoding));
+        let corrupted = block(CERTIFICATE).replace("AQID", "A*ID");
+        assert_eq!(certificate(&corrupted), Err(PemError::Encoding));
         let key = |text: &str| private_key(text.as_bytes()).map(|der| der.to_vec());
         assert_eq!(key(&block(PRIVATE_KEY)), Ok(vec![1, 2, 3]));
         assert_eq!(

@@ -19,7 +19,7 @@ pub enum CertificateKind {
     Leaf {
         /// The node's identity.
         subject: Subject,
-        /// Its key.
+        /// The node's public key.
         key: PublicKey,
     },
     /// A cross-certificate with the name and key of the next root.
@@ -44,13 +44,13 @@ pub enum TemplateMismatchError {
     /// The cross-certificate does not match its profile.
     #[error("it does not match the profile of a cross-certificate")]
     Cross(#[source] RootError),
-    /// Another key.
+    /// The certificate is for a different key.
     #[error("its key is not the requested one")]
     Key,
-    /// Another cluster.
+    /// The certificate is for a different cluster.
     #[error("it is for cluster {0}, not the requested one")]
     Cluster(ClusterId),
-    /// Another role.
+    /// The certificate has a different role.
     #[error("its role is {got}, but {wanted} was requested")]
     Role {
         /// The requested role.
@@ -58,27 +58,27 @@ pub enum TemplateMismatchError {
         /// The certificate's role.
         got: Role,
     },
-    /// Another node, or another name than that of the next root.
+    /// The subject is not the requested node, or not the name of the next root.
     #[error("its subject is not the requested one")]
     Subject,
-    /// Another serial number: an older certificate, perhaps.
+    /// The serial number differs, for example because the certificate is an older one.
     #[error("its serial number is not the requested one")]
     Serial,
-    /// Other times.
+    /// The validity period differs.
     #[error(
         "it is valid from {not_before} to {not_after} (seconds since 1970), which is not the requested \
          period"
     )]
     Validity {
-        /// Its start.
+        /// The start of the certificate's validity.
         not_before: i64,
-        /// Its end.
+        /// The end of the certificate's validity.
         not_after: i64,
     },
-    /// It names another issuer than the root.
+    /// The certificate's issuer is not the root.
     #[error("its issuer is not the root")]
     Issuer,
-    /// The root's key did not sign it.
+    /// The root's key did not sign the certificate.
     #[error("its signature was not made with the root's key")]
     Signature,
 }
@@ -143,17 +143,17 @@ impl CertificateTemplate {
         &self.kind
     }
 
-    /// The serial number.
+    /// Returns the serial number.
     pub fn serial(&self) -> [u8; SERIAL_BYTES] {
         self.serial
     }
 
-    /// Start of validity, milliseconds since 1970, whole seconds.
+    /// Returns the start of validity, in milliseconds since 1970, whole seconds.
     pub fn not_before_ms(&self) -> i64 {
         self.not_before_ms
     }
 
-    /// End of validity, milliseconds since 1970, whole seconds.
+    /// Returns the end of validity, in milliseconds since 1970, whole seconds.
     pub fn not_after_ms(&self) -> i64 {
         self.not_after_ms
     }
@@ -225,9 +225,10 @@ fn check_subject(wanted: Subject, got: Subject) -> Result<(), TemplateMismatchEr
         let (wanted, got) = (wanted.role, got.role);
         return Err(TemplateMismatchError::Role { wanted, got });
     }
-    match got.node == wanted.node {
-        true => Ok(()),
-        false => Err(TemplateMismatchError::Subject),
+    if got.node == wanted.node {
+        Ok(())
+    } else {
+        Err(TemplateMismatchError::Subject)
     }
 }
 

@@ -70,7 +70,7 @@ pub enum WorkloadError {
          or /ingress/<node>"
     )]
     Uri,
-    /// Not X.509, too long, or without exactly one name, a URI (X509-SVID §2).
+    /// The certificate is malformed or too long, or does not have a URI as its only name (X509-SVID §2).
     #[error("a task's certificate must have exactly one subject alternative name, which must be a URI")]
     Certificate,
     /// No issuer of this cluster signed the certificate, or it has expired.
@@ -165,9 +165,9 @@ pub fn remaining_validity(der: &[u8]) -> Option<Duration> {
 pub struct Svid {
     /// The identity.
     pub workload: Workload,
-    /// DER.
+    /// The certificate in DER.
     pub certificate: Vec<u8>,
-    /// Its key.
+    /// The certificate's private key.
     pub key: Key,
 }
 
@@ -319,7 +319,7 @@ mod authority {
             Ok(Self { cluster, der, issuer })
         }
 
-        /// Its certificate, DER.
+        /// Returns the issuer's certificate in DER.
         pub fn der(&self) -> &[u8] {
             &self.der
         }
@@ -420,10 +420,10 @@ mod tests {
             path: WorkloadPath::Ingress(NodeId::from_bytes([3; 16])),
         };
         assert_eq!(entrance.to_string().parse(), Ok(entrance));
-        let program = text.split("/task/").next().expect("a service");
+        let service_uri = text.split("/task/").next().expect("a service");
         assert_eq!(
-            program.parse::<Workload>().map(|parsed| parsed.to_string()),
-            Ok(program.to_owned())
+            service_uri.parse::<Workload>().map(|parsed| parsed.to_string()),
+            Ok(service_uri.to_owned())
         );
         for bad in [
             text.replace("/task/", "/node/"),
@@ -494,8 +494,12 @@ mod tests {
             None,
             "an expired certificate"
         );
-        let former = svid(&issuer(2), workload("web", 1), now);
-        assert_eq!(handshake(&former, &api, 2, &one).await, None, "another issuer");
+        let from_other_issuer = svid(&issuer(2), workload("web", 1), now);
+        assert_eq!(
+            handshake(&from_other_issuer, &api, 2, &one).await,
+            None,
+            "another issuer"
+        );
     }
 
     #[tokio::test]

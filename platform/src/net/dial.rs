@@ -22,7 +22,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// An error from connecting to a server.
 #[derive(Debug, thiserror::Error)]
 pub enum DialError {
-    /// Not `host:port`.
+    /// The address is not of the form `host:port`.
     #[error("'{0}' is not a valid address")]
     Address(String),
     /// The name does not resolve.

@@ -44,7 +44,7 @@ pub enum SocketError {
     /// The socket does not exist.
     #[error("there is no such socket")]
     Missing,
-    /// Its name is not that of a manager's or worker's socket.
+    /// The file name is not that of a manager's or worker's socket.
     #[error("its name does not identify a manager or worker socket")]
     Unnamed,
     /// The path is not a socket.

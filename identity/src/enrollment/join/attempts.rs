@@ -77,12 +77,12 @@ impl JoinAttempts {
         let (Some(file), Some(attempt)) = (&self.file, last.as_ref()) else {
             return;
         };
-        let kept = PersistedAttempt {
-            order: Some(to_join_request(request)),
+        let stored = PersistedAttempt {
+            join_request: Some(to_join_request(request)),
             key: attempt.key.pkcs8().to_vec(),
             request_id: attempt.request_id.to_wire(),
         };
-        if let Err(error) = key_file::replace(file, &Zeroizing::new(kept.encode_to_vec())) {
+        if let Err(error) = key_file::replace(file, &Zeroizing::new(stored.encode_to_vec())) {
             // The wait continues for as long as this process runs.
             tracing::warn!(file = %file.display(), %error, "cannot save the pending join; a restart would abandon it");
         }
@@ -130,10 +130,15 @@ fn to_join_request(request: &JoinOptions) -> JoinRequest {
 }
 
 /// Returns the digest of all parameters that determine the node's record.
-fn digest_request(role: Role, order: &JoinRequest) -> [u8; 32] {
+fn digest_request(role: Role, join_request: &JoinRequest) -> [u8; 32] {
     let mut digest = Sha256::new();
     let role = role.as_str();
-    for part in [order.join_token.trim(), role, &order.advertise, &order.name] {
+    for part in [
+        join_request.join_token.trim(),
+        role,
+        &join_request.advertise,
+        &join_request.name,
+    ] {
         digest.update((part.len() as u64).to_be_bytes());
         digest.update(part);
     }
@@ -145,7 +150,7 @@ fn digest_request(role: Role, order: &JoinRequest) -> [u8; 32] {
 struct PersistedAttempt {
     #[prost(message, optional, tag = "1")]
     #[zeroize(skip)]
-    order: Option<JoinRequest>,
+    join_request: Option<JoinRequest>,
     #[prost(bytes = "vec", tag = "2")]
     key: Vec<u8>,
     #[prost(bytes = "vec", tag = "3")]
@@ -158,14 +163,14 @@ fn read(file: &Path, role: Role) -> Result<Option<(JoinRequest, Attempt)>, &'sta
         Err(key_file::StoreError::Missing(_)) => return Ok(None),
         Err(_) => return Err("the file cannot be read, or other users can read it"),
     };
-    let mut kept = PersistedAttempt::decode(bytes.as_slice()).map_err(|_| "the file is corrupt")?;
-    let order = kept.order.take().ok_or("it holds no join request")?;
+    let mut stored = PersistedAttempt::decode(bytes.as_slice()).map_err(|_| "the file is corrupt")?;
+    let join_request = stored.join_request.take().ok_or("it holds no join request")?;
     let attempt = Attempt {
-        request_digest: digest_request(role, &order),
-        key: Key::from_pkcs8(&kept.key).map_err(|_| "its private key is not valid")?,
-        request_id: kept.request_id[..]
+        request_digest: digest_request(role, &join_request),
+        key: Key::from_pkcs8(&stored.key).map_err(|_| "its private key is not valid")?,
+        request_id: stored.request_id[..]
             .try_into()
             .map_err(|_| "its request id is malformed")?,
     };
-    Ok(Some((order, attempt)))
+    Ok(Some((join_request, attempt)))
 }

@@ -24,10 +24,10 @@ struct FakeManager {
     issuer: Arc<Authority>,
     role: Role,
     clock_ahead_ms: i64,
-    refusal: Option<(tonic::Code, Code)>,
+    failure: Option<(tonic::Code, Code)>,
     /// Number of "approval pending" responses to send before the certificate.
     waits: Arc<Mutex<u32>>,
-    former: Vec<Vec<u8>>,
+    retired_roots: Vec<Vec<u8>>,
     requests: Arc<Mutex<Vec<EnrollRequest>>>,
 }
 
@@ -37,7 +37,7 @@ impl Service for FakeManager {
         let roots = vec![self.authority.root_der().to_vec()];
         Ok(Response::new(GetRootResponse {
             roots,
-            previous_roots: self.former.clone(),
+            previous_roots: self.retired_roots.clone(),
             now: now_ms() + self.clock_ahead_ms,
             ..Default::default()
         }))
@@ -46,7 +46,7 @@ impl Service for FakeManager {
     async fn enroll(&self, request: Request<EnrollRequest>) -> Result<Response<EnrollResponse>, Status> {
         let request = request.into_inner();
         self.requests.lock().expect("not poisoned").push(request.clone());
-        if let Some((grpc, code)) = self.refusal {
+        if let Some((grpc, code)) = self.failure {
             let mut status = Status::new(grpc, "the join token\x1b[2J expired");
             status
                 .metadata_mut()
@@ -102,9 +102,9 @@ impl FakeManager {
             authority,
             role,
             clock_ahead_ms: 0,
-            refusal: None,
+            failure: None,
             waits: Arc::default(),
-            former: Vec::new(),
+            retired_roots: Vec::new(),
             requests,
         }
     }
@@ -195,7 +195,7 @@ async fn worker_join_reports_each_step() {
 #[tokio::test]
 async fn retry_after_lost_response_is_same_node() {
     let mut manager = FakeManager::new(Role::Worker);
-    manager.refusal = Some((tonic::Code::Unavailable, Code::NoQuorum));
+    manager.failure = Some((tonic::Code::Unavailable, Code::NoQuorum));
     let (address, _server) = manager.serve().await;
     let (attempts, clock) = (JoinAttempts::default(), SystemClock::start());
     let ask = async |name: &str| {
@@ -228,7 +228,7 @@ async fn retry_after_lost_response_is_same_node() {
 #[tokio::test]
 async fn retry_after_rejection_uses_new_key() {
     let mut manager = FakeManager::new(Role::Worker);
-    manager.refusal = Some((tonic::Code::PermissionDenied, Code::JoinTokenRejected));
+    manager.failure = Some((tonic::Code::PermissionDenied, Code::JoinTokenRejected));
     let (address, _server) = manager.serve().await;
     let (attempts, clock) = (JoinAttempts::default(), SystemClock::start());
     let mut keys = Vec::new();
@@ -237,7 +237,7 @@ async fn retry_after_rejection_uses_new_key() {
         let request = request(&[&address], manager.join_token());
         enroll(request, &attempts, &clock, send)
             .await
-            .expect_err("refused");
+            .expect_err("must fail");
         let received = manager
             .requests
             .lock()
@@ -288,7 +288,7 @@ async fn secret_is_not_sent_to_wrong_root() {
 async fn token_for_retired_root_is_reported_as_outdated() {
     let (old, mut now) = (FakeManager::new(Role::Worker), FakeManager::new(Role::Worker));
     let other = FakeManager::new(Role::Worker).authority;
-    now.former = [other, old.authority.clone()]
+    now.retired_roots = [other, old.authority.clone()]
         .map(|authority| authority.root_der().to_vec())
         .into();
     let (address, _server) = now.serve().await;
@@ -401,12 +401,12 @@ async fn each_failure_has_code_and_hint() {
         (|m| m.clock_ahead_ms = -31_000, Code::ClockSkew, "NTP"),
         (|m| m.role = Role::Manager, Code::JoinTokenRole, "role"),
         (
-            |m| m.refusal = Some((tonic::Code::PermissionDenied, Code::JoinTokenExpired)),
+            |m| m.failure = Some((tonic::Code::PermissionDenied, Code::JoinTokenExpired)),
             Code::JoinTokenExpired,
             "make another",
         ),
         (
-            |m| m.refusal = Some((tonic::Code::Unavailable, Code::NoQuorum)),
+            |m| m.failure = Some((tonic::Code::Unavailable, Code::NoQuorum)),
             Code::Unreachable,
             "used the join token",
         ),
@@ -415,7 +415,7 @@ async fn each_failure_has_code_and_hint() {
         change(&mut manager);
         let (address, _server) = manager.serve().await;
         let (outcome, steps) = join(&[&address], manager.join_token()).await;
-        let error = outcome.expect_err("refused");
+        let error = outcome.expect_err("must fail");
         assert_eq!(error.code(), code, "{error}");
         let last = steps.last().expect("a step");
         assert_eq!(last.state(), StepState::Failed);

@@ -1,11 +1,12 @@
-//! The public part of a join token that tells a machine where and as what to join.
+//! The public part of a join token that specifies the cluster to join, its managers and the role.
 
 use bulkhead_proto::ids::{ID_BYTES, base32_lower};
 use bulkhead_proto::{ClusterId, Role};
 
 use crate::enrollment::join::MAX_JOIN_ADDRESSES;
 
-/// Bytes of all addresses with their separators. With this limit, a token fits into `limits::MAX_JOIN_TOKEN_BYTES`.
+/// Maximum total size of the addresses and their separators, so that a token fits into
+/// `limits::MAX_JOIN_TOKEN_BYTES`.
 const MAX_ADDRESS_BYTES: usize = 520;
 
 /// The cluster, role and manager addresses of a join token.

@@ -32,9 +32,12 @@ fn named(name: &str) -> Authority {
     Authority::from_parts(&der, key.pkcs8()).expect("its own key")
 }
 
-/// Returns a modified copy of `order`.
-fn with(order: &CertificateTemplate, change: impl FnOnce(&mut CertificateTemplate)) -> CertificateTemplate {
-    let mut other = order.clone();
+/// Returns a modified copy of `requested`.
+fn with(
+    requested: &CertificateTemplate,
+    change: impl FnOnce(&mut CertificateTemplate),
+) -> CertificateTemplate {
+    let mut other = requested.clone();
     change(&mut other);
     other
 }
@@ -42,22 +45,24 @@ fn with(order: &CertificateTemplate, change: impl FnOnce(&mut CertificateTemplat
 #[test]
 fn each_template_mismatch_is_reported() {
     use TemplateMismatchError as D;
-    let signs = named("a root");
-    let (root, key) = (root(&signs), public(&Key::generate().expect("a key")));
+    let signer = named("a root");
+    let (root, key) = (root(&signer), public(&Key::generate().expect("a key")));
     let now = now_ms();
     let leaf = |subject: Subject, key: &PublicKey| CertificateKind::Leaf {
         subject,
         key: key.clone(),
     };
     let wanted = subject(Role::Worker, 1);
-    let order = CertificateTemplate::leaf(wanted, &key, now, now + HOUR_MS).expect("ordered");
-    let sent = |other: &CertificateTemplate| signs.sign(other).expect("signed");
-    assert_eq!(order.check(&root, &sent(&order)), Ok(()));
+    let requested = CertificateTemplate::leaf(wanted, &key, now, now + HOUR_MS).expect("a valid template");
+    let sent = |other: &CertificateTemplate| signer.sign(other).expect("signed");
+    assert_eq!(requested.check(&root, &sent(&requested)), Ok(()));
 
     let other_key = public(&Key::generate().expect("a key"));
     let differs = |change: &dyn Fn(&mut CertificateTemplate)| {
-        let der = sent(&with(&order, change));
-        order.check(&root, &der).expect_err("it differs")
+        let der = sent(&with(&requested, change));
+        requested
+            .check(&root, &der)
+            .expect_err("the certificate differs from the template")
     };
     assert_eq!(
         differs(&|template| template.kind = leaf(wanted, &other_key)),
@@ -90,60 +95,60 @@ fn each_template_mismatch_is_reported() {
     }
     // A CA certificate, whether a root or a cross-certificate.
     for der in [
-        signs.root_der().to_vec(),
-        signs
+        signer.root_der().to_vec(),
+        signer
             .cross_sign(&self::root(&named("another")), now)
             .expect("a cross-certificate"),
     ] {
-        assert!(matches!(order.check(&root, &der), Err(D::Profile(_))));
+        assert!(matches!(requested.check(&root, &der), Err(D::Profile(_))));
     }
     // Another root, with another name, or with the same.
-    let by = |authority: &Authority| authority.sign(&order).expect("signed");
-    assert_eq!(order.check(&root, &by(&named("another"))), Err(D::Issuer));
-    assert_eq!(order.check(&root, &by(&named("a root"))), Err(D::Signature));
-    let mut torn = sent(&order);
-    *torn.last_mut().expect("bytes") ^= 1;
+    let by = |authority: &Authority| authority.sign(&requested).expect("signed");
+    assert_eq!(requested.check(&root, &by(&named("another"))), Err(D::Issuer));
+    assert_eq!(requested.check(&root, &by(&named("a root"))), Err(D::Signature));
+    let mut corrupted = sent(&requested);
+    *corrupted.last_mut().expect("bytes") ^= 1;
     assert!(matches!(
-        order.check(&root, &torn),
+        requested.check(&root, &corrupted),
         Err(D::Signature | D::Profile(_))
     ));
     for nothing in [Vec::new(), b"no certificate".to_vec(), vec![0x30; 1 << 16]] {
-        assert!(matches!(order.check(&root, &nothing), Err(D::Profile(_))));
+        assert!(matches!(requested.check(&root, &nothing), Err(D::Profile(_))));
     }
 }
 
 #[test]
 fn cross_certificate_must_match_name_key_and_path_length() {
     use TemplateMismatchError as D;
-    let (signs, next) = (authority(), authority());
-    let (root, next_root) = (root(&signs), self::root(&next));
+    let (signer, next) = (authority(), authority());
+    let (root, next_root) = (root(&signer), self::root(&next));
     let now = now_ms();
-    let order = CertificateTemplate::cross(&root, &next_root, now).expect("ordered");
-    let der = signs.sign(&order).expect("signed");
-    assert_eq!(order.check(&root, &der), Ok(()));
-    let other = with(&order, |template| {
+    let requested = CertificateTemplate::cross(&root, &next_root, now).expect("a valid template");
+    let der = signer.sign(&requested).expect("signed");
+    assert_eq!(requested.check(&root, &der), Ok(()));
+    let other = with(&requested, |template| {
         template.kind = CertificateKind::Cross(self::root(&authority()))
     });
-    let other = signs.sign(&other).expect("signed");
-    assert_eq!(order.check(&root, &other), Err(D::Subject));
-    let longer = with(&order, |template| template.not_after_ms -= HOUR_MS);
-    let longer = signs.sign(&longer).expect("signed");
-    assert!(matches!(order.check(&root, &longer), Err(D::Validity { .. })));
+    let other = signer.sign(&other).expect("signed");
+    assert_eq!(requested.check(&root, &other), Err(D::Subject));
+    let longer = with(&requested, |template| template.not_after_ms -= HOUR_MS);
+    let longer = signer.sign(&longer).expect("signed");
+    assert!(matches!(requested.check(&root, &longer), Err(D::Validity { .. })));
     // A root's path length is one more than a cross-certificate's.
     assert_eq!(
-        order.check(&root, next.root_der()),
+        requested.check(&root, next.root_der()),
         Err(D::Cross(RootError::CrossPathLength))
     );
     let key = public(&Key::generate().expect("a key"));
-    let leaf = signs.issue(&subject(Role::Manager, 1), &key, now, now + HOUR_MS);
+    let leaf = signer.issue(&subject(Role::Manager, 1), &key, now, now + HOUR_MS);
     let leaf = leaf.expect("signed");
-    assert!(matches!(order.check(&root, &leaf), Err(D::Cross(_))));
+    assert!(matches!(requested.check(&root, &leaf), Err(D::Cross(_))));
     // The same name with another key.
     let (one, two) = (self::root(&named("next")), self::root(&named("next")));
-    let order = CertificateTemplate::cross(&root, &one, now).expect("ordered");
-    let other = with(&order, |template| template.kind = CertificateKind::Cross(two));
-    let der = signs.sign(&other).expect("signed");
-    assert_eq!(order.check(&root, &der), Err(D::Key));
+    let requested = CertificateTemplate::cross(&root, &one, now).expect("a valid template");
+    let other = with(&requested, |template| template.kind = CertificateKind::Cross(two));
+    let der = signer.sign(&other).expect("signed");
+    assert_eq!(requested.check(&root, &der), Err(D::Key));
 }
 
 #[test]
@@ -151,22 +156,22 @@ fn certificate_of_other_cluster_is_rejected() {
     let elsewhere = ClusterId::from_bytes([8; 16]);
     let other = Authority::generate(elsewhere, now_ms() - HOUR_MS).expect("a root");
     let key = public(&Key::generate().expect("a key"));
-    let order = |cluster| {
+    let requested = |cluster| {
         let subject = Subject {
             cluster,
             node: NodeId::from_bytes([1; 16]),
             role: Role::Worker,
         };
-        CertificateTemplate::leaf(subject, &key, now_ms(), now_ms() + HOUR_MS).expect("ordered")
+        CertificateTemplate::leaf(subject, &key, now_ms(), now_ms() + HOUR_MS).expect("a valid template")
     };
-    let der = other.sign(&order(elsewhere)).expect("signed");
+    let der = other.sign(&requested(elsewhere)).expect("signed");
     let own = authority();
     assert_eq!(
-        order(CLUSTER).check(&root(&own), &der),
+        requested(CLUSTER).check(&root(&own), &der),
         Err(TemplateMismatchError::Cluster(elsewhere))
     );
     assert!(
-        own.sign(&order(elsewhere)).is_err(),
+        own.sign(&requested(elsewhere)).is_err(),
         "it signs for its own cluster alone"
     );
     assert!(CertificateTemplate::cross(&root(&own), &root(&other), now_ms()).is_err());
