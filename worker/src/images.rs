@@ -19,9 +19,10 @@ pub(crate) use index::ImageIndex;
 
 /// Adds context to a disk error, with a hint if the disk is full.
 fn disk_error(error: io::Error) -> io::Error {
-    match is_disk_full(&error) {
-        true => io::Error::new(error.kind(), DISK_FULL),
-        false => io::Error::new(error.kind(), format!("blob store I/O error: {error}")),
+    if is_disk_full(&error) {
+        io::Error::new(error.kind(), DISK_FULL)
+    } else {
+        io::Error::new(error.kind(), format!("blob store I/O error: {error}"))
     }
 }
 
@@ -260,7 +261,7 @@ mod tests {
         for (content, expected) in cases {
             let mut ingest = store.receive(digest, 5).expect("enough space");
             let result = ingest.write(content).and_then(|()| ingest.finish());
-            let error = result.expect_err("it differs");
+            let error = result.expect_err("the blob does not match");
             assert!(error.to_string().contains(expected), "{error}");
             assert!(store.list().expect("list").is_empty());
             assert_eq!(files(&directory.path().join("ingest")), 0);
@@ -310,6 +311,9 @@ mod tests {
             "the grace period restarted"
         );
         assert_eq!(unused.expired(&here, &none, 2 * grace), [digest]);
-        assert!(unused.expired(&none, &none, 3 * grace).is_empty(), "it is gone");
+        assert!(
+            unused.expired(&none, &none, 3 * grace).is_empty(),
+            "the blob is gone"
+        );
     }
 }

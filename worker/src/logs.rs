@@ -179,8 +179,8 @@ impl LogReader {
     /// Returns the buffered lines, including incomplete ones, for a reader that does not wait for their
     /// newline.
     pub(crate) fn flush_partial_lines(&mut self) -> Vec<LogLine> {
-        let begun = self.lines.partial.iter_mut().filter_map(Option::take);
-        self.lines.complete.extend(begun);
+        let unfinished = self.lines.partial.iter_mut().filter_map(Option::take);
+        self.lines.complete.extend(unfinished);
         self.lines.take()
     }
 }
@@ -200,8 +200,8 @@ impl LineBuffer {
         let at_ms = i64::try_from(time_ns / 1_000_000).unwrap_or(i64::MAX);
         self.last_ms = at_ms;
         for piece in content.split_inclusive(|byte| *byte == b'\n') {
-            let begun = &mut self.partial[usize::from(stderr)];
-            let line = begun.get_or_insert_with(|| LogLine {
+            let unfinished = &mut self.partial[usize::from(stderr)];
+            let line = unfinished.get_or_insert_with(|| LogLine {
                 at: at_ms,
                 stderr,
                 ..LogLine::default()
@@ -211,7 +211,7 @@ impl LineBuffer {
                 .extend_from_slice(piece.strip_suffix(b"\n").unwrap_or(piece));
             // A task that never writes a newline must not exhaust the worker's memory.
             if ends || line.text.len() > limits::MAX_LOG_LINE_BYTES {
-                self.complete.extend(begun.take());
+                self.complete.extend(unfinished.take());
             }
         }
     }

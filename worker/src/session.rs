@@ -379,8 +379,8 @@ impl Session {
 
     /// Returns whether the local clock is skewed from the manager's, and logs a warning if so. Certificates
     /// are validated against the local clock.
-    fn check_clock_skew(&self, manager: &str, theirs: i64) -> bool {
-        let ahead_ms = self.clock.now_ms().saturating_sub(theirs);
+    fn check_clock_skew(&self, manager: &str, manager_now_ms: i64) -> bool {
+        let ahead_ms = self.clock.now_ms().saturating_sub(manager_now_ms);
         let is_off = u128::from(ahead_ms.unsigned_abs()) > limits::MAX_CLOCK_SKEW.as_millis();
         if is_off {
             tracing::warn!(

@@ -56,7 +56,7 @@ impl Worker {
 
     fn with(cluster: &Cluster, addresses: Vec<wire::ManagerAddress>, known: AgentSummary) -> Worker {
         let identity = cluster.identity(NodeId::from_bytes(random()), Role::Worker, one_day_validity());
-        let (told, told_seen) = watch::channel(wire::Managers {
+        let (managers_sender, managers_receiver) = watch::channel(wire::Managers {
             managers: addresses,
             ..Default::default()
         });
@@ -71,7 +71,7 @@ impl Worker {
                 hostname: "host".into(),
                 ..Default::default()
             },
-            managers: told,
+            managers: managers_sender,
             connected,
             runtime,
             stats_requests: mpsc::channel(1).0,
@@ -82,7 +82,7 @@ impl Worker {
         };
         Worker {
             identity,
-            managers: told_seen,
+            managers: managers_receiver,
             connected: connected_seen,
             _known: known,
             inputs,
@@ -230,7 +230,7 @@ async fn stale_manager_is_rejected_and_another_is_tried() {
         ..AgentSummary::default()
     };
     let mut worker = Worker::start(&cluster, &[&old, &new], known);
-    let refused = async {
+    let rejections = async {
         // An older epoch, and an older index in the same epoch. Neither reaches the agent.
         for (epoch, index) in [(1, 99), (2, 49)] {
             let session = old.session().await;
@@ -249,7 +249,7 @@ async fn stale_manager_is_rejected_and_another_is_tried() {
         }
     };
     tokio::select! {
-        () = refused => {}
+        () = rejections => {}
         () = ignored => unreachable!("the loop never returns"),
     }
     assert!(worker.inputs.try_recv().is_err(), "nothing reached the agent");

@@ -32,7 +32,7 @@ pub(crate) fn of_name(name: &str, is_taken: impl Fn(Ipv4Addr) -> bool) -> Ipv4Ad
         .expect("a task has far fewer names than there are addresses")
 }
 
-/// Assigns addresses to the names that a task has from the start.
+/// Assigns addresses to the names that a task can resolve from its start.
 pub(crate) fn of_names<'a>(names: impl Iterator<Item = &'a str>) -> BTreeMap<String, Ipv4Addr> {
     let mut taken = BTreeSet::new();
     let names: BTreeSet<&str> = names.collect();
@@ -88,10 +88,10 @@ mod tests {
         let different: BTreeSet<_> = all.values().collect();
         assert_eq!(different.len(), names.len());
         assert_eq!(of_names(["s1"].into_iter())["s1"], all["s1"]);
-        let shown =
+        let source_for =
             |text: &str| of_client(text.parse().expect("an address")).map(|address| address.to_string());
-        assert_eq!(shown("::ffff:203.0.113.5").as_deref(), Some("203.0.113.5"));
-        assert_eq!(shown("2001:db8::1").as_deref(), Some("2001:db8::1"));
+        assert_eq!(source_for("::ffff:203.0.113.5").as_deref(), Some("203.0.113.5"));
+        assert_eq!(source_for("2001:db8::1").as_deref(), Some("2001:db8::1"));
         for hidden in [
             "10.79.1.1",
             "::1",
@@ -102,11 +102,11 @@ mod tests {
             "::ffff:127.0.0.1",
             "0.0.0.0",
         ] {
-            assert_eq!(shown(hidden), None, "{hidden}");
+            assert_eq!(source_for(hidden), None, "{hidden}");
         }
-        let own = of_task(TaskId::from_bytes([1; 16])).octets();
+        let task_octets = of_task(TaskId::from_bytes([1; 16])).octets();
         assert!(
-            (own[0], own[1] & 0xf8) == (10, 64)
+            (task_octets[0], task_octets[1] & 0xf8) == (10, 64)
                 && all.values().all(|address| address.octets()[1] & 0xf8 == 72)
         );
     }

@@ -6,7 +6,7 @@ use std::net::SocketAddr;
 /// A port of a task, as a load balancing target.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) struct Backend {
-    /// The task.
+    /// The ID of the task that receives the connections.
     pub task: TaskId,
     /// The port in the task.
     pub port: u16,
@@ -109,7 +109,7 @@ mod tests {
     }
 
     #[test]
-    fn least_loaded_wins_and_ties_rotate() {
+    fn least_loaded_replica_is_picked_and_ties_rotate() {
         let mut balancer = Balancer::default();
         assert_eq!(balancer.acquire(&[]), None);
         balancer.set(&[backend(1), backend(2), backend(3)]);

@@ -184,12 +184,12 @@ impl ProxyState {
         message: ToProxy,
         worker: &mut WorkerChannel,
     ) -> Result<io::Result<()>, ProxyError> {
-        let calls = &self.ports.mesh;
+        let mesh = &self.ports.mesh;
         match message.message.ok_or(ProxyError::UnexpectedMessage)? {
             To::Member(member) => {
                 // A worker that has just started does not know the key ring yet.
                 if member.key_ring > 0 {
-                    bulkhead_platform::sync::send_if_changed(&calls.key_ring, member.key_ring);
+                    bulkhead_platform::sync::send_if_changed(&mesh.key_ring, member.key_ring);
                 }
                 let key_ring = self.member.key_ring;
                 if (Membership { key_ring, ..member }) != self.member {
@@ -197,14 +197,14 @@ impl ProxyState {
                 }
             }
             To::Config(config) => {
-                calls.update(&config);
+                mesh.update(&config);
                 self.config = config;
                 self.configured.cancel();
                 return Ok(self.publish(worker).await);
             }
             To::GetStats(_) => {
-                let calls = calls.traffic_stats().await;
-                return Ok(notify_worker(worker, From::Stats(StatsResponse { stats: calls })).await);
+                let stats = mesh.traffic_stats().await;
+                return Ok(notify_worker(worker, From::Stats(StatsResponse { stats })).await);
             }
             response @ (To::Certified(_) | To::Discovery(_) | To::Failure(_)) => {
                 if let Some(reply) = self.pending.remove(&message.number) {
@@ -229,9 +229,9 @@ impl ProxyState {
     async fn update_ports(&mut self) -> PortErrors {
         let mut wanted = backends_by_port(&self.config);
         let reserved = take_reserved(&mut wanted, self.member.mesh_port);
-        let mut unopened = self.ports.publish(&wanted).await;
-        unopened.extend(reserved);
-        unopened
+        let mut port_errors = self.ports.publish(&wanted).await;
+        port_errors.extend(reserved);
+        port_errors
     }
 
     /// Opens and closes ports, and reports bind errors to the worker.
@@ -239,11 +239,11 @@ impl ProxyState {
         if !self.is_publishing {
             return Ok(());
         }
-        let unopened = self.update_ports().await;
-        if unopened == self.port_errors {
+        let port_errors = self.update_ports().await;
+        if port_errors == self.port_errors {
             return Ok(());
         }
-        self.port_errors = unopened;
+        self.port_errors = port_errors;
         let ports = self.port_errors.iter().map(|(port, reason)| UnopenedPort {
             port: port.number(),
             reason: reason.clone(),
@@ -285,7 +285,7 @@ mod tests {
             (bind(7_444, false), ()),
             (bind(7_444, true), ()),
         ]);
-        let (port, reason) = take_reserved(&mut wanted, 7_444).expect("it is wanted");
+        let (port, reason) = take_reserved(&mut wanted, 7_444).expect("the mesh port was requested");
         assert!(port.port() == 7_444 && reason.contains("--mesh-port"), "{reason}");
         assert_eq!(
             wanted.into_keys().collect::<Vec<_>>(),

@@ -38,7 +38,7 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 pub(crate) const MAX_CONNECTIONS: usize = 8;
 /// Maximum number of pages per list, enough for the largest cluster.
 const MAX_PAGES: usize = 1_000;
-/// Error messages.
+/// Error messages that the discovery API returns to its clients.
 const NO_MANAGER: &str = "no manager is responding; try again later";
 const UNEXPECTED_RESPONSE: &str = "unexpected response from the worker";
 
@@ -185,12 +185,12 @@ pub(crate) async fn serve(client: TcpStream, task: &Arc<LocalTask>, permit: Arc<
 
 async fn handle_request(
     task: &Arc<LocalTask>,
-    seat: &Arc<OwnedSemaphorePermit>,
+    request_permit: &Arc<OwnedSemaphorePermit>,
     request: Request<Incoming>,
 ) -> Result<(StatusCode, Body), ApiError> {
     let table = task.mesh.table();
     let gone = || ApiError::Forbidden("this task no longer has access to the discovery API".to_owned());
-    let party = table.local_tasks.get(&task.id).ok_or_else(gone)?;
+    let task_routes = table.local_tasks.get(&task.id).ok_or_else(gone)?;
     if ![Method::GET, Method::HEAD].contains(request.method()) {
         let reason = "the discovery API is read-only";
         return Err(ApiError::Forbidden(reason.to_owned()));
@@ -202,9 +202,9 @@ async fn handle_request(
     }
     let response = handle_get(
         &TaskClusterView {
-            routes: party,
+            routes: task_routes,
             task,
-            permit: seat,
+            permit: request_permit,
         },
         path,
         &Query::parse(query),

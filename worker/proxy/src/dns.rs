@@ -25,31 +25,32 @@ pub(crate) fn handle_query(
     find: impl Fn(&str) -> Vec<Ipv4Addr>,
 ) -> Option<Vec<u8>> {
     let query = Message::from_slice(query).ok()?;
-    let asked = query.sole_question().ok()?;
+    let question = query.sole_question().ok()?;
     if query.header().qr() {
         return None; // a response, not a query
     }
-    let name = asked.qname().to_string().to_ascii_lowercase();
+    let name = question.qname().to_string().to_ascii_lowercase();
     let found = find(name.trim_end_matches('.'));
-    let code = match found.is_empty() {
-        true => Rcode::NXDOMAIN,
-        false => Rcode::NOERROR,
+    let code = if found.is_empty() {
+        Rcode::NXDOMAIN
+    } else {
+        Rcode::NOERROR
     };
     let message = MessageBuilder::from_target(StaticCompressor::new(Vec::new())).ok()?;
     let mut answer = message.start_answer(query, code).ok()?;
     answer.header_mut().set_aa(true);
     answer.header_mut().set_ra(true);
     let of_bytes = |bytes: usize| found.into_iter().take(MAX_ANSWER_BYTES / (12 + bytes));
-    match asked.qtype() {
+    match question.qtype() {
         Rtype::A => {
             for address in of_bytes(4) {
-                answer.push((asked.qname(), TTL, A::new(address))).ok()?;
+                answer.push((question.qname(), TTL, A::new(address))).ok()?;
             }
         }
         Rtype::AAAA if has_v6 => {
             for address in of_bytes(16) {
-                let twin = Aaaa::new(ipv6::to_ipv6(address));
-                answer.push((asked.qname(), TTL, twin)).ok()?;
+                let ipv6_record = Aaaa::new(ipv6::to_ipv6(address));
+                answer.push((question.qname(), TTL, ipv6_record)).ok()?;
             }
         }
         // The name exists but has no record of this type. After NXDOMAIN, a resolver would not query the
@@ -76,15 +77,17 @@ mod tests {
             "tasks.api" => vec![Ipv4Addr::new(10, 64, 0, 9); 100],
             _ => Vec::new(),
         };
-        let bytes = handle_query(&question.finish(), true, find).expect("an answer");
+        let bytes = handle_query(&question.finish(), true, find).expect("a response");
         let answer = Message::from_slice(&bytes).expect("a message");
         assert!(answer.header().id() == 7 && answer.header().qr());
-        let records = answer.answer().expect("whole");
-        let shown = |parsed: domain::base::ParsedRecord<'_, [u8]>| {
+        let records = answer.answer().expect("a well-formed message");
+        let format_record = |parsed: domain::base::ParsedRecord<'_, [u8]>| {
             let record = parsed.into_any_record::<domain::rdata::AllRecordData<_, _>>();
             record.expect("an address").data().to_string()
         };
-        let found = records.map(|record| shown(record.expect("whole"))).collect();
+        let found = records
+            .map(|record| format_record(record.expect("a well-formed message")))
+            .collect();
         (answer.header().rcode(), found, bytes.len())
     }
 
@@ -96,8 +99,8 @@ mod tests {
             let (_, many, bytes) = query("tasks.api.", kind);
             assert!(many.len() == number && bytes <= 512, "{bytes} bytes");
         }
-        let (_, twin, _) = query("api.", Rtype::AAAA);
-        assert_eq!(twin, ["fd62:756c:6b68::a48:9"]);
+        let (_, ipv6_record, _) = query("api.", Rtype::AAAA);
+        assert_eq!(ipv6_record, ["fd62:756c:6b68::a48:9"]);
         let (code, found, _) = query("api.", Rtype::MX);
         assert_eq!((code, found.len()), (Rcode::NOERROR, 0));
         assert_eq!(query("db.", Rtype::A).0, Rcode::NXDOMAIN);

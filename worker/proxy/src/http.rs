@@ -81,9 +81,10 @@ async fn detect_protocol<C: Duplex>(
     let (mut prefix, mut greeting) = ([0; DETECT_BYTES], [0; 9]);
     let server_data = async {
         let read = server.peek(&mut greeting).await?;
-        match is_settings(&greeting[..read]) {
-            true => std::future::pending().await,
-            false => io::Result::Ok(read),
+        if is_settings(&greeting[..read]) {
+            std::future::pending().await
+        } else {
+            io::Result::Ok(read)
         }
     };
     let client_data = async {
@@ -124,13 +125,13 @@ pub(crate) async fn proxy_enforced(client: impl Duplex, server: TcpStream, autho
 }
 
 async fn serve(client: impl Duplex, prefix: &[u8], server: TcpStream, authorizer: Authorizer) {
-    let program = match UpstreamConnection::handshake(server, prefix.starts_with(HTTP2_PREFIX)).await {
-        Ok(program) => program,
+    let application = match UpstreamConnection::handshake(server, prefix.starts_with(HTTP2_PREFIX)).await {
+        Ok(application) => application,
         Err(error) => return tracing::debug!(%error, "HTTP handshake with the application failed"),
     };
     let proxy = Arc::new(HttpProxy {
         authorizer,
-        upstream: program,
+        upstream: application,
         upgraded: Mutex::default(),
     });
     let serving = proxy.clone();
@@ -261,10 +262,10 @@ impl HttpProxy {
         let path = text::printable(&String::from_utf8_lossy(resource)).to_string();
         let Authorizer {
             source: caller,
-            destination: called,
+            destination: destination_task,
             ..
         } = &self.authorizer;
-        tracing::warn!(target: "audit", caller, task.id = %called, method, path, reference, "request denied: no permission of the destination service allows it");
+        tracing::warn!(target: "audit", caller, task.id = %destination_task, method, path, reference, "request denied: no permission of the destination service allows it");
         self.authorizer.stats.record_denied(edge, 1, &reference);
         let reason = format!(
             "the policy of '{}' does not allow this request ({reference})",
@@ -410,9 +411,12 @@ impl UpstreamConnection {
                     Ok(()) => sender.send_request(request).await,
                     Err(error) => Err(error),
                 };
-                response.map_err(|error| match error.is_canceled() || error.is_closed() {
-                    true => ForwardError::RefusedStream(h2::Reason::REFUSED_STREAM.into()),
-                    false => io::Error::other(error).into(),
+                response.map_err(|error| {
+                    if error.is_canceled() || error.is_closed() {
+                        ForwardError::RefusedStream(h2::Reason::REFUSED_STREAM.into())
+                    } else {
+                        io::Error::other(error).into()
+                    }
                 })
             }
         }

@@ -69,7 +69,7 @@ pub(crate) struct Identities {
     pub(crate) tasks: TaskCertResolver,
     worker: WorkerClient,
     proxy_requests: RequestLock,
-    /// A separate lock, so that Workload API requests cannot delay the proxy's own.
+    /// A separate lock, so that Workload API requests cannot delay the proxy's own certificate requests.
     workload_api_requests: RequestLock,
     inner: Mutex<Inner>,
 }
@@ -153,16 +153,19 @@ impl Identities {
     /// not assigned to this node.
     async fn certify(
         &self,
-        parties: &[(SourceTask, WorkloadPath)],
+        identities: &[(SourceTask, WorkloadPath)],
         request_lock: &RequestLock,
     ) -> Result<Vec<Option<Svid>>, CertifyError> {
-        let keys: Result<Vec<Key>, _> = parties.iter().map(|_| Key::generate()).collect();
+        let keys: Result<Vec<Key>, _> = identities.iter().map(|_| Key::generate()).collect();
         let keys = keys.map_err(CertifyError::GenerateKey)?;
-        let pending = parties.iter().zip(&keys).map(|((task, party), key)| TaskKey {
-            task_id: task.map_or_else(Vec::new, TaskId::to_wire),
-            public_key: key.public(),
-            for_application: matches!(party, WorkloadPath::Application { .. }),
-        });
+        let pending = identities
+            .iter()
+            .zip(&keys)
+            .map(|((task, workload_path), key)| TaskKey {
+                task_id: task.map_or_else(Vec::new, TaskId::to_wire),
+                public_key: key.public(),
+                for_application: matches!(workload_path, WorkloadPath::Application { .. }),
+            });
         let tasks = pending.collect();
         let request = FromProxy::Certify(CertifyTasksRequest { tasks });
         let request_lock = request_lock.clone().lock_owned().await;
@@ -176,11 +179,11 @@ impl Identities {
             return Err(CertifyError::UnexpectedResponse);
         };
         self.trust(response.issuers)?;
-        let issued = parties.iter().zip(keys).zip(response.certificates);
-        let issued = issued.map(|(((_, party), key), certificate)| {
+        let issued = identities.iter().zip(keys).zip(response.certificates);
+        let issued = issued.map(|(((_, workload_path), key), certificate)| {
             let workload = Workload {
                 cluster: self.cluster,
-                path: party.clone(),
+                path: workload_path.clone(),
             };
             (!certificate.is_empty()).then_some(Svid {
                 workload,
@@ -197,9 +200,9 @@ impl Identities {
         service: String,
         task: TaskId,
     ) -> Result<Svid, CertifyError> {
-        let party = (Some(task), WorkloadPath::Application { service });
+        let workload_path = (Some(task), WorkloadPath::Application { service });
         let issued = self
-            .certify(&[party], &self.workload_api_requests)
+            .certify(&[workload_path], &self.workload_api_requests)
             .await?
             .pop()
             .flatten();

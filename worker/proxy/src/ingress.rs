@@ -67,10 +67,10 @@ struct OpenPort {
 
 impl IngressProxy {
     /// Creates a proxy that listens on `address`.
-    pub(crate) fn new(address: IpAddr, calls: Arc<Mesh>) -> Self {
+    pub(crate) fn new(address: IpAddr, mesh: Arc<Mesh>) -> Self {
         IngressProxy {
             address,
-            mesh: calls,
+            mesh,
             ports: BTreeMap::new(),
         }
     }
@@ -113,16 +113,16 @@ impl IngressProxy {
         let (balancer, open) = (Arc::<Mutex<Balancer>>::default(), CancellationToken::new());
         // An inherited socket has connections in its backlog, so the backends must be known before the first accept.
         lock(&balancer).set(backends);
-        let (served, calls, closed) = (balancer.clone(), self.mesh.clone(), open.clone());
+        let (served, mesh, closed) = (balancer.clone(), self.mesh.clone(), open.clone());
         let at = SocketAddr::new(address, port.port());
         let registration = if port.is_udp() {
             let (socket, registration) = self.mesh.listeners.bind_udp(at).await?;
-            let serving = udp::serve_published_port(socket, at, served, calls);
+            let serving = udp::serve_published_port(socket, at, served, mesh);
             tokio::spawn(async move { closed.run_until_cancelled(serving).await });
             registration
         } else {
             let (listener, registration) = self.mesh.listeners.bind_tcp(at).await?;
-            tokio::spawn(serve(listener, at, served, calls, closed));
+            tokio::spawn(serve(listener, at, served, mesh, closed));
             registration
         };
         Ok(OpenPort {
@@ -195,7 +195,7 @@ fn port_mappings(ports: &[PublishedPort]) -> impl Iterator<Item = (BindAddress, 
             udp,
             // The managers send other nodes only the ports that are published on every worker.
             mode: _,
-            // `listen_address` reads these.
+            // `listen_address` reads these fields.
             address: _,
             address_v6: _,
         } = *port;

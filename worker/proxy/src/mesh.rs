@@ -201,10 +201,11 @@ pub(crate) fn required_identities(
     table: &RoutingTable,
     node: NodeId,
 ) -> BTreeMap<SourceTask, workload::WorkloadPath> {
-    let parties = table.local_tasks.iter();
-    let proven = parties.filter(|(_, routes)| !routes.upstreams.is_empty() || table.accepts_inbound(routes));
-    let tasks = proven.map(|(task, party)| {
-        let (service, task) = (party.service.clone(), *task);
+    let local_tasks = table.local_tasks.iter();
+    let mesh_tasks =
+        local_tasks.filter(|(_, routes)| !routes.upstreams.is_empty() || table.accepts_inbound(routes));
+    let tasks = mesh_tasks.map(|(task, task_routes)| {
+        let (service, task) = (task_routes.service.clone(), *task);
         (Some(task), workload::WorkloadPath::Task { service, task })
     });
     let ingress = table
@@ -232,18 +233,21 @@ async fn apply_table(
     outbound.retain(|task, caller| table.local_tasks.contains_key(task) && !caller.serving.is_finished());
     mesh.sockets.retain(|task| table.local_tasks.contains_key(&task));
     let services = &table.services;
-    mesh.pool.retain(|caller, called| match caller {
+    mesh.pool.retain(|caller, destination| match caller {
         Some(caller) => {
             table.local_tasks.contains_key(&caller)
                 && services
                     .values()
-                    .any(|service| service.tasks.contains_key(&called))
+                    .any(|service| service.tasks.contains_key(&destination))
         }
         None => table.has_remote_ingress,
     });
     lock(&mesh.balancers).retain(|name, _| services.contains_key(name));
-    for (name, called) in services {
-        let tasks = called.tasks.iter().map(|(task, at)| table.backend(*task, *at));
+    for (name, destination) in services {
+        let tasks = destination
+            .tasks
+            .iter()
+            .map(|(task, at)| table.backend(*task, *at));
         lock(&mesh.service_balancer(name)).set(&tasks.collect::<Vec<_>>());
     }
     let mut failed = Ok(());
@@ -273,7 +277,7 @@ async fn apply_table(
                 })
             }
             // The task was started before it needed a network. Its replacement will have one.
-            Err(RuntimeError::Rejected(refusal)) if refusal.code == LauncherErrorCode::Unsupported => {
+            Err(RuntimeError::Rejected(rejection)) if rejection.code == LauncherErrorCode::Unsupported => {
                 tokio::spawn(std::future::pending())
             }
             Err(error) => {

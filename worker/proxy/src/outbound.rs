@@ -45,10 +45,10 @@ pub(crate) struct LocalTask {
 }
 
 impl LocalTask {
-    pub(crate) fn new(id: TaskId, calls: Arc<Mesh>) -> Arc<Self> {
+    pub(crate) fn new(id: TaskId, mesh: Arc<Mesh>) -> Arc<Self> {
         Arc::new(Self {
             id,
-            mesh: calls,
+            mesh,
             egress: EgressResolver::default(),
             discovery_permits: Arc::new(Semaphore::new(discovery_api::MAX_CONNECTIONS)),
         })
@@ -95,7 +95,7 @@ impl LocalTask {
                 () = wait_for_table(mesh.table.subscribe(), |table| !table.is_discovery_api(task, to)) => {}
             };
         }
-        let edge = |called: &str| Edge::new(&routes.service, called, to.port());
+        let edge = |destination: &str| Edge::new(&routes.service, destination, to.port());
         if let Some(target) = table.resolve_target(task, to) {
             let from = Origin::Task { task, to };
             let replicas = mesh.balancer(&target);
@@ -129,10 +129,10 @@ impl LocalTask {
     async fn serve_datagrams(
         self: &Arc<Self>,
         socket: OwnedFd,
-        answers: Arc<ReplySockets>,
+        reply_sockets: Arc<ReplySockets>,
     ) -> io::Result<()> {
         let socket = register(socket)?;
-        let mut exchanges = FlowTable::new();
+        let mut flows = FlowTable::new();
         loop {
             let draining = &self.mesh.listeners.draining;
             let Some(ready) = draining.run_until_cancelled(socket.readable()).await else {
@@ -146,20 +146,20 @@ impl LocalTask {
             let (datagram, Some((from, to))) = received? else {
                 continue;
             };
-            let has_v6 = answers.v6.is_some();
-            let answers = answers.clone();
-            let answer = move |datagram: &[u8]| answers.send(to, from, datagram);
+            let has_v6 = reply_sockets.v6.is_some();
+            let reply_sockets = reply_sockets.clone();
+            let send_reply = move |datagram: &[u8]| reply_sockets.send(to, from, datagram);
             match address::ipv4_destination(to) {
                 Some(DNS) => {
                     if let Some(response) = dns::handle_query(&datagram, has_v6, |name| self.resolve(name)) {
-                        answer(&response);
+                        send_reply(&response);
                     }
                 }
-                Some(target) => exchanges.dispatch((from, to), datagram, |said| {
+                Some(target) => flows.dispatch((from, to), datagram, |received_datagrams| {
                     self.clone().route_flow(
                         SharedSocketClient {
-                            incoming: said,
-                            reply: answer,
+                            incoming: received_datagrams,
+                            reply: send_reply,
                         },
                         target,
                     )
@@ -176,8 +176,8 @@ impl LocalTask {
         let tasks = service
             .map(|name| table.tasks_of(self.id, name))
             .unwrap_or_default();
-        let party = table.local_tasks.get(&self.id).filter(|_| tasks.is_empty());
-        let address = party.and_then(|party| self.egress.address(party, name));
+        let task_routes = table.local_tasks.get(&self.id).filter(|_| tasks.is_empty());
+        let address = task_routes.and_then(|task_routes| self.egress.address(task_routes, name));
         tasks.into_iter().chain(address).collect()
     }
 
@@ -194,12 +194,12 @@ impl LocalTask {
             let replicas = mesh.balancer(&target);
             return mesh.proxy_udp(client, Origin::Task { task, to }, &replicas).await;
         }
-        let party = table.task_routes(task)?;
+        let task_routes = table.task_routes(task)?;
         let host = self
             .egress
-            .allowed_host(party, to)
+            .allowed_host(task_routes, to)
             .ok_or(io::ErrorKind::PermissionDenied)?;
-        let edge = Edge::new(&party.service, &host, to.port()).with_request("UDP".into());
+        let edge = Edge::new(&task_routes.service, &host, to.port()).with_request("UDP".into());
         let mut server = egress::connect_udp(&host, to.port(), &table.nodes).await?;
         let _open = mesh.stats.record_allowed(edge, true);
         udp::relay(&mut client, &mut server, std::future::pending()).await

@@ -26,11 +26,11 @@ pub const DISCOVERY_API: (&str, u16) = ("cluster.internal", 2375);
 pub struct ServiceRoutes {
     /// The service's inbound policy. Set only if it has tasks on this node.
     pub inbound_policy: InboundPolicy,
-    /// The services with local tasks that may connect to it.
+    /// The services with local tasks that may connect to this service.
     pub allowed_sources: BTreeSet<String>,
-    /// Its ready tasks, with the mesh addresses of their nodes. Empty if no local task connects to it.
+    /// The service's ready tasks, with the mesh addresses of their nodes. Empty if no local task connects to it.
     pub(crate) tasks: BTreeMap<TaskId, SocketAddr>,
-    /// The services with local tasks that share a network with it, and the names by which each resolves it.
+    /// The services with local tasks that share a network with this service, and the names by which each resolves it.
     pub(crate) aliases: BTreeMap<String, Vec<String>>,
 }
 
@@ -84,7 +84,7 @@ pub struct TaskRoutes {
     /// Whether the task may use the Workload API.
     pub(crate) workload_api: bool,
     /// Whether the task may use the discovery API.
-    sees_cluster: bool,
+    has_discovery_access: bool,
     /// Certificates for terminating the TLS of external clients, by published port. `None` means that the
     /// certificate is missing, so connections are denied instead of served in plaintext.
     pub(crate) ingress_certs: BTreeMap<u16, Option<IngressCertificate>>,
@@ -159,15 +159,19 @@ impl TaskRoutes {
             bind_mounts: _,
             host_network: _,
         } = spec;
-        let mut calls = upstreams.clone();
-        calls.extend(network_upstreams(service, services));
+        let mut all_upstreams = upstreams.clone();
+        all_upstreams.extend(network_upstreams(service, services));
         let egress: Vec<Egress> = egress.iter().filter_map(|rule| rule.try_into().ok()).collect();
         let hosts = egress.iter().filter_map(|rule| match &rule.host {
             Host::Name(name) => Some(name.as_str()),
             Host::Any | Host::Subdomains(_) | Host::Network(..) => None,
         });
         let discovery = cluster_api.then_some(DISCOVERY_API.0);
-        let names = calls.iter().flat_map(names_of).chain(hosts).chain(discovery);
+        let names = all_upstreams
+            .iter()
+            .flat_map(names_of)
+            .chain(hosts)
+            .chain(discovery);
         let everywhere = ports
             .iter()
             .filter(|port| port.mode() == PublishMode::Unspecified);
@@ -176,10 +180,10 @@ impl TaskRoutes {
         TaskRoutes {
             service: service.to_owned(),
             names: address::of_names(names),
-            upstreams: calls,
+            upstreams: all_upstreams,
             published: published.collect(),
             workload_api: *workload_api,
-            sees_cluster: *cluster_api,
+            has_discovery_access: *cluster_api,
             ingress_certs: BTreeMap::new(),
             host_ports: ports.iter().map(|port| port.host).collect(),
             egress,
@@ -205,7 +209,7 @@ impl TaskRoutes {
     pub fn allowed_destinations(&self, services: &Services) -> Vec<Destination> {
         let at = |address, port| Destination { address, port };
         let discovery = self
-            .sees_cluster
+            .has_discovery_access
             .then(|| at(self.names[DISCOVERY_API.0], DISCOVERY_API.1));
         let egress = self.egress.iter().map(|rule| match &rule.host {
             Host::Name(name) => at(self.names[name], rule.port),
@@ -215,13 +219,13 @@ impl TaskRoutes {
         let mut by_name = Vec::new();
         let mut tasks = Vec::new();
         for upstream in &self.upstreams {
-            if let Some(called) = self
+            if let Some(peer) = self
                 .allowed_upstream(upstream, services)
                 .filter(|service| !service.tasks.is_empty())
             {
                 let port = u16::try_from(upstream.port).unwrap_or(0);
                 by_name.extend(names_of(upstream).map(|name| at(self.names[name], port)));
-                let addresses = called.tasks.keys().map(|task| address::of_task(*task));
+                let addresses = peer.tasks.keys().map(|task| address::of_task(*task));
                 tasks.push(addresses.map(move |address| at(address, port)));
             }
         }
@@ -235,8 +239,8 @@ impl TaskRoutes {
 
     /// Returns the upstream's service if that service allows connections from this task.
     fn allowed_upstream<'a>(&self, upstream: &Upstream, services: &'a Services) -> Option<&'a ServiceRoutes> {
-        let called = services.get(&upstream.service)?;
-        called.allowed_sources.contains(&self.service).then_some(called)
+        let peer = services.get(&upstream.service)?;
+        peer.allowed_sources.contains(&self.service).then_some(peer)
     }
 }
 
@@ -244,7 +248,7 @@ impl TaskRoutes {
 fn network_upstreams<'a>(service: &'a str, services: &'a Services) -> impl Iterator<Item = Upstream> + 'a {
     let known = services
         .iter()
-        .filter_map(move |(name, called)| Some((name, called.aliases.get(service)?)));
+        .filter_map(move |(name, peer)| Some((name, peer.aliases.get(service)?)));
     known.flat_map(|(name, aliases)| {
         aliases.iter().map(|alias| Upstream {
             service: name.clone(),
@@ -298,7 +302,7 @@ impl RoutingTable {
         if is_injected(Bug::KeepsStaleEndpoints) {
             services.extend(self.services.clone());
         }
-        let party = |local: &ProxyTask| {
+        let task_routes = |local: &ProxyTask| {
             let ProxyTask {
                 task_id,
                 service,
@@ -319,21 +323,21 @@ impl RoutingTable {
                     known.or_else(|| IngressCertificate::from_pem(&cert.pem).ok()),
                 ))
             };
-            let party = TaskRoutes {
+            let task_routes = TaskRoutes {
                 ingress_certs: certificates.iter().filter_map(site).collect(),
                 ..TaskRoutes::new(service, spec.as_ref()?, &services)
             };
-            Some((task, party))
+            Some((task, task_routes))
         };
-        let parties: BTreeMap<_, _> = tasks.iter().filter_map(party).collect();
+        let routes_by_task: BTreeMap<_, _> = tasks.iter().filter_map(task_routes).collect();
         let nodes = published.iter().flat_map(|published| &published.nodes);
         let published = published.iter().flat_map(|published| &published.services);
         let mut published = published.flat_map(|service| parse_endpoints(&service.tasks));
         Self {
             services,
             nodes: nodes.filter_map(|address| address.parse().ok()).collect(),
-            has_remote_ingress: published.any(|(task, _)| !parties.contains_key(&task)),
-            local_tasks: parties,
+            has_remote_ingress: published.any(|(task, _)| !routes_by_task.contains_key(&task)),
+            local_tasks: routes_by_task,
         }
     }
 
@@ -348,14 +352,14 @@ impl RoutingTable {
         let on_port = |upstream: &&Upstream| upstream.port == 0 || upstream.port == u32::from(to.port());
         routes.upstreams.iter().filter(on_port).find_map(|upstream| {
             let service = &upstream.service;
-            let called = routes.allowed_upstream(upstream, &self.services)?;
+            let peer = routes.allowed_upstream(upstream, &self.services)?;
             if names_of(upstream).any(|name| routes.names[name] == *to.ip()) {
                 return Some(Target {
                     service,
                     backend: None,
                 });
             }
-            let mut tasks = called.tasks.iter();
+            let mut tasks = peer.tasks.iter();
             let (task, at) = tasks.find(|(task, _)| address::of_task(**task) == *to.ip())?;
             let only = Some(self.backend(*task, *at));
             Some(Target {
@@ -367,16 +371,21 @@ impl RoutingTable {
 
     /// Returns whether `to` is the discovery API and the task may use it.
     pub(crate) fn is_discovery_api(&self, source: TaskId, to: SocketAddrV4) -> bool {
-        let party = self.local_tasks.get(&source).filter(|routes| routes.sees_cluster);
-        party.is_some_and(|routes| (routes.names[DISCOVERY_API.0], DISCOVERY_API.1) == (*to.ip(), to.port()))
+        let task_routes = self
+            .local_tasks
+            .get(&source)
+            .filter(|routes| routes.has_discovery_access);
+        task_routes
+            .is_some_and(|routes| (routes.names[DISCOVERY_API.0], DISCOVERY_API.1) == (*to.ip(), to.port()))
     }
 
     /// Returns the task addresses of the upstream that the source task resolves by this name.
     pub(crate) fn tasks_of(&self, source: TaskId, name: &str) -> Vec<Ipv4Addr> {
-        let party = self.local_tasks.get(&source);
-        let called =
-            party.and_then(|party| party.allowed_upstream(party.upstream_named(name)?, &self.services));
-        let tasks = called.into_iter().flat_map(|service| service.tasks.keys());
+        let task_routes = self.local_tasks.get(&source);
+        let peer = task_routes.and_then(|task_routes| {
+            task_routes.allowed_upstream(task_routes.upstream_named(name)?, &self.services)
+        });
+        let tasks = peer.into_iter().flat_map(|service| service.tasks.keys());
         tasks.map(|task| address::of_task(*task)).collect()
     }
 
@@ -392,7 +401,7 @@ impl RoutingTable {
 
     /// Returns the access that a service, or [`bulkhead_proto::policy::EXTERNAL_CLIENT`], has to a port of a local task. The port is
     /// formatted by [`bulkhead_proto::policy::port_resource`].
-    pub(crate) fn access(&self, source: &str, destination: TaskId, place: &str) -> Access {
+    pub(crate) fn access(&self, source: &str, destination: TaskId, port_resource: &str) -> Access {
         if !self.local_tasks.contains_key(&destination) {
             return Access::Denied;
         }
@@ -401,9 +410,9 @@ impl RoutingTable {
         }
         match (source, self.inbound_policy(destination)) {
             (policy::EXTERNAL_CLIENT, inbound) => {
-                inbound.map_or(Access::Any, |rules| rules.external_access(place))
+                inbound.map_or(Access::Any, |rules| rules.external_access(port_resource))
             }
-            (source, inbound) => inbound.map_or(Access::Denied, |rules| rules.access(source, place)),
+            (source, inbound) => inbound.map_or(Access::Denied, |rules| rules.access(source, port_resource)),
         }
     }
 
@@ -468,7 +477,7 @@ mod tests {
     /// Returns a table in which task 1 belongs to web and task 2 to api. web has the upstreams api and
     /// db:5432, but db does not allow it.
     fn table() -> RoutingTable {
-        let called = |callers: &[&str], at: Option<u8>| ServiceRoutes {
+        let peer = |callers: &[&str], at: Option<u8>| ServiceRoutes {
             inbound_policy: InboundPolicy::new(
                 &callers.iter().map(|name| (*name).to_owned()).collect::<Vec<_>>(),
                 None,
@@ -480,7 +489,7 @@ mod tests {
                 .collect(),
             aliases: BTreeMap::new(),
         };
-        let call = |service: &str, port| Upstream {
+        let upstream = |service: &str, port| Upstream {
             service: service.into(),
             port,
             alias: if service == "api" {
@@ -490,16 +499,16 @@ mod tests {
             },
         };
         let services = [
-            ("api", called(&["web"], Some(2))),
-            ("cache", called(&["web"], None)),
-            ("db", called(&["api"], Some(3))),
+            ("api", peer(&["web"], Some(2))),
+            ("cache", peer(&["web"], None)),
+            ("db", peer(&["api"], Some(3))),
         ];
-        let party = |service: &str, spec| TaskRoutes::new(service, &spec, &Services::new());
+        let task_routes = |service: &str, spec| TaskRoutes::new(service, &spec, &Services::new());
         let wants = vec![
-            call("api", 8_080),
-            call("db", 5_432),
-            call("cache", 0),
-            call("nobody", 0),
+            upstream("api", 8_080),
+            upstream("db", 5_432),
+            upstream("cache", 0),
+            upstream("nobody", 0),
         ];
         let web = ServiceSpec {
             upstreams: wants,
@@ -521,7 +530,11 @@ mod tests {
         RoutingTable {
             services: services.map(|(name, routes)| (name.to_owned(), routes)).into(),
             nodes: BTreeSet::new(),
-            local_tasks: [(task(1), party("web", web)), (task(2), party("api", api))].into(),
+            local_tasks: [
+                (task(1), task_routes("web", web)),
+                (task(2), task_routes("api", api)),
+            ]
+            .into(),
             has_remote_ingress: false,
         }
     }
@@ -530,22 +543,24 @@ mod tests {
     fn connection_needs_both_upstream_and_allow_rule() {
         let table = table();
         let web = &table.local_tasks[&task(1)];
-        let called = |name: &str, port| {
+        let peer = |name: &str, port| {
             let to = SocketAddrV4::new(web.names[name], port);
             table.resolve_target(task(1), to).map(|target| target.service)
         };
-        assert_eq!(called("api", 8_080), Some("api"));
-        assert_eq!(called("backend", 8_080), Some("api"));
-        let alone = SocketAddrV4::new(table.tasks_of(task(1), "backend")[0], 8_080);
-        let target = table.resolve_target(task(1), alone).expect("a task of api");
+        assert_eq!(peer("api", 8_080), Some("api"));
+        assert_eq!(peer("backend", 8_080), Some("api"));
+        let task_address = SocketAddrV4::new(table.tasks_of(task(1), "backend")[0], 8_080);
+        let target = table
+            .resolve_target(task(1), task_address)
+            .expect("a task of api");
         assert_eq!(
             target.backend.map(|backend| (backend.task, backend.node_address)),
             Some((task(2), None))
         );
         assert!(table.tasks_of(task(1), "db").is_empty(), "db does not allow web");
-        assert_eq!(called("cache", 11_211), Some("cache"));
+        assert_eq!(peer("cache", 11_211), Some("cache"));
         for (name, port) in [("api", 22), ("db", 5_432), ("nobody", 80), ("a.org", 443)] {
-            assert_eq!(called(name, port), None, "{name}:{port}");
+            assert_eq!(peer(name, port), None, "{name}:{port}");
         }
         let api = SocketAddrV4::new(web.names["api"], 8_080);
         assert_eq!(table.resolve_target(task(2), api), None);
@@ -555,7 +570,7 @@ mod tests {
             place(Ipv4Addr::UNSPECIFIED, 80),
             place(*api.ip(), 8_080),
             place(web.names["backend"], 8_080),
-            place(*alone.ip(), 8_080),
+            place(*task_address.ip(), 8_080),
         ];
         assert_eq!(
             web.allowed_destinations(&table.services),
@@ -571,7 +586,7 @@ mod tests {
             target: 80,
             ..Default::default()
         };
-        let resident = |certificates: Vec<PortCertificate>| ProxyTask {
+        let proxy_task = |certificates: Vec<PortCertificate>| ProxyTask {
             task_id: vec![1; 16],
             spec: Some(ServiceSpec {
                 ports: vec![port(80), port(443)],
@@ -586,7 +601,7 @@ mod tests {
                 pem: pem.to_vec(),
             };
             table.updated(&ProxyConfig {
-                tasks: vec![resident(pem.iter().map(certificate).collect())],
+                tasks: vec![proxy_task(pem.iter().map(certificate).collect())],
                 ..Default::default()
             })
         };
@@ -601,17 +616,19 @@ mod tests {
         let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).expect("a key");
         let about = CertificateParams::new(["shop.example".to_owned()]).expect("a name");
         let pem = about.self_signed(&key).expect("a certificate").pem() + &key.serialize_pem();
-        let given = next(&lost, &[pem.as_bytes()]);
-        let site = given.ingress_cert(task(1), 443).expect("it has one");
+        let with_certificate = next(&lost, &[pem.as_bytes()]);
+        let site = with_certificate
+            .ingress_cert(task(1), 443)
+            .expect("the port has a certificate");
         assert!(site.is_some_and(|cert| cert.matches_pem(pem.as_bytes())));
-        assert_eq!(next(&given, &[b""]), given);
-        assert_eq!(next(&given, &[b"another"]), lost);
+        assert_eq!(next(&with_certificate, &[b""]), with_certificate);
+        assert_eq!(next(&with_certificate, &[b"another"]), lost);
     }
 
     #[test]
     fn task_accepts_allowed_services_and_external_clients() {
         let table = table();
-        for (caller, called, access) in [
+        for (caller, peer, access) in [
             ("web", 2, Access::Any),
             ("db", 2, Access::Denied),
             ("web", 1, Access::Denied),
@@ -620,9 +637,9 @@ mod tests {
             (policy::EXTERNAL_CLIENT, 3, Access::Denied),
         ] {
             assert_eq!(
-                table.access(caller, task(called), "tcp/80"),
+                table.access(caller, task(peer), "tcp/80"),
                 access,
-                "{caller} {called}"
+                "{caller} {peer}"
             );
         }
         assert!(

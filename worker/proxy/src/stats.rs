@@ -32,10 +32,10 @@ pub(crate) struct Edge {
 
 impl Edge {
     /// Creates the edge for connections from a service (empty for external clients) to a destination port.
-    pub(crate) fn new(caller: &str, called: &str, port: u16) -> Self {
+    pub(crate) fn new(caller: &str, destination_name: &str, port: u16) -> Self {
         Self {
             source: caller.to_owned(),
-            destination: called.to_owned(),
+            destination: destination_name.to_owned(),
             port,
             request: String::new(),
         }
@@ -201,9 +201,10 @@ impl TrafficCounters {
 
 /// Formats a denied destination. The BPF program does not record IPv6 addresses.
 fn display_address(address: Ipv4Addr) -> String {
-    match address.is_unspecified() {
-        true => "(IPv6)".to_owned(),
-        false => address.to_string(),
+    if address.is_unspecified() {
+        "(IPv6)".to_owned()
+    } else {
+        address.to_string()
     }
 }
 
@@ -235,11 +236,11 @@ mod tests {
         drop(counters.record_allowed(edge(""), true));
         counters.record_denied(&edge("DELETE /user/*"), 1, "4f2a");
         let snapshot = counters.snapshot();
-        let shown: Vec<_> = snapshot
+        let summary: Vec<_> = snapshot
             .iter()
             .map(|stats| (&*stats.request, stats.allowed, stats.open, stats.denied))
             .collect();
-        assert_eq!(shown, [("", 2, 1, 0), ("DELETE /user/*", 0, 0, 1)]);
+        assert_eq!(summary, [("", 2, 1, 0), ("DELETE /user/*", 0, 0, 1)]);
         assert_eq!(snapshot[1].reference, "4f2a");
         drop(one);
         assert_eq!(counters.snapshot()[0].open, 0);
@@ -270,8 +271,8 @@ mod tests {
     #[test]
     fn kernel_denials_are_counted_once() {
         let counters = TrafficCounters::default();
-        let party = TaskRoutes::new("web", &ServiceSpec::default(), &Default::default());
-        let refused = |count| DeniedTraffic {
+        let task_routes = TaskRoutes::new("web", &ServiceSpec::default(), &Default::default());
+        let denial = |count| DeniedTraffic {
             place: Destination {
                 address: [8, 8, 8, 8].into(),
                 port: 443,
@@ -280,8 +281,8 @@ mod tests {
             count,
         };
         let task = TaskId::from_bytes([1; 16]);
-        counters.record_kernel_denials(task, &party, &[refused(2)]);
-        counters.record_kernel_denials(task, &party, &[refused(3)]);
+        counters.record_kernel_denials(task, &task_routes, &[denial(2)]);
+        counters.record_kernel_denials(task, &task_routes, &[denial(3)]);
         let snapshot = counters.snapshot();
         assert_eq!(
             (&*snapshot[0].destination, snapshot[0].port, snapshot[0].denied),

@@ -121,23 +121,23 @@ impl Mesh {
             }
         }
         let slot = self.pool.slot_for(source, destination);
-        let own = self.identities.svid(source).ok_or(io::ErrorKind::NotConnected)?;
+        let source_svid = self.identities.svid(source).ok_or(io::ErrorKind::NotConnected)?;
         let mut slot = slot.lock().await;
         let ready = match slot.take() {
             // A renewed certificate requires a new tunnel.
-            Some((svid, connection)) if Arc::ptr_eq(&svid, &own) => connection.ready().await.ok(),
+            Some((svid, connection)) if Arc::ptr_eq(&svid, &source_svid) => connection.ready().await.ok(),
             _ => None,
         };
         let mut connection = match ready {
             Some(connection) => connection,
-            None => connect(self, &own, destination, at).await?,
+            None => connect(self, &source_svid, destination, at).await?,
         };
         if port.is_udp() {
             request = request.header(DATAGRAMS_HEADER, "1");
         }
         let request = request.body(()).map_err(io::Error::other)?;
         let sent = connection.send_request(request, false);
-        *slot = Some((own, connection));
+        *slot = Some((source_svid, connection));
         drop(slot);
         let (response, send) = sent.map_err(io::Error::other)?;
         let response = response.await.map_err(io::Error::other)?;
@@ -152,16 +152,16 @@ impl Mesh {
 
 async fn connect(
     mesh: &Mesh,
-    own: &workload::Svid,
+    source_svid: &workload::Svid,
     task: TaskId,
     at: SocketAddr,
 ) -> io::Result<SendRequest<Bytes>> {
     let issuers = mesh.identities.issuers().ok_or(io::ErrorKind::NotConnected)?;
-    let connector = TlsConnector::from(workload::client_config(own, &issuers, task));
+    let connector = TlsConnector::from(workload::client_config(source_svid, &issuers, task));
     let stream = TcpStream::connect(at).await?;
     set_keepalive(&stream)?;
     let stream = connector.connect(workload::server_name(task), stream).await?;
-    let (window, windows) = window_sizes(&own.workload.path);
+    let (window, windows) = window_sizes(&source_svid.workload.path);
     let (send, connection) = h2::client::Builder::new()
         .initial_window_size(window)
         .initial_connection_window_size(windows)
@@ -269,7 +269,7 @@ async fn serve_tunnel(
             biased;
             // The client now needs a new certificate or another replica. Open streams run to completion.
             _ = &mut over => connection.graceful_shutdown(),
-            call = connection.accept() => match call {
+            accepted = connection.accept() => match accepted {
                 None => break Ok(()),
                 Some(Err(error)) => break Err(io::Error::other(error)),
                 Some(Ok((request, respond))) => {
@@ -329,26 +329,27 @@ async fn open_inbound(
     let port = port.ok_or(io::ErrorKind::InvalidInput)?;
     let udp = request.headers().contains_key(DATAGRAMS_HEADER);
     let table = mesh.table();
-    let party = table.task_routes(destination)?;
+    let task_routes = table.task_routes(destination)?;
     let (service, client) = match &caller.path {
         WorkloadPath::Task { task, service } => (Some(&**service), ClientKind::Task(address::of_task(*task))),
-        WorkloadPath::Ingress(_) if party.published.contains(&HostPort::new(port, udp)) => {
+        WorkloadPath::Ingress(_) if task_routes.published.contains(&HostPort::new(port, udp)) => {
             let header_value = |header| {
                 request
                     .headers()
                     .get(header)
                     .and_then(|value| value.to_str().ok())
             };
-            let shown = header_value(CLIENT_HEADER).and_then(|value| address::of_client(value.parse().ok()?));
+            let visible_address =
+                header_value(CLIENT_HEADER).and_then(|value| address::of_client(value.parse().ok()?));
             let port = header_value(ENTRY_PORT_HEADER)
                 .and_then(|value| value.parse().ok())
                 .unwrap_or(0);
             // A loopback address of another node is meaningless here.
-            let shown = shown.filter(|ip| !ip.is_loopback());
+            let visible_address = visible_address.filter(|ip| !ip.is_loopback());
             (
                 None,
                 ClientKind::External {
-                    source_address: shown,
+                    source_address: visible_address,
                     port,
                 },
             )

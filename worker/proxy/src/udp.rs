@@ -211,7 +211,7 @@ pub(crate) async fn serve_published_port(
     balancer: Arc<Mutex<Balancer>>,
     mesh: Arc<Mesh>,
 ) {
-    let (socket, mut exchanges) = (Arc::new(socket), FlowTable::new());
+    let (socket, mut flows) = (Arc::new(socket), FlowTable::new());
     loop {
         consume_budget().await;
         if socket.readable().await.is_err() {
@@ -221,17 +221,17 @@ pub(crate) async fn serve_published_port(
         let Ok((datagram, from)) = read_datagram(|buffer| socket.try_recv_from(buffer)) else {
             continue;
         };
-        exchanges.dispatch(from, datagram, |said| {
+        flows.dispatch(from, datagram, |received_datagrams| {
             let (socket, balancer, mesh) = (socket.clone(), balancer.clone(), mesh.clone());
             async move {
-                let answer = move |datagram: &[u8]| {
+                let send_reply = move |datagram: &[u8]| {
                     let _ = socket.try_send_to(datagram, from); // dropped if the send buffer is full
                 };
                 let origin = Origin::External(ExternalClient::new(from.ip(), at));
                 mesh.proxy_udp(
                     SharedSocketClient {
-                        incoming: said,
-                        reply: answer,
+                        incoming: received_datagrams,
+                        reply: send_reply,
                     },
                     origin,
                     &balancer,

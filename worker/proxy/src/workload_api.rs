@@ -70,14 +70,14 @@ async fn serve_connection(client: UnixStream, task: Arc<LocalTask>, _permit: Own
 async fn issue_svid(task: &LocalTask) -> Result<X509svidResponse, Status> {
     let table = task.mesh.table();
     let identities = &task.mesh.identities;
-    let party = table
+    let task_routes = table
         .local_tasks
         .get(&task.id)
         .filter(|routes| routes.workload_api);
-    let party =
-        party.ok_or_else(|| Status::permission_denied("the Workload API is not enabled for this task"))?;
+    let task_routes = task_routes
+        .ok_or_else(|| Status::permission_denied("the Workload API is not enabled for this task"))?;
     let issued = identities
-        .issue_for_application(party.service.clone(), task.id)
+        .issue_for_application(task_routes.service.clone(), task.id)
         .await;
     let issued = issued.map_err(|error| {
         tracing::warn!(task.id = %task.id, error = %bulkhead_platform::error::error_chain(&error), "could not issue a Workload API certificate");
@@ -180,23 +180,23 @@ mod tests {
     async fn client(task: TaskId, workload_api: bool) -> SpiffeWorkloadApiClient<tonic::transport::Channel> {
         let (near, _) = Connection::pair().expect("a pair");
         let runtime = Launcher::connected(near).expect("a client").runtime;
-        let (worker, mut questions) = WorkerClient::new();
+        let (worker, mut proxy_requests) = WorkerClient::new();
         let spec = ServiceSpec {
             workload_api,
             ..Default::default()
         };
-        let parties = [(task, TaskRoutes::new("web", &spec, &Default::default()))].into();
+        let local_tasks = [(task, TaskRoutes::new("web", &spec, &Default::default()))].into();
         let table = Arc::new(RoutingTable {
-            local_tasks: parties,
+            local_tasks,
             ..Default::default()
         });
         let mesh = Mesh::new(runtime, CLUSTER, worker, ForwardProxy::default());
         mesh.table.send_replace(table);
         tokio::spawn(async move {
             let issuer = Issuer::derive(CLUSTER, 1, &[7; 32]).expect("an issuer");
-            while let Some((question, respond)) = questions.recv().await {
-                let FromProxy::Certify(request) = question else {
-                    panic!("{question:?}")
+            while let Some((proxy_request, respond)) = proxy_requests.recv().await {
+                let FromProxy::Certify(request) = proxy_request else {
+                    panic!("{proxy_request:?}")
                 };
                 assert!(request.tasks[0].for_application);
                 let service = "web".to_owned();
@@ -220,7 +220,7 @@ mod tests {
         tokio::spawn(serve(Some(listener.into()), LocalTask::new(task, mesh)));
         SpiffeWorkloadApiClient::connect(format!("unix://{}", path.display()))
             .await
-            .expect("it listens")
+            .expect("the peer is listening")
     }
 
     fn with_header<T>(message: T) -> Request<T> {
@@ -271,21 +271,21 @@ mod tests {
     #[tokio::test]
     async fn request_without_header_or_permission_is_rejected() {
         let mut client = client(TaskId::from_bytes([1; 16]), false).await;
-        let refused = client
+        let rejection = client
             .fetch_x509svid(X509svidRequest {})
             .await
             .expect_err("no header");
-        assert_eq!(refused.code(), tonic::Code::InvalidArgument);
+        assert_eq!(rejection.code(), tonic::Code::InvalidArgument);
         let responses = client
             .fetch_x509svid(with_header(X509svidRequest {}))
             .await
             .expect("a stream");
-        let refused = responses
+        let rejection = responses
             .into_inner()
             .message()
             .await
             .map(drop)
             .expect_err("the service does not enable the Workload API");
-        assert_eq!(refused.code(), tonic::Code::PermissionDenied);
+        assert_eq!(rejection.code(), tonic::Code::PermissionDenied);
     }
 }

@@ -19,7 +19,7 @@ pub struct Assignment {
     pub service_name: String,
     /// The replica's slot number.
     pub slot: u32,
-    /// The fencing epoch of its start.
+    /// The fencing epoch with which the task is started.
     pub fence: u64,
     /// The desired state. From [`DesiredState::Shutdown`] on, the task is stopped, and its record and log are
     /// kept for as long as it is assigned to this node.
@@ -46,7 +46,7 @@ pub struct Assignment {
 pub struct FileMount {
     /// The id of the secret or config.
     pub id: SecretId,
-    /// The file. Its size is set once the value is known.
+    /// The file to create in the task. Its size is set once the value is known.
     pub file: SecretFile,
     /// Whether the content is a template whose placeholders are expanded for each task.
     pub template: bool,
@@ -183,7 +183,7 @@ pub struct Image {
     pub config: wire::ImageConfig,
 }
 
-/// A layer: the blob that carries it and the archive inside.
+/// An image layer: the blob that is transferred, and the archive that the blob contains.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Layer {
     /// The digest of the blob as it is transferred.
@@ -192,7 +192,7 @@ pub struct Layer {
     pub size: u64,
     /// The blob's compression.
     pub compression: Compression,
-    /// The digest of the archive inside.
+    /// The digest of the archive inside the blob (the OCI diff ID).
     pub diff: Digest,
 }
 
@@ -322,8 +322,8 @@ impl TryFrom<wire::Image> for Image {
         let count = image.layers.len();
         let max = limits::MAX_IMAGE_LAYERS;
         if !(1..=max).contains(&count) {
-            let why = format!("the image '{name}' has {count} layers; it must have 1 to {max}");
-            return Err(MalformedAssignmentError(why));
+            let reason = format!("the image '{name}' has {count} layers; it must have 1 to {max}");
+            return Err(MalformedAssignmentError(reason));
         }
         Ok(Image {
             id: id(&image.id)?,
@@ -338,8 +338,8 @@ fn layer(layer: &wire::ImageLayer) -> Result<Layer, MalformedAssignmentError> {
     let size = layer.size;
     let max = limits::MAX_BLOB_BYTES;
     if size > max {
-        let why = format!("a layer has {size} bytes; the limit is {max}");
-        return Err(MalformedAssignmentError(why));
+        let reason = format!("a layer has {size} bytes; the limit is {max}");
+        return Err(MalformedAssignmentError(reason));
     }
     Ok(Layer {
         blob: digest(&layer.digest)?,
@@ -369,6 +369,6 @@ pub(super) fn id<'a, T: TryFrom<&'a [u8], Error = ParseIdError>>(
     T::try_from(bytes).map_err(|error| MalformedAssignmentError(error.to_string()))
 }
 
-fn malformed(why: &str) -> MalformedAssignmentError {
-    MalformedAssignmentError(why.to_owned())
+fn malformed(reason: &str) -> MalformedAssignmentError {
+    MalformedAssignmentError(reason.to_owned())
 }

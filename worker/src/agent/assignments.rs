@@ -24,7 +24,7 @@ pub struct ClusterPosition {
 /// The reason why an update was rejected. Each closes the session, and no part of the update is applied.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum AssignmentError {
-    /// Try another manager, or the same one later.
+    /// The manager is behind this node. The worker should try another manager, or the same one later.
     #[error("the manager is at index {} of epoch {}, but this node has already seen index {} of epoch {}", got.index, got.epoch, seen.index, seen.epoch)]
     Stale {
         /// The newest position that this node has seen.
@@ -53,13 +53,13 @@ pub enum AssignmentError {
 pub struct Assignments {
     tasks: BTreeMap<TaskId, Assignment>,
     images: BTreeMap<ImageId, Image>,
-    /// The secrets for these tasks.
+    /// The secrets of the assigned tasks.
     pub(super) secrets: Secrets,
     /// Volumes of this node that are to be deleted with their content.
     pub(super) dropped: BTreeSet<VolumeId>,
     /// The services that local tasks connect to or belong to.
     pub(super) services: Services,
-    /// The same services in the managers' wire format.
+    /// The content of `services`, in the managers' wire format.
     pub(super) wire_services: wire::UpstreamServices,
     /// The newest position seen. It is persisted and sent in the first message of the next session.
     pub(super) seen: ClusterPosition,
@@ -130,8 +130,8 @@ impl Assignments {
             self.dropped.clear();
             (self.services, self.wire_services) = Default::default();
         }
-        if let Some(called) = update.upstreams {
-            (self.services, self.wire_services) = (parse_services(&called), called);
+        if let Some(upstream_services) = update.upstreams {
+            (self.services, self.wire_services) = (parse_services(&upstream_services), upstream_services);
         }
         for task in remove {
             self.tasks.remove(&task);
@@ -154,7 +154,7 @@ impl Assignments {
         self.tasks.values()
     }
 
-    /// Returns one task.
+    /// Returns the assignment of a task.
     pub fn task(&self, task: TaskId) -> Option<&Assignment> {
         self.tasks.get(&task)
     }
@@ -415,7 +415,7 @@ pub(crate) mod tests {
             put: vec![wire_task(1, wire::DesiredState::Shutdown)],
             ..Default::default()
         };
-        assignments.apply(update).expect("stop it");
+        assignments.apply(update).expect("the stop update is valid");
         assert_eq!(assignments.secrets.ids().count(), 0);
     }
 

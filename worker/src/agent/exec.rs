@@ -126,9 +126,9 @@ type StdioFd = Arc<AsyncFd<OwnedFd>>;
 /// An executed process. It is killed when this value is dropped.
 #[derive(Debug)]
 pub(crate) struct ExecProcess {
-    /// Its stdout and, if it has no terminal, its stderr.
+    /// The process's stdout and, if it has no terminal, its stderr.
     outputs: Vec<StdioFd>,
-    /// The connection on which its lifecycle events arrive.
+    /// The connection on which the process's lifecycle events arrive.
     events: AsyncFd<Connection>,
 }
 
@@ -142,13 +142,13 @@ pub(crate) async fn start(
 ) -> Result<(ExecInput, ExecProcess), RuntimeError> {
     let terminal = matches!(&request, Request::Exec(spec) if spec.terminal.is_some());
     let failed = |_| RuntimeError::Closed;
-    let (near, far) = Connection::pair().map_err(failed)?;
-    let events = register(near).map_err(failed)?;
-    let descriptors = std::iter::once(far.into()).chain(key).collect();
+    let (worker_end, launcher_end) = Connection::pair().map_err(failed)?;
+    let events = register(worker_end).map_err(failed)?;
+    let descriptors = std::iter::once(launcher_end.into()).chain(key).collect();
     runtime.execute_with_fds(request, descriptors).await?;
     let ends = match recv_event(&events).await {
         Some((ExecEvent::Started, ends)) => ends,
-        Some((ExecEvent::Failed(refusal), _)) => return Err(refusal.into()),
+        Some((ExecEvent::Failed(error), _)) => return Err(error.into()),
         _ => return Err(RuntimeError::Closed),
     };
     let ends = ends.into_iter().map(|end| {
@@ -270,17 +270,18 @@ mod tests {
             (Arc::new(register(reader.into()).expect("a pipe")), writer)
         };
         let ((output, _held), (errors, mut writes)) = (ends(), ends());
-        let (near, far) = Connection::pair().expect("a pair");
+        let (worker_end, launcher_end) = Connection::pair().expect("a pair");
         let running = ExecProcess {
             outputs: vec![output, errors],
-            events: register(near).expect("a socket"),
+            events: register(worker_end).expect("a socket"),
         };
         // Write more than a pipe holds. Stdout stays open, as if a background process held it.
         let program = std::thread::spawn(move || {
             std::io::Write::write_all(&mut writes, &vec![7; 300_000]).expect("the pipe has a reader");
-            far.send(&ExecEvent::Ended(ExitCause::Code(3)), &[])
-                .expect("it listens");
-            far
+            launcher_end
+                .send(&ExecEvent::Ended(ExitCause::Code(3)), &[])
+                .expect("the peer is listening");
+            launcher_end
         });
         let (to, mut parts) = mpsc::channel(1);
         let exit = async {

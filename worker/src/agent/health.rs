@@ -129,9 +129,10 @@ impl Health {
         let start_timeout = check
             .start_period
             .saturating_add(check.interval.saturating_mul(check.retries));
-        let is_unhealthy = match self.passed {
-            true => self.failures >= check.retries,
-            false => self.failures > 0 && up_for >= start_timeout,
+        let is_unhealthy = if self.passed {
+            self.failures >= check.retries
+        } else {
+            self.failures > 0 && up_for >= start_timeout
         };
         let times = match self.failures {
             1 => "once".to_owned(),

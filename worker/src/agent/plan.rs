@@ -98,15 +98,15 @@ pub struct Plan {
 }
 
 /// Compares the desired state with the observed state and returns the resulting actions and events.
-pub fn plan(world: &AgentState) -> Plan {
+pub fn plan(agent_state: &AgentState) -> Plan {
     let mut plan = Plan::default();
     let mut assigned: BTreeMap<TaskId, &TaskStatus> = BTreeMap::new();
     let mut has_orphans = false;
-    for status in &world.launched {
-        match find_assignment(&world.assignments, status) {
+    for status in &agent_state.launched {
+        match find_assignment(&agent_state.assignments, status) {
             Some(assignment) => drop(assigned.insert(assignment.task, status)),
             // Tasks outlive managers, so no task is an orphan until assignments have been received.
-            None if !world.assignments.has_full_set => {}
+            None if !agent_state.assignments.has_full_set => {}
             None => {
                 has_orphans = true;
                 plan.actions.push(match status.state {
@@ -116,19 +116,20 @@ pub fn plan(world: &AgentState) -> Plan {
             }
         }
     }
-    for assignment in world.assignments.tasks() {
+    for assignment in agent_state.assignments.tasks() {
         match assigned.get(&assignment.task) {
-            Some(status) => plan_launched_task(world, assignment, status, &mut plan),
-            None => plan_absent_task(world, assignment, has_orphans, &mut plan),
+            Some(status) => plan_launched_task(agent_state, assignment, status, &mut plan),
+            None => plan_absent_task(agent_state, assignment, has_orphans, &mut plan),
         }
     }
-    let dropped = world.assignments.dropped.iter().copied();
+    let dropped = agent_state.assignments.dropped.iter().copied();
     plan.actions.extend(dropped.map(Action::DropVolume));
     plan.actions.sort();
     plan.actions.dedup(); // two tasks of one image need the same layers
-    plan.actions.retain(|action| !world.in_flight.contains(action));
+    plan.actions
+        .retain(|action| !agent_state.in_flight.contains(action));
     plan.events
-        .retain(|(task, event)| task_state::next_state(world.state_of(*task), event).is_some());
+        .retain(|(task, event)| task_state::next_state(agent_state.state_of(*task), event).is_some());
     plan
 }
 
@@ -140,12 +141,17 @@ fn find_assignment<'a>(assignments: &'a Assignments, status: &TaskStatus) -> Opt
 }
 
 /// Plans for a task that the launcher has: monitors it, and stops it if required.
-fn plan_launched_task(world: &AgentState, assignment: &Assignment, status: &TaskStatus, plan: &mut Plan) {
+fn plan_launched_task(
+    agent_state: &AgentState,
+    assignment: &Assignment,
+    status: &TaskStatus,
+    plan: &mut Plan,
+) {
     let stop = assignment.desired >= DesiredState::Shutdown;
     let task = assignment.task;
-    let check = world.check_of(task);
-    let health = world.health_of(task);
-    let now_ms = u64::try_from(world.now_ms).unwrap_or(0);
+    let check = agent_state.check_of(task);
+    let health = agent_state.health_of(task);
+    let now_ms = u64::try_from(agent_state.now_ms).unwrap_or(0);
     let uptime = Duration::from_millis(now_ms.saturating_sub(status.started_at_ms));
     let given_up = check
         .as_ref()
@@ -153,7 +159,7 @@ fn plan_launched_task(world: &AgentState, assignment: &Assignment, status: &Task
     match &status.state {
         TaskState::Starting => {}
         // Wait for the result of the start action, which includes the sandbox profile.
-        TaskState::Running if world.in_flight.contains(&Action::Start(task)) => {}
+        TaskState::Running if agent_state.in_flight.contains(&Action::Start(task)) => {}
         TaskState::Running => {
             if check.is_none() || health.passed() {
                 plan.events.push((task, Event::Running { pid: status.pid }));
@@ -182,17 +188,20 @@ fn plan_launched_task(world: &AgentState, assignment: &Assignment, status: &Task
 }
 
 /// Plans for a task that the launcher does not have: prepares and starts it, unless it was started before.
-fn plan_absent_task(world: &AgentState, assignment: &Assignment, has_orphans: bool, plan: &mut Plan) {
+fn plan_absent_task(agent_state: &AgentState, assignment: &Assignment, has_orphans: bool, plan: &mut Plan) {
     let task = assignment.task;
-    match world.state_of(task) {
+    match agent_state.state_of(task) {
         State::Complete | State::Shutdown | State::Failed | State::Rejected | State::Lost => {}
-        State::Starting if world.in_flight.contains(&Action::Start(task)) => {}
+        State::Starting if agent_state.in_flight.contains(&Action::Start(task)) => {}
         State::Starting | State::Running => plan.events.push((task, Event::Vanished)),
         _ if assignment.desired >= DesiredState::Shutdown => {
             plan.events.push((task, Event::Canceled));
         }
         State::Unspecified | State::Pending | State::Assigned | State::Preparing => {
-            if prepare_layers(world, assignment, plan) && !has_orphans && can_start(world, assignment, plan) {
+            if prepare_layers(agent_state, assignment, plan)
+                && !has_orphans
+                && can_start(agent_state, assignment, plan)
+            {
                 plan.actions.push(Action::Start(task));
             }
         }
@@ -200,8 +209,8 @@ fn plan_absent_task(world: &AgentState, assignment: &Assignment, has_orphans: bo
 }
 
 /// Plans the fetching and unpacking of missing layers. Returns whether all layers are unpacked.
-fn prepare_layers(world: &AgentState, assignment: &Assignment, plan: &mut Plan) -> bool {
-    let Some(image) = world.assignments.merged_image(assignment) else {
+fn prepare_layers(agent_state: &AgentState, assignment: &Assignment, plan: &mut Plan) -> bool {
+    let Some(image) = agent_state.assignments.merged_image(assignment) else {
         let reason = "the image was not sent with the assignment; the managers no longer have it".into();
         plan.events.push((assignment.task, Event::Rejected { reason }));
         return false;
@@ -210,12 +219,13 @@ fn prepare_layers(world: &AgentState, assignment: &Assignment, plan: &mut Plan) 
     for layer in image
         .layers
         .iter()
-        .filter(|layer| !world.layers.contains(&layer.diff))
+        .filter(|layer| !agent_state.layers.contains(&layer.diff))
     {
         ready = false;
-        plan.actions.push(match world.blobs.contains(&layer.blob) {
-            true => Action::Unpack(*layer),
-            false => Action::Fetch(*layer),
+        plan.actions.push(if agent_state.blobs.contains(&layer.blob) {
+            Action::Unpack(*layer)
+        } else {
+            Action::Fetch(*layer)
         });
     }
     if !ready {
@@ -226,16 +236,16 @@ fn prepare_layers(world: &AgentState, assignment: &Assignment, plan: &mut Plan) 
 
 /// Returns whether the task may start now: its desired state is running, its restart delay has expired, and
 /// its secrets are available.
-fn can_start(world: &AgentState, assignment: &Assignment, plan: &mut Plan) -> bool {
-    if assignment.desired != DesiredState::Running || world.host_shutting_down {
+fn can_start(agent_state: &AgentState, assignment: &Assignment, plan: &mut Plan) -> bool {
+    if assignment.desired != DesiredState::Running || agent_state.host_shutting_down {
         return false;
     }
-    if assignment.start_after_ms > world.now_ms {
+    if assignment.start_after_ms > agent_state.now_ms {
         let earlier = plan.wake_at_ms.unwrap_or(i64::MAX);
         plan.wake_at_ms = Some(earlier.min(assignment.start_after_ms));
         return false;
     }
-    let secrets = &world.assignments.secrets;
+    let secrets = &agent_state.assignments.secrets;
     assignment.required_secrets().all(|id| secrets.get(id).is_some())
 }
 

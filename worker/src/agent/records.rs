@@ -18,7 +18,7 @@ use std::{fs, io};
 /// Name of the file with the latest epoch and index. It cannot collide with a task ID.
 const SEEN_FILE: &str = "seen";
 const DATABASE_DIRECTORY: &str = "statuses";
-/// A node's records take a few kilobytes.
+/// Size of the database's cache. A node's records take a few kilobytes.
 const CACHE_BYTES: u64 = 1 << 20;
 const OPEN_ATTEMPTS: usize = 100;
 const OPEN_RETRY_DELAY: Duration = Duration::from_millis(20);

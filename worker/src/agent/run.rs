@@ -83,7 +83,7 @@ enum ShutdownAnnouncement {
     Unsent,
     /// A session has started with the shutdown flag set in the node's description.
     Sent,
-    /// That session has received assignments, which a manager sends only after it has committed the description.
+    /// The session with the shutdown flag has received assignments, which a manager sends only after it has committed the description.
     Committed,
 }
 
@@ -103,7 +103,7 @@ pub struct Agent<F, N> {
     blobs: BlobStore,
     records: TaskRecords,
     fetch: Arc<F>,
-    unopened: watch::Receiver<PortErrors>,
+    port_errors: watch::Receiver<PortErrors>,
     now_ms: N,
     world: AgentState,
     reporter: Reporter,
@@ -125,14 +125,14 @@ pub struct Agent<F, N> {
 }
 
 impl<F: BlobFetcher, N: Fn() -> i64> Agent<F, N> {
-    /// Creates an agent from the stored records. `unopened` holds the ports that the proxy failed to bind,
+    /// Creates an agent from the stored records. `port_errors` holds the ports that the proxy failed to bind,
     /// and `now_ms` is the clock.
     pub fn new(
         runtime: LauncherClient,
         blobs: BlobStore,
         records: TaskRecords,
         fetch: F,
-        unopened: watch::Receiver<PortErrors>,
+        port_errors: watch::Receiver<PortErrors>,
         now_ms: N,
     ) -> io::Result<Self> {
         let started_ms = now_ms();
@@ -148,7 +148,7 @@ impl<F: BlobFetcher, N: Fn() -> i64> Agent<F, N> {
             blobs,
             records,
             fetch: Arc::new(fetch),
-            unopened,
+            port_errors,
             now_ms,
             reporter: Reporter::default(),
             operations: JoinSet::new(),
@@ -221,7 +221,7 @@ impl<F: BlobFetcher, N: Fn() -> i64> Agent<F, N> {
                         self.publish_summary();
                     }
                 },
-                Ok(()) = self.unopened.changed() => {} // the next pass updates the task statuses
+                Ok(()) = self.port_errors.changed() => {} // the next pass updates the task statuses
                 () = sleep(wait) => {}
             }
         }
@@ -366,17 +366,17 @@ impl<F: BlobFetcher, N: Fn() -> i64> Agent<F, N> {
             .filter(|assignment| has_network(assignment, services))
             .map(local_task)
             .collect();
-        let called = &self.world.assignments.wire_services;
+        let upstream_services = &self.world.assignments.wire_services;
         // The lists are long in a large cluster and rarely change, so copy them only after a change.
         let is_unchanged = self.proxy_config.borrow().as_deref().is_some_and(|current| {
             current.tasks == tasks
-                && current.upstreams.as_ref() == Some(called)
+                && current.upstreams.as_ref() == Some(upstream_services)
                 && current.published.as_ref() == Some(published)
         });
         if !is_unchanged {
             self.proxy_config.send_replace(Some(Arc::new(wire::ProxyConfig {
                 tasks,
-                upstreams: Some(called.clone()),
+                upstreams: Some(upstream_services.clone()),
                 published: Some(published.clone()),
             })));
         }
@@ -443,8 +443,8 @@ impl<F: BlobFetcher, N: Fn() -> i64> Agent<F, N> {
 
     /// Returns whether the task is in the proxy's configuration, and so may have just received a connection.
     fn receives_traffic(&self, id: &LaunchId) -> bool {
-        let carried = self.proxy_config.borrow();
-        let mut tasks = carried.iter().flat_map(|config| &config.tasks);
+        let proxy_config = self.proxy_config.borrow();
+        let mut tasks = proxy_config.iter().flat_map(|config| &config.tasks);
         let task = id.as_str().parse::<TaskId>();
         task.is_ok_and(|task| tasks.any(|local_task| local_task.task_id == task.as_bytes()))
     }
@@ -461,10 +461,11 @@ impl<F: BlobFetcher, N: Fn() -> i64> Agent<F, N> {
                 let signal = TaskSignal::Term;
                 let receives_traffic = self.receives_traffic(&task);
                 let stop = send_request(runtime, Request::Signal { task, signal });
-                match receives_traffic {
+                if receives_traffic {
                     // The task gets no new connections. Let the in-flight ones finish first.
-                    true => sleep(limits::TRAFFIC_DRAIN_DELAY).then(|()| stop).boxed(),
-                    false => stop.boxed(),
+                    sleep(limits::TRAFFIC_DRAIN_DELAY).then(|()| stop).boxed()
+                } else {
+                    stop.boxed()
                 }
             }
             Action::Remove(task) => send_request(runtime, Request::Remove { task }).boxed(),
@@ -653,12 +654,12 @@ impl<F: BlobFetcher, N: Fn() -> i64> Agent<F, N> {
 
     /// Reports each port that could not be bound in the status of the tasks that publish it.
     fn report_port_errors(&mut self) -> io::Result<()> {
-        let unopened = self.unopened.borrow_and_update().clone();
+        let port_errors = self.port_errors.borrow_and_update().clone();
         let mut updates = Vec::new();
         for assignment in self.world.assignments.tasks() {
-            let own = assignment.spec.ports.iter();
-            let own = own.filter_map(|port| unopened.get(&port.on_host()));
-            let message = own.cloned().collect::<Vec<_>>().join("; ");
+            let task_ports = assignment.spec.ports.iter();
+            let task_ports = task_ports.filter_map(|port| port_errors.get(&port.on_host()));
+            let message = task_ports.cloned().collect::<Vec<_>>().join("; ");
             let seen = self.world.observed.get(&assignment.task);
             let outdated =
                 seen.filter(|status| status.state() == State::Running && status.message != message);

@@ -156,18 +156,19 @@ fn network(assignment: &Assignment, services: &Services) -> Option<Network> {
 /// and arguments replace only its command.
 fn argv(assignment: &Assignment, image: &Image) -> Result<Vec<String>, String> {
     let spec = &assignment.spec;
-    let (program, arguments) = match (spec.command.is_empty(), spec.arguments.is_empty()) {
+    let (entrypoint, arguments) = match (spec.command.is_empty(), spec.arguments.is_empty()) {
         (false, _) => (&spec.command, &spec.arguments),
         (true, false) => (&image.config.entrypoint, &spec.arguments),
         (true, true) => (&image.config.entrypoint, &image.config.command),
     };
-    let argv: Vec<String> = program.iter().chain(arguments).cloned().collect();
-    match argv.is_empty() {
-        true => Err(format!(
+    let argv: Vec<String> = entrypoint.iter().chain(arguments).cloned().collect();
+    if argv.is_empty() {
+        Err(format!(
             "image '{}' has no entrypoint or command; specify one after `--`",
             image.name
-        )),
-        false => Ok(argv),
+        ))
+    } else {
+        Ok(argv)
     }
 }
 
@@ -181,12 +182,19 @@ fn environment(assignment: &Assignment, image: &Image) -> Result<Vec<(String, St
     let builtin = builtin
         .into_iter()
         .filter_map(|(has, entry)| has.then_some(entry));
-    let own = spec
+    let service_variables = spec
         .environment
         .iter()
         .map(|entry| expand_template(entry, assignment));
     let mut variables: Vec<(String, String)> = Vec::new();
-    for entry in image.config.environment.iter().cloned().chain(builtin).chain(own) {
+    for entry in image
+        .config
+        .environment
+        .iter()
+        .cloned()
+        .chain(builtin)
+        .chain(service_variables)
+    {
         let parts = entry.split_once('=').filter(|(name, _)| !name.is_empty());
         let Some((name, value)) = parts else {
             let entry: String = entry.chars().take(80).collect();
@@ -410,12 +418,12 @@ mod tests {
             ..Default::default()
         };
         let spec = spec_of(service.clone(), config).expect("spec");
-        let shown: Vec<_> = spec
+        let summary: Vec<_> = spec
             .env
             .iter()
             .map(|(name, value)| format!("{name}:{value}"))
             .collect();
-        assert_eq!(shown, ["B:2=3", "A:1", "C:"]);
+        assert_eq!(summary, ["B:2=3", "A:1", "C:"]);
         for bad in ["novalue", "=x"] {
             let config = wire::ImageConfig {
                 environment: words(bad),

@@ -9,7 +9,7 @@ pub(crate) use bulkhead_proto::wire::{TaskState as State, TaskStatus as Observed
 /// An event in a task's lifecycle.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Event {
-    /// The download or unpacking of its image has started.
+    /// The download or unpacking of the task's image has started.
     Preparing,
     /// The start request is about to be sent. From here on the task may have run, so its ID is never started
     /// again.
@@ -147,15 +147,15 @@ mod tests {
             (ExitCause::Code(143), false, true, State::Shutdown),
             (ExitCause::Lost, false, false, State::Failed),
         ];
-        for (cause, out_of_memory, asked, expected) in cases {
+        for (cause, out_of_memory, was_stopped, expected) in cases {
             let event = Event::Exited {
                 exit: exit(cause.clone(), out_of_memory),
-                stop_requested: asked,
+                stop_requested: was_stopped,
             };
             assert_eq!(
                 next_state(State::Running, &event),
                 Some(expected),
-                "{cause:?} asked={asked}"
+                "{cause:?} stop_requested={was_stopped}"
             );
         }
     }
@@ -196,9 +196,9 @@ mod tests {
             Just(Event::Preparing),
             Just(Event::Starting),
             Just(Event::Running { pid: 1 }),
-            (-2..3i32, any::<bool>()).prop_map(|(code, asked)| Event::Exited {
+            (-2..3i32, any::<bool>()).prop_map(|(code, was_stopped)| Event::Exited {
                 exit: exit(ExitCause::Code(code), false),
-                stop_requested: asked
+                stop_requested: was_stopped
             }),
             Just(Event::Rejected { reason: "no".into() }),
             Just(Event::Canceled),

@@ -32,13 +32,13 @@ const RENEWAL_TIMEOUT: Duration = Duration::from_secs(15);
 const RETRY_DELAY: Duration = Duration::from_secs(2);
 
 /// Returns the next step that this node must take in a root rotation, given the managers' latest update.
-pub(crate) fn next_rotation_step(identity: &Identity, told: &Managers) -> Option<RotationAction> {
-    let told = AnnouncedRoots {
-        roots: &told.roots,
+pub(crate) fn next_rotation_step(identity: &Identity, announced: &Managers) -> Option<RotationAction> {
+    let announced = AnnouncedRoots {
+        roots: &announced.roots,
         former: None,
-        issuer: &told.issuer,
+        issuer: &announced.issuer,
     };
-    root_rotation::next_action(&identity.current(), &told)
+    root_rotation::next_action(&identity.current(), &announced)
 }
 
 /// Runs root updates, renewal and re-enrollment for the lifetime of the worker.
@@ -111,7 +111,7 @@ enum RenewalAttemptError {
 /// Makes one renewal attempt. All attempts reuse the same new key.
 async fn try_renew(renewal: &mut Option<Renewal>, member: &Member) -> Result<(), RenewalAttemptError> {
     let renewal = match renewal {
-        Some(begun) => begun,
+        Some(in_progress) => in_progress,
         None => renewal.insert(Renewal::new(&*member.node.entropy)?),
     };
     let request = async {
@@ -201,7 +201,7 @@ mod tests {
 
     fn credentials(authority: &Authority) -> Credentials {
         let key = Key::generate().expect("a key");
-        let public = csr::public_key(&key.csr().expect("a request")).expect("our own");
+        let public = csr::public_key(&key.csr().expect("a request")).expect("valid test credentials");
         let subject = Subject {
             cluster: CLUSTER,
             node: NodeId::from_bytes([1; 16]),
@@ -212,9 +212,9 @@ mod tests {
             .expect("a certificate");
         Credentials {
             key,
-            certificate: Certificate::from_der(&der).expect("our own"),
+            certificate: Certificate::from_der(&der).expect("valid test credentials"),
             chain: Vec::new(),
-            bundle: Bundle::from_ders(vec![authority.root_der().to_vec()]).expect("our own"),
+            bundle: Bundle::from_ders(vec![authority.root_der().to_vec()]).expect("valid test credentials"),
         }
     }
 
@@ -240,7 +240,7 @@ mod tests {
         let roots = vec![old.root_der().to_vec(), new.root_der().to_vec()];
         let mut changed = key_store.identity.changed();
 
-        std::fs::rename(&there, &gone).expect("its own");
+        std::fs::rename(&there, &gone).expect("the rename succeeds");
         sender.send_replace(Managers {
             roots: roots.clone(),
             ..Default::default()
@@ -253,11 +253,11 @@ mod tests {
             () = tokio::task::yield_now() => {} // the first attempt has run
         }
         assert_eq!(key_store.identity.current().bundle.roots().len(), 1);
-        std::fs::rename(&gone, &there).expect("its own");
+        std::fs::rename(&gone, &there).expect("the rename succeeds");
         tokio::select! {
             biased;
             () = &mut followed => panic!("the loop exited"),
-            changed = timeout(10 * RETRY_DELAY, changed.changed()) => changed.expect("tried again").expect("it lives"),
+            changed = timeout(10 * RETRY_DELAY, changed.changed()) => changed.expect("the write is retried").expect("the sender is alive"),
         }
         assert_eq!(key_store.identity.current().bundle.ders(), roots);
     }

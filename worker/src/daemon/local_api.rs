@@ -55,7 +55,9 @@ impl Command {
         let status = error_status(code, tonic::Code::FailedPrecondition, message, hint);
         match self {
             Command::Join { steps, .. } => drop(steps.send(Err(status)).await),
-            Command::Leave { reply: answer, .. } => drop(answer.send(Err(status))),
+            Command::Leave {
+                reply: reply_sender, ..
+            } => drop(reply_sender.send(Err(status))),
         }
     }
 }
@@ -75,7 +77,7 @@ struct LocalApi {
 /// Returns a future that serves the socket until `stop` completes, and the receiver of the commands.
 pub(crate) fn serve<F: Future<Output = ()> + Send + 'static>(
     path: &Path,
-    standing: watch::Receiver<NodePhase>,
+    node_phase: watch::Receiver<NodePhase>,
     stop: F,
 ) -> io::Result<(
     impl Future<Output = Result<(), tonic::transport::Error>> + use<F>,
@@ -84,7 +86,7 @@ pub(crate) fn serve<F: Future<Output = ()> + Send + 'static>(
     let (commands, receiver) = mpsc::channel(COMMAND_QUEUE_CAPACITY);
     let incoming = bulkhead_identity::listen_local(path, DaemonKind::Worker)?;
     let service = LocalServer::new(LocalApi {
-        phase: standing,
+        phase: node_phase,
         commands,
     })
     .max_decoding_message_size(limits::MAX_MESSAGE_BYTES);
@@ -142,9 +144,13 @@ impl local_server::Local for LocalApi {
     }
 
     async fn leave(&self, request: Request<wire::LeaveRequest>) -> RpcResult<wire::LeaveResponse> {
-        let (answer, response) = oneshot::channel();
+        let (reply_sender, response) = oneshot::channel();
         let force = request.into_inner().force;
-        self.send_command(Command::Leave { force, reply: answer }).await?;
+        self.send_command(Command::Leave {
+            force,
+            reply: reply_sender,
+        })
+        .await?;
         Ok(Response::new(response.await.map_err(|_| shutting_down())??))
     }
 
@@ -165,7 +171,7 @@ impl local_server::Local for LocalApi {
     }
 }
 
-fn local_status(standing: &NodePhase) -> wire::LocalStatus {
+fn local_status(node_phase: &NodePhase) -> wire::LocalStatus {
     let role = wire::Role::Worker.into();
     let not_member = |phase: wire::Phase, detail: &str| wire::LocalStatus {
         phase: phase.into(),
@@ -173,7 +179,7 @@ fn local_status(standing: &NodePhase) -> wire::LocalStatus {
         detail: detail.into(),
         ..Default::default()
     };
-    match standing {
+    match node_phase {
         NodePhase::Uninitialized => not_member(
             wire::Phase::Uninitialized,
             "waiting for `bulkhead cluster join --token-file FILE ADDRESS`",
@@ -215,12 +221,12 @@ fn local_status(standing: &NodePhase) -> wire::LocalStatus {
 pub(crate) async fn forward_progress(
     mut from: mpsc::Receiver<wire::JoinProgress>,
     to: Option<ProgressSender>,
-    standing: &watch::Sender<NodePhase>,
+    node_phase: &watch::Sender<NodePhase>,
 ) {
     while let Some(step) = from.recv().await {
         tracing::info!(step = step.step, state = ?step.state(), detail = step.detail, "joining");
         if step.state() == wire::StepState::Waiting {
-            standing.send_replace(NodePhase::Joining(format!("waiting {}", step.detail)));
+            node_phase.send_replace(NodePhase::Joining(format!("waiting {}", step.detail)));
         }
         if let Some(to) = &to {
             // The join continues even if the client has disconnected.

@@ -91,13 +91,13 @@ mod tests {
             ..HostInfo::default()
         };
         let node = describe_node(&facts);
-        let shown: Vec<_> = node
+        let summary: Vec<_> = node
             .features
             .iter()
             .map(|f| format!("{}={}", f.name, f.state))
             .collect();
         assert_eq!(
-            shown,
+            summary,
             [
                 "cgroup=v2",
                 "controllers=memory pids",

@@ -121,9 +121,10 @@ async fn serve_proxy(
                         let connected = member.connected.borrow().clone();
                         let is_full = pending.len() >= MAX_PENDING_REQUESTS;
                         pending.spawn(async move {
-                            let response = match is_full {
-                                true => To::Failure("too many concurrent requests to the managers; try again later".into()),
-                                false => forward_to_manager(connected, request).await,
+                            let response = if is_full {
+                                To::Failure("too many concurrent requests to the managers; try again later".into())
+                            } else {
+                                forward_to_manager(connected, request).await
                             };
                             (number, response)
                         });

@@ -25,12 +25,12 @@ fn text(lines: &[LogLine]) -> Vec<String> {
 }
 
 /// Responds to requests for the log files, as the launcher does.
-async fn serve_log_files(far: &FakeLauncher, directory: &Path) {
+async fn serve_log_files(launcher: &FakeLauncher, directory: &Path) {
     loop {
-        let (envelope, _) = far.next().await;
+        let (envelope, _) = launcher.next().await;
         assert!(matches!(envelope.request, Request::Logs { .. }));
         let files: Vec<OwnedFd> = open(directory).into_iter().map(OwnedFd::from).collect();
-        far.reply(envelope.id, Ok(Reply::Logs), &files);
+        launcher.reply(envelope.id, Ok(Reply::Logs), &files);
     }
 }
 
@@ -40,7 +40,7 @@ async fn read_log(directory: &Path, request: LogRequest) -> Vec<LogLine> {
 
 /// Reads the log and runs `meanwhile` after the first batch.
 async fn read_log_with(directory: &Path, request: LogRequest, meanwhile: impl FnOnce()) -> Vec<LogLine> {
-    let (runtime, far, _events, _driver) = connected();
+    let (runtime, launcher, _events, _driver) = connected();
     let (mut lines, mut meanwhile) = (Vec::new(), Some(meanwhile));
     let take = |part| {
         lines.extend(part);
@@ -49,7 +49,7 @@ async fn read_log_with(directory: &Path, request: LogRequest, meanwhile: impl Fn
     };
     tokio::select! {
         read = read(&runtime, TASK, &request, take) => read.expect("a log"),
-        () = serve_log_files(&far, directory) => unreachable!("the fake launcher never returns"),
+        () = serve_log_files(&launcher, directory) => unreachable!("the fake launcher never returns"),
     }
     lines
 }
@@ -62,12 +62,12 @@ async fn lines_are_assembled_per_stream() {
     log.append(Stream::Error, 2_000_000, b"oh\n");
     log.append(Stream::Output, 3_000_000, b"o\nrest");
     let lines = read_log(directory.path(), LogRequest::default()).await;
-    let shown: Vec<_> = lines
+    let summary: Vec<_> = lines
         .iter()
         .map(|l| (l.at, l.stderr, l.text.as_slice()))
         .collect();
     assert_eq!(
-        shown,
+        summary,
         [
             (1, false, &b"one"[..]),
             (2, true, b"oh"),

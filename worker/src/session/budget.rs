@@ -7,7 +7,7 @@ use std::sync::Mutex;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// The rate limit. The log of a task that writes faster falls behind, and loses the lines that rotation
+/// The combined rate limit of the log streams. The log of a task that writes faster falls behind, and loses the lines that rotation
 /// overwrites meanwhile.
 const BYTES_PER_SECOND: u32 = 8 << 20;
 /// The burst allowance after an idle period: 250 ms at the full rate.

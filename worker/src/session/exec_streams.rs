@@ -37,7 +37,7 @@ pub(super) async fn serve(
         Ok(exec::start(&runtime, exec::launcher_request(request)?).await?)
     };
     let end = match started.await {
-        Ok((to, program)) => relay_io(to, &program, &up, &mut input).await,
+        Ok((to, exec_process)) => relay_io(to, &exec_process, &up, &mut input).await,
         Err(error) => Some(wire::ExecEnd {
             error: error.to_string(),
             ..Default::default()

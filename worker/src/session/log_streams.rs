@@ -76,8 +76,8 @@ impl LogStreams {
             response.await.ok()
         };
         match timeout(STATS_TIMEOUT, stats).await {
-            Ok(Some(calls)) => wire::LogUp {
-                stats: calls,
+            Ok(Some(traffic)) => wire::LogUp {
+                stats: traffic,
                 ..log_message(request, Vec::new(), "")
             },
             Ok(None) | Err(_) => log_message(request, Vec::new(), "the node's proxy is not running"),

@@ -48,8 +48,8 @@ impl ReconnectPolicy {
 
     /// Returns the time allowed from dialing a manager to its first message.
     ///
-    /// In the first round it is 24% of the node timeout. A session closes after 60%, so the worker can skip one unreachable manager
-    /// and reach another before the node is marked down.
+    /// In the first round, the limit is 24% of the node timeout. A silent session closes after 60% of the node timeout, so
+    /// the worker can skip one unreachable manager and reach another before the node is marked down.
     pub(super) fn open_timeout(&self, managers: usize, node_timeout: Duration) -> Duration {
         let first_round = node_timeout * 24 / 100;
         if self.failures < managers {

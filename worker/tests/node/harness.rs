@@ -247,9 +247,10 @@ pub(crate) fn cgroups(data: &Path) -> Vec<PathBuf> {
     while let Some(directory) = pending.pop() {
         for entry in fs::read_dir(directory).into_iter().flatten().flatten() {
             if entry.file_type().is_ok_and(|kind| kind.is_dir()) {
-                match entry.file_name().to_str() == Some(&name) {
-                    true => found.push(entry.path()),
-                    false => pending.push(entry.path()),
+                if entry.file_name().to_str() == Some(&name) {
+                    found.push(entry.path())
+                } else {
+                    pending.push(entry.path())
                 }
             }
         }

@@ -15,11 +15,11 @@ async fn assert_invalid_token_is_rejected(node: &Node, manager: &Manager) {
         ..Default::default()
     };
     let mut steps = client.join(wrong).await.unwrap().into_inner();
-    let refused = with_timeout(steps.message())
+    let rejection = with_timeout(steps.message())
         .await
         .expect_err("an invalid join token");
     assert_eq!(
-        refused.metadata().get(CODE_KEY).unwrap(),
+        rejection.metadata().get(CODE_KEY).unwrap(),
         Code::BadJoinToken.as_str()
     );
     assert_eq!(node.status().await.phase(), wire::Phase::Uninitialized);
@@ -51,11 +51,11 @@ async fn assert_log_can_be_followed(node: &Node, manager: &mut Manager, session:
 /// leaves afterwards.
 async fn assert_leave_requires_no_tasks(node: &Node, image: &wire::Image, session: &mut Session) {
     let mut client = node.local().await;
-    let refused = client
+    let rejection = client
         .leave(wire::LeaveRequest { force: false })
         .await
         .unwrap_err();
-    assert_eq!(refused.code(), tonic::Code::FailedPrecondition, "{refused}");
+    assert_eq!(rejection.code(), tonic::Code::FailedPrecondition, "{rejection}");
     let stop = wire::Assignments {
         sequence: 2,
         complete: false,

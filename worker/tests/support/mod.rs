@@ -156,7 +156,7 @@ impl Session {
                     .message()
                     .await
                     .expect("the stream works")
-                    .expect("it is open");
+                    .expect("the stream is open");
                 match message.message.expect("a message") {
                     Up::Heartbeat(_) => {}
                     other => return other,
@@ -176,7 +176,7 @@ impl Session {
                     .message()
                     .await
                     .expect("the stream works")
-                    .expect("it is open");
+                    .expect("the stream is open");
                 received += usize::from(matches!(message.message, Some(Up::Heartbeat(_))));
             }
         })
@@ -195,7 +195,7 @@ impl Session {
                 .message()
                 .await
                 .expect("the stream works")
-                .expect("it is open");
+                .expect("the stream is open");
             let Some(Up::Status(batch)) = message.message else {
                 continue;
             };

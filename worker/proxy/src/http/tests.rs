@@ -22,12 +22,12 @@ fn table(audit: bool) -> RoutingTable {
         allow: vec!["web".into()],
     };
     let permissions = vec![permission("GET", "/user"), permission("*", "/public/.*")];
-    let called = ServiceRoutes {
+    let api_routes = ServiceRoutes {
         inbound_policy: InboundPolicy::new(&[], Some(&AccessPolicy { permissions, audit })),
         ..Default::default()
     };
     RoutingTable {
-        services: [("api".to_owned(), called)].into(),
+        services: [("api".to_owned(), api_routes)].into(),
         local_tasks: [(
             DESTINATION,
             TaskRoutes::new("api", &ServiceSpec::default(), &Default::default()),
@@ -44,9 +44,9 @@ struct Fixture {
 }
 
 impl Fixture {
-    /// Creates a client whose connection to the application at `program` goes through the HTTP proxy.
-    async fn new(program: SocketAddr, audit: bool) -> Self {
-        let server = TcpStream::connect(program)
+    /// Creates a client whose connection to the application at `application` goes through the HTTP proxy.
+    async fn new(application: SocketAddr, audit: bool) -> Self {
+        let server = TcpStream::connect(application)
             .await
             .expect("the application listens");
         let (client, ours) = tokio::io::duplex(64 << 10);
@@ -74,7 +74,10 @@ impl Fixture {
     }
 
     async fn send(&mut self, text: &str) {
-        self.client.write_all(text.as_bytes()).await.expect("it is read");
+        self.client
+            .write_all(text.as_bytes())
+            .await
+            .expect("the write succeeds");
     }
 
     /// Reads until the received data contains `end`, and returns it.
@@ -165,11 +168,11 @@ async fn each_request_of_a_connection_is_authorized() {
             .starts_with("HTTP/1.1 200")
     );
     fixture.send("DELETE /user/7 HTTP/1.1\r\nhost: api\r\n\r\n").await;
-    let refused = fixture.read_until(")\n").await;
+    let denial = fixture.read_until(")\n").await;
     assert!(
-        refused.starts_with("HTTP/1.1 403")
-            && refused.contains("the policy of 'api' does not allow this request ("),
-        "{refused}"
+        denial.starts_with("HTTP/1.1 403")
+            && denial.contains("the policy of 'api' does not allow this request ("),
+        "{denial}"
     );
     fixture
         .send("POST /public/7 HTTP/1.1\r\nhost: api\r\ncontent-length: 2\r\n\r\nhi")
@@ -188,7 +191,7 @@ async fn each_request_of_a_connection_is_authorized() {
 
 #[tokio::test]
 async fn ambiguous_request_is_rejected() {
-    let program = spawn_echo_server().await;
+    let application = spawn_echo_server().await;
     for (line, header) in [
         ("GET /public/../user/7", ""),
         ("GET /public/%2e%2e/user/7", ""),
@@ -203,7 +206,7 @@ async fn ambiguous_request_is_rejected() {
         ("GET /user", "transfer-encoding: chunked, identity\r\n"),
         ("GET /user", "transfer-encoding : chunked\r\n"),
     ] {
-        let mut fixture = Fixture::new(program, false).await;
+        let mut fixture = Fixture::new(application, false).await;
         fixture
             .send(&format!("{line} HTTP/1.1\r\nhost: api\r\n{header}\r\n"))
             .await;
@@ -215,7 +218,7 @@ async fn ambiguous_request_is_rejected() {
         assert!(!received.contains("read"), "{line} {header}: {received}");
     }
     // If both lengths are present, chunked encoding wins, and the trailing data is not a second request.
-    let mut fixture = Fixture::new(program, false).await;
+    let mut fixture = Fixture::new(application, false).await;
     let smuggled = "0\r\n\r\nDELETE /user/7 HTTP/1.1\r\nhost: api\r\n\r\n";
     let lengths = format!("content-length: {}\r\ntransfer-encoding: chunked", smuggled.len());
     fixture
@@ -252,7 +255,7 @@ async fn http2_requests_are_authorized() {
     }
 }
 
-/// gRPC servers behave this way.
+/// gRPC servers send their HTTP/2 preface before the client sends anything.
 #[tokio::test]
 async fn server_may_send_http2_preface_first() {
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
@@ -295,7 +298,11 @@ async fn revoked_permission_aborts_streaming_response() {
     fixture.read_until("read GET /public/stream None.").await;
     fixture.table.send_replace(Arc::default());
     let mut rest = Vec::new();
-    fixture.client.read_to_end(&mut rest).await.expect("it is closed");
+    fixture
+        .client
+        .read_to_end(&mut rest)
+        .await
+        .expect("the connection closes");
     assert!(
         !rest.ends_with(b"0\r\n\r\n"),
         "the response must not look complete"
@@ -314,10 +321,16 @@ async fn websocket_upgrade_is_forwarded_and_h2c_is_stripped() {
         }
         let switched =
             "HTTP/1.1 101 Switching Protocols\r\nconnection: upgrade\r\nupgrade: websocket\r\n\r\nhello";
-        stream.write_all(switched.as_bytes()).await.expect("it is read");
-        let mut word = [0; 4];
-        stream.read_exact(&mut word).await.expect("a word");
-        stream.write_all(&word).await.expect("it is read");
+        stream
+            .write_all(switched.as_bytes())
+            .await
+            .expect("the write succeeds");
+        let mut payload = [0; 4];
+        stream
+            .read_exact(&mut payload)
+            .await
+            .expect("the payload arrives");
+        stream.write_all(&payload).await.expect("the write succeeds");
     });
     let upgrade = "connection: upgrade\r\nupgrade: websocket\r\n";
     let mut fixture = Fixture::new(address, false).await;
@@ -350,7 +363,7 @@ async fn audit_mode_allows_and_counts_all_traffic() {
     let address = listener.local_addr().expect("an address");
     tokio::spawn(async move {
         let (mut stream, _) = listener.accept().await.expect("a connection");
-        stream.write_all(b"welcome").await.expect("it is read");
+        stream.write_all(b"welcome").await.expect("the write succeeds");
         let _ = stream.read(&mut [0]).await; // until the client disconnects
     });
     let mut fixture = Fixture::new(address, true).await;
@@ -358,12 +371,12 @@ async fn audit_mode_allows_and_counts_all_traffic() {
     assert_eq!(fixture.counters(), [("CONNECT tcp/80".to_owned(), 1, 0, 1)]);
     // A TCP probe that sends nothing does not need a permission for the whole port.
     let mut fixture = Fixture::new(spawn_echo_server().await, true).await;
-    fixture.client.shutdown().await.expect("it is closed");
+    fixture.client.shutdown().await.expect("the connection closes");
     fixture
         .client
         .read_to_end(&mut Vec::new())
         .await
-        .expect("it is closed");
+        .expect("the connection closes");
     assert_eq!(fixture.counters(), [(String::new(), 1, 0, 0)]);
 }
 
@@ -373,15 +386,15 @@ async fn unrestricted_traffic_is_not_inspected() {
     let server = TcpStream::connect(listener.local_addr().expect("an address"))
         .await
         .expect("a connection");
-    let (mut program, _) = listener.accept().await.expect("a connection");
+    let (mut application, _) = listener.accept().await.expect("a connection");
     let here = TcpListener::bind("127.0.0.1:0").await.expect("a port");
     let mut client = TcpStream::connect(here.local_addr().expect("an address"))
         .await
         .expect("a connection");
     let (ours, _) = here.accept().await.expect("a connection");
-    let party = TaskRoutes::new("web", &ServiceSpec::default(), &Default::default());
+    let task_routes = TaskRoutes::new("web", &ServiceSpec::default(), &Default::default());
     let table = RoutingTable {
-        local_tasks: [(DESTINATION, party)].into(),
+        local_tasks: [(DESTINATION, task_routes)].into(),
         ..Default::default()
     };
     let authorizer = Authorizer {
@@ -392,15 +405,18 @@ async fn unrestricted_traffic_is_not_inspected() {
         port_resource: "tcp/80".into(),
         edge: Edge::new("", "web", 80),
     };
-    let entered = InboundConnection {
+    let inbound = InboundConnection {
         server,
         authorizer,
         tls: None,
     };
-    tokio::spawn(entered.proxy(ours));
-    client.write_all(b"\0not http").await.expect("it is read");
+    tokio::spawn(inbound.proxy(ours));
+    client.write_all(b"\0not http").await.expect("the write succeeds");
     let mut received = [0; 9];
-    program.read_exact(&mut received).await.expect("all of it");
+    application
+        .read_exact(&mut received)
+        .await
+        .expect("all bytes arrive");
     assert_eq!(&received, b"\0not http");
 }
 
@@ -418,9 +434,16 @@ async fn multiple_upgrade_headers_are_stripped() {
 async fn uninspected_connection_closes_when_audit_mode_ends() {
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
     let mut fixture = Fixture::new(listener.local_addr().expect("an address"), true).await;
-    let (mut program, _) = listener.accept().await.expect("a connection");
+    let (mut application, _) = listener.accept().await.expect("a connection");
     fixture.send("G").await;
-    assert_eq!(program.read_u8().await.expect("the byte is forwarded"), b'G');
+    assert_eq!(application.read_u8().await.expect("the byte is forwarded"), b'G');
     fixture.table.send_replace(Arc::new(table(false)));
-    assert_eq!(fixture.client.read(&mut [0]).await.expect("it is closed"), 0);
+    assert_eq!(
+        fixture
+            .client
+            .read(&mut [0])
+            .await
+            .expect("the connection closes"),
+        0
+    );
 }

@@ -117,13 +117,13 @@ impl Mesh {
         &self,
         caller: Option<&str>,
         client: ClientKind,
-        called: TaskId,
+        destination_task: TaskId,
         port: u16,
     ) -> io::Result<InboundConnection<S>> {
         let table = self.table();
         let edge = Edge::new(
             caller.unwrap_or_default(),
-            &table.task_routes(called)?.service,
+            &table.task_routes(destination_task)?.service,
             port,
         );
         let authorizer = Authorizer {
@@ -131,7 +131,7 @@ impl Mesh {
             source: caller.unwrap_or(policy::EXTERNAL_CLIENT).to_owned(),
             stats: self.stats.clone(),
             table: self.table.subscribe(),
-            destination: called,
+            destination: destination_task,
             edge: if S::UDP {
                 edge.with_request("UDP".into())
             } else {
@@ -150,10 +150,10 @@ impl Mesh {
             }
         }
         let site = match client {
-            ClientKind::External { port, .. } if !S::UDP => table.ingress_cert(called, port)?,
+            ClientKind::External { port, .. } if !S::UDP => table.ingress_cert(destination_task, port)?,
             ClientKind::External { .. } | ClientKind::HealthCheck | ClientKind::Task(_) => None,
         };
-        let server = S::open(self, called, port, client).await?;
+        let server = S::open(self, destination_task, port, client).await?;
         Ok(InboundConnection {
             server,
             authorizer,

@@ -24,7 +24,7 @@ const READ_SIZES: std::ops::RangeInclusive<usize> = 4 << 10..=128 << 10;
 /// Source address for a client whose address must be hidden. It is never assigned to a task. The task's own
 /// address is unsuitable, because applications may trust it.
 const ANONYMOUS_SOURCE: Ipv4Addr = Ipv4Addr::new(10, 71, 255, 254);
-/// The equivalent for a network namespace that has only a loopback interface.
+/// The replacement for [`ANONYMOUS_SOURCE`] in a network namespace that has only a loopback interface.
 const ANONYMOUS_LOOPBACK_SOURCE: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 2);
 
 /// The origin of a connection into a task.
@@ -68,9 +68,9 @@ impl ExternalClient {
 
 impl From<ExternalClient> for ClientKind {
     fn from(ExternalClient { address, port }: ExternalClient) -> Self {
-        let shown = address::of_client(address);
+        let visible_address = address::of_client(address);
         ClientKind::External {
-            source_address: shown,
+            source_address: visible_address,
             port,
         }
     }
@@ -81,26 +81,34 @@ type AddressPair = (Option<IpAddr>, IpAddr);
 
 /// Returns the address pairs to try, in order. An application may listen on the task's address or on
 /// localhost, over IPv4 or IPv6.
-fn candidate_addresses(own: Ipv4Addr, client: ClientKind) -> Vec<AddressPair> {
-    let (own, twin) = (IpAddr::V4(own), IpAddr::V6(ipv6::to_ipv6(own)));
+fn candidate_addresses(task_address: Ipv4Addr, client: ClientKind) -> Vec<AddressPair> {
+    let (task_address, task_address_v6) = (IpAddr::V4(task_address), IpAddr::V6(ipv6::to_ipv6(task_address)));
     let [localhost, localhost_v6] = [Ipv4Addr::LOCALHOST.into(), Ipv6Addr::LOCALHOST.into()];
     match client {
-        ClientKind::HealthCheck => [own, localhost, twin, localhost_v6].map(|to| (None, to)).into(),
+        ClientKind::HealthCheck => [task_address, localhost, task_address_v6, localhost_v6]
+            .map(|to| (None, to))
+            .into(),
         ClientKind::Task(from) => {
             let [from, from_v6] = [from.into(), ipv6::to_ipv6(from).into()];
-            vec![(Some(from), own), (Some(from_v6), twin), (Some(from), localhost)]
+            vec![
+                (Some(from), task_address),
+                (Some(from_v6), task_address_v6),
+                (Some(from), localhost),
+            ]
         }
         ClientKind::External {
-            source_address: shown,
+            source_address: visible_address,
             ..
         } => {
-            let v4 = shown.filter(IpAddr::is_ipv4).unwrap_or(ANONYMOUS_SOURCE.into());
-            let v6 = shown.filter(IpAddr::is_ipv6);
-            let others = [(v4, own), (v4, localhost)].map(|(from, to)| (Some(from), to));
+            let v4 = visible_address
+                .filter(IpAddr::is_ipv4)
+                .unwrap_or(ANONYMOUS_SOURCE.into());
+            let v6 = visible_address.filter(IpAddr::is_ipv6);
+            let others = [(v4, task_address), (v4, localhost)].map(|(from, to)| (Some(from), to));
             let source_v6 = v6.unwrap_or(ipv6::to_ipv6(ANONYMOUS_SOURCE).into());
-            let others_v6 = [twin, localhost_v6].map(|to| (Some(source_v6), to));
+            let others_v6 = [task_address_v6, localhost_v6].map(|to| (Some(source_v6), to));
             // An IPv6 client's address is visible only if the application listens on IPv6.
-            let first = v6.map(|from| (Some(from), twin));
+            let first = v6.map(|from| (Some(from), task_address_v6));
             first.into_iter().chain(others).chain(others_v6).collect()
         }
     }
@@ -146,9 +154,9 @@ impl<'a> NamespaceSocket<'a> {
 }
 
 async fn connect_socket(socket: OwnedFd, (from, to): AddressPair, port: u16) -> io::Result<TcpStream> {
-    let inside = NamespaceSocket::new(&socket)?;
-    from.map_or(Ok(()), |from| inside.bind_source(from))?;
-    let to = inside.address(to, port)?;
+    let namespace_socket = NamespaceSocket::new(&socket)?;
+    from.map_or(Ok(()), |from| namespace_socket.bind_source(from))?;
+    let to = namespace_socket.address(to, port)?;
     let socket = std::net::TcpStream::from(socket);
     socket.set_nonblocking(true)?;
     let connected = TcpSocket::from_std_stream(socket).connect(to).await?;
@@ -165,15 +173,15 @@ pub async fn connect<F: Future<Output = io::Result<OwnedFd>>>(
     client: ClientKind,
 ) -> io::Result<TcpStream> {
     // Set if the task has its own addresses and refused a connection on them.
-    let mut own_refused = false;
+    let mut task_address_refused = false;
     let mut failure = None;
     for pair in candidate_addresses(address::of_task(task), client) {
         let is_open = match client {
             ClientKind::HealthCheck => true,
             // A port that listens only on localhost is not meant for other tasks.
-            ClientKind::Task(_) => !pair.1.is_loopback() || !own_refused,
+            ClientKind::Task(_) => !pair.1.is_loopback() || !task_address_refused,
             // Unless the task has its own addresses, a reply would have no route back.
-            ClientKind::External { .. } => pair.1 != IpAddr::V6(Ipv6Addr::LOCALHOST) || own_refused,
+            ClientKind::External { .. } => pair.1 != IpAddr::V6(Ipv6Addr::LOCALHOST) || task_address_refused,
         };
         if !is_open {
             continue;
@@ -182,7 +190,7 @@ pub async fn connect<F: Future<Output = io::Result<OwnedFd>>>(
             Ok(connected) => return Ok(connected),
             Err(error) => {
                 let refused = error.kind() == io::ErrorKind::ConnectionRefused;
-                own_refused |= refused && !pair.1.is_loopback();
+                task_address_refused |= refused && !pair.1.is_loopback();
                 if refused || failure.is_none() {
                     failure = Some(error);
                 }
@@ -200,20 +208,27 @@ pub(crate) fn connect_udp(
     port: u16,
     client: ClientKind,
 ) -> io::Result<UdpSocket> {
-    let own = IpAddr::V4(address::of_task(task));
+    let task_address = IpAddr::V4(address::of_task(task));
     // UDP does not reveal whether the application listens on IPv6, so always use IPv4, as nearly all do.
-    let shown = match client {
-        ClientKind::HealthCheck => own,
+    let visible_address = match client {
+        ClientKind::HealthCheck => task_address,
         ClientKind::External {
-            source_address: shown,
+            source_address: visible_address,
             ..
-        } => shown.filter(IpAddr::is_ipv4).unwrap_or(ANONYMOUS_SOURCE.into()),
+        } => visible_address
+            .filter(IpAddr::is_ipv4)
+            .unwrap_or(ANONYMOUS_SOURCE.into()),
         ClientKind::Task(address) => address.into(),
     };
-    let inside = NamespaceSocket::new(&socket)?;
-    inside.bind_source(shown)?;
-    let to = |address| io::Result::Ok(rustix::net::connect(&socket, &inside.address(address, port)?)?);
-    to(own).or_else(|_| to(Ipv4Addr::LOCALHOST.into()))?;
+    let namespace_socket = NamespaceSocket::new(&socket)?;
+    namespace_socket.bind_source(visible_address)?;
+    let to = |address| {
+        io::Result::Ok(rustix::net::connect(
+            &socket,
+            &namespace_socket.address(address, port)?,
+        )?)
+    };
+    to(task_address).or_else(|_| to(Ipv4Addr::LOCALHOST.into()))?;
     UdpSocket::from_std(std::net::UdpSocket::from(socket))
 }
 
@@ -365,20 +380,27 @@ mod tests {
     /// Applications may trust loopback addresses, so only the health check may connect from one.
     #[test]
     fn clients_never_appear_as_localhost() {
-        let own = Ipv4Addr::new(10, 64, 0, 3);
-        let ways = |client| candidate_addresses(own, client);
+        let task_address = Ipv4Addr::new(10, 64, 0, 3);
+        let candidates = |client| candidate_addresses(task_address, client);
         let port = 80;
-        for shown in ["203.0.113.5", "2001:db8::1"] {
-            let shown = Some(shown.parse().expect("an address"));
-            let ways = ways(ClientKind::External {
-                source_address: shown,
+        for visible_address in ["203.0.113.5", "2001:db8::1"] {
+            let visible_address = Some(visible_address.parse().expect("an address"));
+            let candidates = candidates(ClientKind::External {
+                source_address: visible_address,
                 port,
             });
-            assert_eq!(ways[0].0, shown, "the application sees the client's address");
-            let trusted = |ip: IpAddr| ip.is_loopback() || ipv6::to_ipv4(ip) == Some(own);
-            assert!(ways.iter().all(|(from, _)| from.is_some_and(|ip| !trusted(ip))));
+            assert_eq!(
+                candidates[0].0, visible_address,
+                "the application sees the client's address"
+            );
+            let trusted = |ip: IpAddr| ip.is_loopback() || ipv6::to_ipv4(ip) == Some(task_address);
+            assert!(
+                candidates
+                    .iter()
+                    .all(|(from, _)| from.is_some_and(|ip| !trusted(ip)))
+            );
         }
-        let others = ways(ClientKind::Task(Ipv4Addr::new(10, 64, 0, 9)));
+        let others = candidates(ClientKind::Task(Ipv4Addr::new(10, 64, 0, 9)));
         assert!(
             others
                 .iter()
@@ -396,7 +418,9 @@ mod tests {
         let (mut from, (mut to, _)) = (connected.expect("a connection"), accepted.expect("a connection"));
         let sending = tokio::spawn(async move {
             for _ in 0..BYTES >> 20 {
-                from.write_all(&vec![7; 1 << 20]).await.expect("it is read");
+                from.write_all(&vec![7; 1 << 20])
+                    .await
+                    .expect("the write succeeds");
             }
         });
         let (mut read, mut buffer) = (0, BytesMut::new());

@@ -36,9 +36,9 @@ fn proxy() -> IngressProxy {
         Ok(())
     });
     tokio::spawn(launcher.driver);
-    let party = TaskRoutes::new("web", &ServiceSpec::default(), &Default::default());
+    let task_routes = TaskRoutes::new("web", &ServiceSpec::default(), &Default::default());
     let table = Arc::new(RoutingTable {
-        local_tasks: [(task(1), party.clone()), (task(2), party)].into(),
+        local_tasks: [(task(1), task_routes.clone()), (task(2), task_routes)].into(),
         ..Default::default()
     });
     let cluster = ClusterId::from_bytes([5; 16]);
@@ -92,7 +92,7 @@ async fn replica(name: &'static str) -> (u16, Arc<Notify>) {
                 connection
                     .write_all(format!("{name}:{request}").as_bytes())
                     .await
-                    .expect("answer");
+                    .expect("a response");
             });
         }
     });
@@ -110,7 +110,7 @@ async fn send_request(port: u16, request: &str) -> String {
     client.write_all(request.as_bytes()).await.expect("request");
     client.shutdown().await.expect("half-close");
     let mut response = String::new();
-    client.read_to_string(&mut response).await.expect("answer");
+    client.read_to_string(&mut response).await.expect("a response");
     response
 }
 
@@ -183,7 +183,7 @@ async fn unpublished_port_closes_but_open_connections_continue() {
     open.write_all(b"before").await.expect("request");
     open.shutdown().await.expect("half-close");
     let mut response = String::new();
-    open.read_to_string(&mut response).await.expect("answer");
+    open.read_to_string(&mut response).await.expect("a response");
     assert_eq!(response, "one:begun before");
 }
 
@@ -195,27 +195,27 @@ async fn udp_is_forwarded_in_both_directions() {
         let mut buffer = [0; 64];
         while let Ok((length, from)) = replica.recv_from(&mut buffer).await {
             let reply = [&buffer[..length], b" heard"].concat();
-            replica.send_to(&reply, from).await.expect("an answer");
+            replica.send_to(&reply, from).await.expect("a response");
         }
     });
     let mut proxy = proxy();
     let port = free_port().await;
-    let place = BindAddress {
+    let bind_address = BindAddress {
         port: HostPort::new(port, true),
         ip: Some(ANY),
     };
     let failed = proxy
-        .publish(&[(place, vec![backend(1, replica_port)])].into())
+        .publish(&[(bind_address, vec![backend(1, replica_port)])].into())
         .await;
     assert!(failed.is_empty(), "{failed:?}");
-    for word in ["one", "two"] {
+    for payload in ["one", "two"] {
         let client = UdpSocket::bind((ANY, 0)).await.expect("a port");
         client.connect((ANY, port)).await.expect("an address");
         for _ in 0..2 {
-            client.send(word.as_bytes()).await.expect("sent");
+            client.send(payload.as_bytes()).await.expect("sent");
             let mut received = [0; 64];
-            let length = client.recv(&mut received).await.expect("an answer");
-            assert_eq!(received[..length], *format!("{word} heard").as_bytes());
+            let length = client.recv(&mut received).await.expect("a response");
+            assert_eq!(received[..length], *format!("{payload} heard").as_bytes());
         }
     }
 }
@@ -244,7 +244,7 @@ fn local_task(n: u8, ports: &[PublishedPort], stops: bool) -> ProxyTask {
 
 #[test]
 fn replicas_of_a_service_share_its_port() {
-    let carried = ProxyConfig {
+    let proxy_config = ProxyConfig {
         tasks: vec![
             local_task(1, &[port(8080, 80)], false),
             local_task(2, &[port(8080, 80), port(9090, 90)], false),
@@ -255,7 +255,7 @@ fn replicas_of_a_service_share_its_port() {
         ],
         ..Default::default()
     };
-    let ports = backends_by_port(&carried);
+    let ports = backends_by_port(&proxy_config);
     assert_eq!(ports[&tcp(8080)], backends(&[1, 2]));
     assert_eq!(ports[&tcp(9090)][0].port, 90);
 }
@@ -287,11 +287,11 @@ fn backends_include_remote_tasks_and_exclude_stopping_ones() {
             }),
             ..Default::default()
         });
-        let shown = |backend: &Backend| (backend.task.as_bytes()[0], backend.node_address.is_some());
-        let shown = ports
+        let summary = |backend: &Backend| (backend.task.as_bytes()[0], backend.node_address.is_some());
+        let summary = ports
             .iter()
-            .map(|(place, all)| (place.port.port(), all.iter().map(shown).collect()));
-        shown.collect::<Vec<(u16, Vec<_>)>>()
+            .map(|(bind_address, all)| (bind_address.port.port(), all.iter().map(summary).collect()));
+        summary.collect::<Vec<(u16, Vec<_>)>>()
     };
     assert_eq!(
         backends_for(false, &every),

@@ -191,10 +191,10 @@ mod tests {
             EgressResolver::default(),
             routes_with_egress(&["a.org:443", "*.b.org:80", "10.1.2.0/24:5432"]),
         );
-        let called =
+        let host_for =
             |name: &str, port| known.allowed_host(&web, SocketAddrV4::new(known.address(&web, name)?, port));
-        assert_eq!(called("a.org", 443).as_deref(), Some("a.org"));
-        assert_eq!(called("x.b.org", 80).as_deref(), Some("x.b.org"));
+        assert_eq!(host_for("a.org", 443).as_deref(), Some("a.org"));
+        assert_eq!(host_for("x.b.org", 80).as_deref(), Some("x.b.org"));
         for (name, port) in [
             ("a.org", 80),
             ("x.b.org", 443),
@@ -202,7 +202,7 @@ mod tests {
             ("c.org", 443),
             ("api", 443),
         ] {
-            assert_eq!(called(name, port), None, "{name}:{port}");
+            assert_eq!(host_for(name, port), None, "{name}:{port}");
         }
         let literal = |text: &str| known.allowed_host(&web, text.parse().expect("an address"));
         assert_eq!(literal("10.1.2.7:5432").as_deref(), Some("10.1.2.7"));
@@ -245,18 +245,18 @@ mod tests {
 
     #[tokio::test]
     async fn egress_to_node_address_is_denied() {
-        let own = std::net::TcpListener::bind("127.0.0.1:0").expect("a port");
-        let port = own.local_addr().expect("an address").port();
-        let way = ForwardProxy::new(Some(&format!("127.0.0.1:{port}")), None);
-        let refused = connect("localhost", port, &BTreeSet::new(), &way)
+        let local_listener = std::net::TcpListener::bind("127.0.0.1:0").expect("a port");
+        let port = local_listener.local_addr().expect("an address").port();
+        let forward_proxy = ForwardProxy::new(Some(&format!("127.0.0.1:{port}")), None);
+        let denial = connect("localhost", port, &BTreeSet::new(), &forward_proxy)
             .await
             .expect_err("an internal address");
-        assert_eq!(refused.kind(), io::ErrorKind::PermissionDenied);
+        assert_eq!(denial.kind(), io::ErrorKind::PermissionDenied);
         let node: IpAddr = [192, 0, 2, 1].into();
-        let refused = connect("192.0.2.1", 80, &[node].into(), &way)
+        let denial = connect("192.0.2.1", 80, &[node].into(), &forward_proxy)
             .await
             .expect_err("a node");
-        assert_eq!(refused.kind(), io::ErrorKind::PermissionDenied);
+        assert_eq!(denial.kind(), io::ErrorKind::PermissionDenied);
         assert!(is_local_address("127.0.0.1:80".parse().expect("an address")));
     }
 }

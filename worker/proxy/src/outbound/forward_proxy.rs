@@ -28,9 +28,9 @@ pub struct ForwardProxy {
 
 #[derive(Debug)]
 struct ProxyServer {
-    /// `host:port`
+    /// The proxy server's address, as `host:port`.
     address: String,
-    /// Marked as sensitive, so that it is not printed.
+    /// The credentials for the proxy server. They are marked as sensitive, so that they are not printed.
     authorization: Option<HeaderValue>,
 }
 
@@ -89,9 +89,10 @@ fn parse_no_proxy_entry(entry: &str) -> Vec<Host> {
 
 impl ProxyServer {
     fn parse(text: &str) -> Result<Self, InvalidProxyUrlError> {
-        let text = match text.contains("://") {
-            true => text.to_owned(),
-            false => format!("http://{text}"),
+        let text = if text.contains("://") {
+            text.to_owned()
+        } else {
+            format!("http://{text}")
         };
         let uri: Uri = text.parse().map_err(|_| InvalidProxyUrlError)?;
         let is_http = uri.scheme_str() == Some("http");
@@ -155,7 +156,7 @@ mod tests {
 
     #[test]
     fn no_proxy_entries_bypass_the_proxy() {
-        let way = ForwardProxy::new(
+        let forward_proxy = ForwardProxy::new(
             Some("http://me:secret@proxy:3128/"),
             Some("localhost,.corp.org, 10.0.0.0/8"),
         );
@@ -166,9 +167,16 @@ mod tests {
             ("10.1.2.3", false),
             ("11.1.2.3", true),
         ] {
-            assert_eq!(way.proxy_for(host).expect("a proxy").is_some(), through, "{host}");
+            assert_eq!(
+                forward_proxy.proxy_for(host).expect("a proxy").is_some(),
+                through,
+                "{host}"
+            );
         }
-        assert!(!format!("{way:?}").contains("secret"), "{way:?}");
+        assert!(
+            !format!("{forward_proxy:?}").contains("secret"),
+            "{forward_proxy:?}"
+        );
         assert!(
             ForwardProxy::new(None, None)
                 .proxy_for("a.org")
@@ -197,11 +205,17 @@ mod tests {
             let (mut stream, _) = listener.accept().await.expect("a connection");
             let request = read_head(&mut stream).await.expect("a request");
             let response = "HTTP/1.1 200 Connection established\r\nVia: proxy\r\n\r\n220 welcome";
-            stream.write_all(response.as_bytes()).await.expect("it is read");
+            stream
+                .write_all(response.as_bytes())
+                .await
+                .expect("the write succeeds");
             request
         });
-        let way = ForwardProxy::new(Some(&format!("me:sec%72et@{address}")), None);
-        let stream = way.connect("mail.example.com", 25).await.expect("a connection");
+        let forward_proxy = ForwardProxy::new(Some(&format!("me:sec%72et@{address}")), None);
+        let stream = forward_proxy
+            .connect("mail.example.com", 25)
+            .await
+            .expect("a connection");
         let mut received = String::new();
         stream
             .expect("through the proxy")

@@ -6,13 +6,16 @@ use proptest::prelude::*;
 
 impl AgentState {
     fn with(tasks: &[(u8, Wanted)]) -> AgentState {
-        let mut world = AgentState {
+        let mut agent_state = AgentState {
             now_ms: 100,
             ..AgentState::default()
         };
         let tasks = tasks.iter().map(|(n, desired)| wire_task(*n, *desired)).collect();
-        world.assignments.apply(complete(1, tasks)).expect("assignments");
-        world
+        agent_state
+            .assignments
+            .apply(complete(1, tasks))
+            .expect("assignments");
+        agent_state
     }
 
     fn ready(mut self) -> AgentState {
@@ -66,8 +69,8 @@ fn exited() -> TaskState {
 
 #[test]
 fn task_is_fetched_unpacked_and_started() {
-    let mut world = AgentState::with(&[(1, Wanted::Running), (2, Wanted::Running)]);
-    let first = world.plan();
+    let mut agent_state = AgentState::with(&[(1, Wanted::Running), (2, Wanted::Running)]);
+    let first = agent_state.plan();
     let [Action::Fetch(layer)] = first.actions[..] else {
         panic!("one fetch for both: {first:?}")
     };
@@ -76,34 +79,37 @@ fn task_is_fetched_unpacked_and_started() {
         [(id(1), Event::Preparing), (id(2), Event::Preparing)]
     );
 
-    world.in_flight.insert(Action::Fetch(layer));
-    assert_eq!(world.plan().actions, [], "the fetch is in flight");
+    agent_state.in_flight.insert(Action::Fetch(layer));
+    assert_eq!(agent_state.plan().actions, [], "the fetch is in flight");
 
-    world.in_flight.clear();
-    world.blobs.insert(layer.blob);
-    assert_eq!(world.plan().actions, [Action::Unpack(layer)]);
+    agent_state.in_flight.clear();
+    agent_state.blobs.insert(layer.blob);
+    assert_eq!(agent_state.plan().actions, [Action::Unpack(layer)]);
 
-    world.layers.insert(layer.diff);
-    assert_eq!(world.plan().actions, [Action::Start(id(1)), Action::Start(id(2))]);
+    agent_state.layers.insert(layer.diff);
+    assert_eq!(
+        agent_state.plan().actions,
+        [Action::Start(id(1)), Action::Start(id(2))]
+    );
 }
 
 #[test]
 fn no_task_starts_while_the_host_shuts_down() {
-    let mut world = AgentState::with(&[(1, Wanted::Running)]).ready();
-    world.host_shutting_down = true;
-    assert_eq!(world.plan(), Plan::default());
+    let mut agent_state = AgentState::with(&[(1, Wanted::Running)]).ready();
+    agent_state.host_shutting_down = true;
+    assert_eq!(agent_state.plan(), Plan::default());
 }
 
 #[test]
 fn running_task_is_adopted() {
-    let world = AgentState::with(&[(1, Wanted::Running)])
+    let agent_state = AgentState::with(&[(1, Wanted::Running)])
         .ready()
         .launched(1, 1, TaskState::Running);
-    let plan = world.plan();
+    let plan = agent_state.plan();
     assert_eq!(plan.actions, []);
     assert_eq!(plan.events, [(id(1), Event::Running { pid: 4 })]);
     assert_eq!(
-        world.with_observed(1, State::Running).plan(),
+        agent_state.with_observed(1, State::Running).plan(),
         Plan::default(),
         "nothing is left to report"
     );
@@ -111,8 +117,8 @@ fn running_task_is_adopted() {
 
 #[test]
 fn orphans_are_removed_before_any_task_starts() {
-    let world = AgentState::with(&[(1, Wanted::Running)]).ready();
-    let running = world.launched(8, 1, TaskState::Running);
+    let agent_state = AgentState::with(&[(1, Wanted::Running)]).ready();
+    let running = agent_state.launched(8, 1, TaskState::Running);
     assert_eq!(running.plan().actions, [Action::Kill(launch(8))]);
     let mut ended = running;
     ended.launched[0].state = exited();
@@ -123,29 +129,29 @@ fn orphans_are_removed_before_any_task_starts() {
 
 #[test]
 fn task_with_stale_fencing_epoch_is_killed() {
-    let world = AgentState::with(&[(1, Wanted::Running)])
+    let agent_state = AgentState::with(&[(1, Wanted::Running)])
         .ready()
         .launched(1, 77, TaskState::Running);
-    assert_eq!(world.plan().actions, [Action::Kill(launch(1))]);
+    assert_eq!(agent_state.plan().actions, [Action::Kill(launch(1))]);
 }
 
 #[test]
 fn no_task_is_killed_before_first_assignments() {
-    let world = AgentState::default().launched(1, 1, TaskState::Running);
-    assert_eq!(world.plan(), Plan::default());
+    let agent_state = AgentState::default().launched(1, 1, TaskState::Running);
+    assert_eq!(agent_state.plan(), Plan::default());
 }
 
 #[test]
 fn stop_is_requested_once_and_exit_is_not_a_failure() {
-    let mut world = AgentState::with(&[(1, Wanted::Shutdown)])
+    let mut agent_state = AgentState::with(&[(1, Wanted::Shutdown)])
         .ready()
         .with_observed(1, State::Running)
         .launched(1, 1, TaskState::Running);
-    assert_eq!(world.plan().actions, [Action::Stop(launch(1))]);
-    world.in_flight.insert(Action::Stop(launch(1)));
-    assert_eq!(world.plan().actions, []);
-    world.launched[0].state = exited();
-    let [(_, event)] = &world.plan().events[..] else {
+    assert_eq!(agent_state.plan().actions, [Action::Stop(launch(1))]);
+    agent_state.in_flight.insert(Action::Stop(launch(1)));
+    assert_eq!(agent_state.plan().actions, []);
+    agent_state.launched[0].state = exited();
+    let [(_, event)] = &agent_state.plan().events[..] else {
         panic!("an exit")
     };
     assert_eq!(
@@ -176,11 +182,15 @@ fn task_that_may_have_run_is_never_started_again() {
             (vec![], vec![(id(1), Event::Vanished)])
         );
     }
-    let mut world = AgentState::with(&[(1, Wanted::Running)])
+    let mut agent_state = AgentState::with(&[(1, Wanted::Running)])
         .ready()
         .with_observed(1, State::Starting);
-    world.in_flight.insert(Action::Start(id(1)));
-    assert_eq!(world.plan(), Plan::default(), "the start is still in flight");
+    agent_state.in_flight.insert(Action::Start(id(1)));
+    assert_eq!(
+        agent_state.plan(),
+        Plan::default(),
+        "the start is still in flight"
+    );
 }
 
 #[test]
@@ -190,13 +200,13 @@ fn start_waits_for_desired_state_delay_and_secrets() {
 
     let mut later = wire_task(1, Wanted::Running);
     later.task.as_mut().expect("task").start_after = 101;
-    let mut world = AgentState::default().ready();
-    world
+    let mut agent_state = AgentState::default().ready();
+    agent_state
         .assignments
         .apply(complete(1, vec![later]))
         .expect("assignments");
     assert_eq!(
-        world.plan(),
+        agent_state.plan(),
         Plan {
             wake_at_ms: Some(101),
             ..Plan::default()
@@ -205,18 +215,21 @@ fn start_waits_for_desired_state_delay_and_secrets() {
 
     let mut update = complete(1, vec![wire_task(1, Wanted::Running)]);
     update.secrets.clear();
-    let mut world = AgentState::default().ready();
-    world.assignments.apply(update).expect("assignments");
-    assert_eq!(world.plan().actions, [], "the secret is missing");
+    let mut agent_state = AgentState::default().ready();
+    agent_state.assignments.apply(update).expect("assignments");
+    assert_eq!(agent_state.plan().actions, [], "the secret is missing");
 }
 
 #[test]
 fn task_without_image_is_rejected() {
     let mut update = complete(1, vec![wire_task(1, Wanted::Running)]);
     update.images.clear();
-    let mut world = AgentState::default();
-    world.assignments.apply(update).expect("assignments");
-    assert!(matches!(&world.plan().events[..], [(_, Event::Rejected { .. })]));
+    let mut agent_state = AgentState::default();
+    agent_state.assignments.apply(update).expect("assignments");
+    assert!(matches!(
+        &agent_state.plan().events[..],
+        [(_, Event::Rejected { .. })]
+    ));
 }
 
 fn any_desired_state() -> impl Strategy<Value = Wanted> {
@@ -242,51 +255,51 @@ proptest! {
         launched in prop::collection::btree_map(1..6u8, any_launched(), 0..5),
     ) {
         let wanted: Vec<_> = wanted.into_iter().collect();
-        let mut world = AgentState::with(&wanted);
+        let mut agent_state = AgentState::with(&wanted);
         for (n, (_, epoch, state)) in launched {
-            world = world.launched(n, epoch, state);
+            agent_state = agent_state.launched(n, epoch, state);
         }
         for _ in 0..12 {
-            let plan = world.plan();
+            let plan = agent_state.plan();
             for (task, event) in plan.events {
-                let seen = world.observed.entry(task).or_insert_with(|| task_state::assigned(0));
+                let seen = agent_state.observed.entry(task).or_insert_with(|| task_state::assigned(0));
                 *seen = task_state::apply_event(seen, &event, 100).expect("a plan contains only events that change the state");
             }
-            let has_orphans = world.launched.iter().any(|status| find_assignment(&world.assignments, status).is_none());
+            let has_orphans = agent_state.launched.iter().any(|status| find_assignment(&agent_state.assignments, status).is_none());
             for action in plan.actions {
                 match action {
                     Action::Kill(id) | Action::Stop(id) => {
-                        world.launched.iter_mut().find(|t| t.task == id).expect("it exists").state = exited();
+                        agent_state.launched.iter_mut().find(|t| t.task == id).expect("the task exists").state = exited();
                     }
                     Action::Remove(id) => {
-                        let at = world.launched.iter().position(|t| t.task == id).expect("it exists");
-                        let removed = world.launched.remove(at);
+                        let at = agent_state.launched.iter().position(|t| t.task == id).expect("the task exists");
+                        let removed = agent_state.launched.remove(at);
                         prop_assert!(matches!(removed.state, TaskState::Exited(_)));
                     }
-                    Action::Fetch(layer) => { world.blobs.insert(layer.blob); }
-                    Action::Unpack(layer) => { world.layers.insert(layer.diff); }
+                    Action::Fetch(layer) => { agent_state.blobs.insert(layer.blob); }
+                    Action::Unpack(layer) => { agent_state.layers.insert(layer.diff); }
                     Action::DropVolume(_) => unreachable!("no volume was removed"),
                     Action::Check(_) => unreachable!("no task has a health check"),
                     Action::RemoveLayer(_) => unreachable!("only the agent loop removes layers"),
                     Action::Start(id) => {
                         prop_assert!(!has_orphans);
-                        let seen = world.observed.entry(id).or_insert_with(|| task_state::assigned(0));
+                        let seen = agent_state.observed.entry(id).or_insert_with(|| task_state::assigned(0));
                         *seen = task_state::apply_event(seen, &Event::Starting, 100).expect("never started before");
                         let status = TaskStatus {
                             task: LaunchId::try_from(id.to_string()).expect("id"),
-                            epoch: world.assignments.task(id).expect("assigned").fence,
+                            epoch: agent_state.assignments.task(id).expect("assigned").fence,
                             pid: 4,
                             started_at_ms: 0,
                             state: TaskState::Running,
                         };
-                        world.launched.push(status);
+                        agent_state.launched.push(status);
                     }
                 }
             }
         }
-        prop_assert_eq!(world.plan(), Plan::default());
-        for status in &world.launched {
-            let assignment = find_assignment(&world.assignments, status).expect("no orphan is left");
+        prop_assert_eq!(agent_state.plan(), Plan::default());
+        for status in &agent_state.launched {
+            let assignment = find_assignment(&agent_state.assignments, status).expect("no orphan is left");
             let running = matches!(status.state, TaskState::Running);
             prop_assert!(!running || assignment.desired <= Wanted::Running);
         }
@@ -301,14 +314,14 @@ fn health_check_gates_running_state_and_stops_unhealthy_task() {
         tcp_port: 80,
         ..Default::default()
     });
-    let mut world = AgentState::default().ready().with_observed(1, State::Starting);
-    world
+    let mut agent_state = AgentState::default().ready().with_observed(1, State::Starting);
+    agent_state
         .assignments
         .apply(complete(1, vec![assigned]))
         .expect("assignments");
-    let epoch = world.assignments.task(id(1)).expect("assigned").fence;
-    world = world.launched(1, epoch, TaskState::Running);
-    let first = world.plan();
+    let epoch = agent_state.assignments.task(id(1)).expect("assigned").fence;
+    agent_state = agent_state.launched(1, epoch, TaskState::Running);
+    let first = agent_state.plan();
     assert_eq!(
         (first.actions, first.events),
         (vec![Action::Check(id(1))], vec![])
@@ -316,15 +329,15 @@ fn health_check_gates_running_state_and_stops_unhealthy_task() {
 
     let mut health = Health::default();
     health.record(Ok(()));
-    world.health.insert(id(1), health.clone());
-    assert_eq!(world.plan().events, [(id(1), Event::Running { pid: 4 })]);
+    agent_state.health.insert(id(1), health.clone());
+    assert_eq!(agent_state.plan().events, [(id(1), Event::Running { pid: 4 })]);
     for _ in 0..3 {
         health.record(Err("refused".into()));
     }
-    world.health.insert(id(1), health);
-    assert_eq!(world.plan().actions, [Action::Stop(launch(1))]);
-    world.launched[0].state = exited();
-    let ended = world.plan().events;
+    agent_state.health.insert(id(1), health);
+    assert_eq!(agent_state.plan().actions, [Action::Stop(launch(1))]);
+    agent_state.launched[0].state = exited();
+    let ended = agent_state.plan().events;
     assert!(
         matches!(&ended[..], [(_, Event::Unhealthy { reason })] if reason.contains("refused")),
         "{ended:?}"

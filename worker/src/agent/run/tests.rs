@@ -21,11 +21,11 @@ impl BlobFetcher for FakeFetcher {
 }
 
 /// Serves requests as an in-memory launcher. A stopped task exits immediately.
-async fn fake_launcher(far: &FakeLauncher, hostile: bool) {
+async fn fake_launcher(launcher: &FakeLauncher, hostile: bool) {
     let mut layers: BTreeMap<DiffId, LayerRecord> = BTreeMap::new();
     let mut tasks: BTreeMap<LaunchId, TaskStatus> = BTreeMap::new();
     loop {
-        let (envelope, _descriptors) = far.next().await;
+        let (envelope, _descriptors) = launcher.next().await;
         let result = match envelope.request {
             Request::List { .. } => Ok(Reply::Tasks {
                 tasks: tasks.values().cloned().collect(),
@@ -76,7 +76,7 @@ async fn fake_launcher(far: &FakeLauncher, hostile: bool) {
                     ended_at_ms: 2,
                     message: String::new(),
                 };
-                tasks.get_mut(&task).expect("it runs").state = TaskState::Exited(exit);
+                tasks.get_mut(&task).expect("the task is running").state = TaskState::Exited(exit);
                 Ok(Reply::Done)
             }
             Request::Remove { task } => {
@@ -85,7 +85,7 @@ async fn fake_launcher(far: &FakeLauncher, hostile: bool) {
             }
             other => panic!("unexpected request: {other:?}"),
         };
-        far.reply(envelope.id, result, &[]);
+        launcher.reply(envelope.id, result, &[]);
     }
 }
 
@@ -148,20 +148,20 @@ async fn run_scenario(
 }
 
 async fn run_scenario_with(
-    unopened: watch::Receiver<PortErrors>,
+    port_errors: watch::Receiver<PortErrors>,
     hostile: bool,
     script: impl AsyncFnOnce(mpsc::Sender<AgentInput>, mpsc::Receiver<AgentOutput>),
 ) {
     let directory = tempfile::tempdir().expect("directory");
-    let (runtime, far, events, _driver) = connected();
+    let (runtime, launcher, events, _driver) = connected();
     let blobs = BlobStore::open(&directory.path().join("image"), 1 << 20).expect("blobs");
     let records = TaskRecords::open(&directory.path().join("records")).expect("records");
-    let agent = Agent::new(runtime, blobs, records, FakeFetcher, unopened, || 100).expect("agent");
+    let agent = Agent::new(runtime, blobs, records, FakeFetcher, port_errors, || 100).expect("agent");
     let (inputs, from_session) = mpsc::channel(16);
     let (to_session, outputs) = mpsc::channel(16);
     tokio::select! {
         ended = async { tokio::join!(agent.run(from_session, to_session, events), script(inputs, outputs)).0 } => ended.expect("agent"),
-        () = fake_launcher(&far, hostile) => unreachable!("the fake launcher never returns"),
+        () = fake_launcher(&launcher, hostile) => unreachable!("the fake launcher never returns"),
     }
 }
 
@@ -240,8 +240,8 @@ async fn stale_manager_closes_session() {
 
 #[tokio::test]
 async fn port_bind_error_is_reported_in_task_status() {
-    let (proxy, unopened) = watch::channel(PortErrors::new());
-    run_scenario_with(unopened, false, async |inputs, mut outputs| {
+    let (proxy, port_errors) = watch::channel(PortErrors::new());
+    run_scenario_with(port_errors, false, async |inputs, mut outputs| {
         let mut update = update(1, wire::DesiredState::Running);
         let spec = update.put[0].spec.as_mut().expect("spec");
         spec.ports = vec![wire::PublishedPort {
@@ -273,7 +273,7 @@ async fn port_bind_error_is_reported_in_task_status() {
 #[tokio::test]
 async fn stored_statuses_are_reported_after_restart() {
     let directory = tempfile::tempdir().expect("directory");
-    let (runtime, far, events, _driver) = connected();
+    let (runtime, launcher, events, _driver) = connected();
     let records = TaskRecords::open(&directory.path().join("records")).expect("records");
     let id = TaskId::from_bytes([1; 16]);
     let running = Observed {
@@ -288,7 +288,7 @@ async fn stored_statuses_are_reported_after_restart() {
     let (to_session, mut outputs) = mpsc::channel(16);
     tokio::select! {
         ended = agent.run(from_session, to_session, events) => panic!("{ended:?}"),
-        () = fake_launcher(&far, false) => unreachable!("the fake launcher never returns"),
+        () = fake_launcher(&launcher, false) => unreachable!("the fake launcher never returns"),
         status = wait_for_report(&mut outputs, &inputs, wire::TaskState::Running) => assert_eq!(status.at, 5),
     }
 }
@@ -296,7 +296,7 @@ async fn stored_statuses_are_reported_after_restart() {
 #[tokio::test]
 async fn unused_blobs_and_layers_are_deleted_after_grace_period() {
     let directory = tempfile::tempdir().expect("directory");
-    let (runtime, far, events, _driver) = connected();
+    let (runtime, launcher, events, _driver) = connected();
     let records = TaskRecords::open(&directory.path().join("records")).expect("records");
     let blobs = BlobStore::open(&directory.path().join("image"), 1 << 20).expect("blobs");
     let clock = std::sync::atomic::AtomicI64::new(100);
@@ -342,7 +342,7 @@ async fn unused_blobs_and_layers_are_deleted_after_grace_period() {
     };
     tokio::select! {
         ended = agent.run(from_session, to_session, events) => panic!("{ended:?}"),
-        () = fake_launcher(&far, false) => unreachable!("the fake launcher never returns"),
+        () = fake_launcher(&launcher, false) => unreachable!("the fake launcher never returns"),
         () = script => {}
     }
 }

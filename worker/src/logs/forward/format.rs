@@ -23,7 +23,7 @@ impl LogEntry {
     }
 }
 
-/// Facility "system daemons", with severity "informational" for stdout and "error" for stderr (RFC 5424,
+/// Syslog priorities: facility "system daemons", with severity "informational" for stdout and "error" for stderr (RFC 5424,
 /// 6.2.1).
 const PRIORITIES: [u8; 2] = [3 * 8 + 6, 3 * 8 + 3];
 /// Maximum lengths of APP-NAME and HOSTNAME (RFC 5424, 6).
@@ -33,7 +33,7 @@ const MAX_HOSTNAME_LEN: usize = 255;
 /// Formats entries as RFC 5424 messages with octet-counting framing (RFC 6587, 3.4.1), because a line may
 /// contain any byte.
 pub(super) fn syslog(node: &str, entries: &[LogEntry]) -> Vec<u8> {
-    let word = |text: &str, max_len: usize| {
+    let header_field = |text: &str, max_len: usize| {
         let plain = text.chars().filter(char::is_ascii_graphic).take(max_len);
         let plain: String = plain.collect();
         if plain.is_empty() { "-".to_owned() } else { plain }
@@ -45,8 +45,8 @@ pub(super) fn syslog(node: &str, entries: &[LogEntry]) -> Vec<u8> {
         let mut message = format!(
             "<{priority}>1 {} {} {} {} - - ",
             at.as_deref().unwrap_or("-"),
-            word(node, MAX_HOSTNAME_LEN),
-            word(&entry.name(), MAX_APP_NAME_LEN),
+            header_field(node, MAX_HOSTNAME_LEN),
+            header_field(&entry.name(), MAX_APP_NAME_LEN),
             entry.source.task
         )
         .into_bytes();

@@ -29,7 +29,7 @@ const MAX_HEADER_BYTES: usize = 408 << 10;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LogSink {
     kind: SinkKind,
-    /// `host:port`, or a path.
+    /// The sink's `host:port`, or the path of its file.
     address: String,
     use_tls: bool,
 }
@@ -61,9 +61,9 @@ pub(crate) struct SinkClient {
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum SinkKind {
-    /// JSON Lines.
+    /// A file in JSON Lines format.
     File,
-    /// RFC 5424, over TLS (RFC 5425) unless the sink is on this host.
+    /// A syslog server (RFC 5424), over TLS (RFC 5425) unless the sink is on this host.
     Syslog,
     /// OTLP over HTTP, with the request path.
     Otlp(String),
@@ -89,9 +89,10 @@ impl FromStr for LogSink {
             .strip_prefix("file:")
             .map(|rest| rest.trim_start_matches("//"))
         {
-            return match path.starts_with('/') {
-                true => Ok(Self::new(SinkKind::File, path, false)),
-                false => Err(HELP.into()),
+            return if path.starts_with('/') {
+                Ok(Self::new(SinkKind::File, path, false))
+            } else {
+                Err(HELP.into())
             };
         }
         let uri: Uri = text.parse().map_err(|_| HELP)?;
@@ -135,13 +136,14 @@ impl LogSink {
 
     async fn connect(&self, anchor: &TrustAnchor) -> Result<Box<dyn Duplex>, SinkError> {
         let at = &self.address;
-        Ok(match self.use_tls {
-            true => Box::new(
+        Ok(if self.use_tls {
+            Box::new(
                 external_tls::connect_anonymously(at, anchor)
                     .await
                     .map_err(SinkError::Connect)?,
-            ),
-            false => Box::new(external_tls::reach_plain(at).await.map_err(SinkError::Connect)?),
+            )
+        } else {
+            Box::new(external_tls::reach_plain(at).await.map_err(SinkError::Connect)?)
         })
     }
 
@@ -162,10 +164,10 @@ impl LogSink {
 
 impl SinkClient {
     /// Creates a client that verifies the sink's certificate against `anchor`.
-    pub(crate) fn new(place: LogSink, anchor: TrustAnchor) -> Self {
+    pub(crate) fn new(log_sink: LogSink, anchor: TrustAnchor) -> Self {
         let open = None;
         Self {
-            sink: place,
+            sink: log_sink,
             anchor,
             connection: open,
         }
@@ -270,14 +272,14 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn slow_sink_is_tolerated_and_stalled_sink_times_out() {
         let (near, mut far) = tokio::io::duplex(100);
-        let place = "syslog+tcp://127.0.0.1:1".parse().expect("a valid sink URL");
-        let mut sender = SinkClient::new(place, TrustAnchor::public());
+        let log_sink = "syslog+tcp://127.0.0.1:1".parse().expect("a valid sink URL");
+        let mut sender = SinkClient::new(log_sink, TrustAnchor::public());
         sender.connection = Some(Box::new(near));
         let slow = async {
             let mut taken = 0;
             while taken < 1_000 {
                 tokio::time::sleep(IO_TIMEOUT * 2 / 3).await;
-                taken += far.read(&mut [0; 100]).await.expect("it is written");
+                taken += far.read(&mut [0; 100]).await.expect("the read succeeds");
             }
         };
         let text = [b'x'; 1_000];

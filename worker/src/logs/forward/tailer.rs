@@ -88,7 +88,7 @@ impl LogTailer {
             if bytes >= BATCH_BYTES {
                 return (batch, true);
             }
-            let log = self.all.get_mut(task).expect("it was just listed");
+            let log = self.all.get_mut(task).expect("the task was just listed");
             if log.has_ended || log.retry_at.is_some_and(|at| Instant::now() < at) {
                 continue;
             }
@@ -172,28 +172,27 @@ mod tests {
         LogWriter::create(File::open(directory).expect("a directory").into(), 64 << 20).expect("a log")
     }
 
-    async fn serve_log_files(far: &FakeLauncher, directory: &Path) {
+    async fn serve_log_files(launcher: &FakeLauncher, directory: &Path) {
         loop {
-            let (envelope, _) = far.next().await;
+            let (envelope, _) = launcher.next().await;
             let Request::Logs { task } = envelope.request else {
                 panic!("{:?}", envelope.request)
             };
             match File::open(directory.join(task.as_str()).join("current")) {
-                Ok(file) => far.reply(envelope.id, Ok(Reply::Logs), &[OwnedFd::from(file)]),
+                Ok(file) => launcher.reply(envelope.id, Ok(Reply::Logs), &[OwnedFd::from(file)]),
                 Err(_) => {
-                    let refusal =
-                        LauncherError::new(LauncherErrorCode::Internal, "no descriptors".to_owned());
-                    far.reply(envelope.id, Err(refusal), &[]);
+                    let error = LauncherError::new(LauncherErrorCode::Internal, "no descriptors".to_owned());
+                    launcher.reply(envelope.id, Err(error), &[]);
                 }
             }
         }
     }
 
     async fn read(logs: &mut LogTailer, directory: &Path) -> (Vec<(u32, String)>, bool) {
-        let (runtime, far, _events, _driver) = connected();
+        let (runtime, launcher, _events, _driver) = connected();
         let (batch, has_more) = tokio::select! {
             read = logs.read(&runtime) => read,
-            () = serve_log_files(&far, directory) => unreachable!(),
+            () = serve_log_files(&launcher, directory) => unreachable!(),
         };
         let text = |entry: LogEntry| {
             (
