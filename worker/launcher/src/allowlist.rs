@@ -161,18 +161,18 @@ fn parse_resource(line: &str) -> Option<Resource> {
 
 /// Rejects duplicate paths and paths inside a writable path. A task that can write to the parent could
 /// replace the inner directory with a symlink to anywhere.
-fn check_no_overlap(offers: &[AllowedPath]) -> Result<(), OverlapError> {
+fn check_no_overlap(allowed_paths: &[AllowedPath]) -> Result<(), OverlapError> {
     let real =
         |entry: &AllowedPath| fs::canonicalize(&entry.path).unwrap_or_else(|_| entry.path.clone().into());
-    let real: Vec<(PathBuf, &AllowedPath)> = offers.iter().map(|entry| (real(entry), entry)).collect();
-    for (number, (path, offer)) in real.iter().enumerate() {
+    let real: Vec<(PathBuf, &AllowedPath)> = allowed_paths.iter().map(|entry| (real(entry), entry)).collect();
+    for (number, (path, allowed_path)) in real.iter().enumerate() {
         let others = real.iter().enumerate().filter(|(other, _)| *other != number);
         let mut others = others.map(|(_, other)| other);
         if let Some((_, outer)) =
             others.find(|(outer, entry)| path == outer || !entry.read_only && path.starts_with(outer))
         {
             return Err(OverlapError {
-                inner: offer.path.clone(),
+                inner: allowed_path.path.clone(),
                 outer: outer.path.clone(),
             });
         }
@@ -184,7 +184,7 @@ fn check_no_overlap(offers: &[AllowedPath]) -> Result<(), OverlapError> {
 mod tests {
     use super::*;
 
-    fn offer(path: &str, read_only: bool) -> AllowedPath {
+    fn allowed_path(path: &str, read_only: bool) -> AllowedPath {
         AllowedPath {
             path: path.to_owned(),
             read_only,
@@ -194,19 +194,19 @@ mod tests {
     #[test]
     fn allowlist_is_parsed_and_validated() {
         let text = "# of this host\n/srv/media read-only\n\n  /srv/my data\t\n/read-only\n/srv/a b\tread-only\nnetwork\ngpu=2\n";
-        let offers = parse(text).expect("good lines");
+        let parsed = parse(text).expect("the lines are valid");
         let gpus = Resource {
             name: "gpu".into(),
             amount: 2,
         };
-        assert_eq!((offers.network, &offers.resources[..]), (true, &[gpus][..]));
+        assert_eq!((parsed.network, &parsed.resources[..]), (true, &[gpus][..]));
         let expected = [
-            offer("/srv/media", true),
-            offer("/srv/my data", false),
-            offer("/read-only", false),
-            offer("/srv/a b", true),
+            allowed_path("/srv/media", true),
+            allowed_path("/srv/my data", false),
+            allowed_path("/read-only", false),
+            allowed_path("/srv/a b", true),
         ];
-        assert_eq!(offers.paths, expected);
+        assert_eq!(parsed.paths, expected);
         let many = "/a\n".repeat(MAX_ALLOWLIST_ENTRIES + 1);
         for bad in [
             "srv",
@@ -222,14 +222,14 @@ mod tests {
         ] {
             assert!(parse(bad).is_err(), "{bad}");
         }
-        for (text, are_apart) in [
+        for (text, are_disjoint) in [
             ("/srv read-only\n/srv/m", true),
             ("/srv/m\n/srv/m2", true),
             ("/srv/m\n/srv/m/films read-only", false),
             ("/srv/m\n/srv/m read-only", false),
         ] {
-            let offers = parse(text).expect("good lines");
-            assert_eq!(check_no_overlap(&offers.paths).is_ok(), are_apart, "{text}");
+            let parsed = parse(text).expect("the lines are valid");
+            assert_eq!(check_no_overlap(&parsed.paths).is_ok(), are_disjoint, "{text}");
         }
     }
 }

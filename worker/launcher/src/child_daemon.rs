@@ -206,7 +206,7 @@ impl Child {
         self.running.is_some()
     }
 
-    /// Notices the exit of an adopted process.
+    /// Checks whether an adopted process has exited, and handles its exit.
     pub(crate) fn check_adopted(&mut self) -> io::Result<()> {
         if let Some(process) = self.adopted_process()
             && process.exits_within(Duration::ZERO)?

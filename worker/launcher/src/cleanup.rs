@@ -73,8 +73,8 @@ pub fn clean_up(data: &Path, worker_uid: u32, delete: bool) -> Result<(), Daemon
     let kill = |gone, record: &TaskRecord| Ok(record.kill()? && gone);
     wait_for(|| records.iter().try_fold(true, kill)).context("a task did not exit")?;
     // Supervisors exit with their tasks, and write exit records to the directories that are removed next.
-    let ended = || Ok(records.iter().all(|record| record.live_supervisor().is_none()));
-    wait_for(ended).context("a supervisor did not exit")?;
+    let supervisors_exited = || Ok(records.iter().all(|record| record.live_supervisor().is_none()));
+    wait_for(supervisors_exited).context("a supervisor did not exit")?;
     fs::remove_dir_all(&tasks).with_context(|| format!("could not remove {}", tasks.display()))?;
     release_claims(Path::new(CLAIMS_DIR), &data).context("could not release the claimed id ranges")?;
     if delete {

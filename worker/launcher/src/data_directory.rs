@@ -34,7 +34,7 @@ pub(crate) fn open_data(data: &Path) -> Result<(PathBuf, File), DaemonError> {
 }
 
 /// Creates the worker's directory if it does not exist, or else checks its owner.
-pub(crate) fn ensure_worker_dir(data: &Path, uid: u32, power: IdMapMode) -> Result<(), DaemonError> {
+pub(crate) fn ensure_worker_dir(data: &Path, uid: u32, id_map_mode: IdMapMode) -> Result<(), DaemonError> {
     let directory = data.join("worker");
     if let Ok(owner) = fs::metadata(&directory).map(|metadata| metadata.uid()) {
         if owner != uid {
@@ -48,7 +48,7 @@ pub(crate) fn ensure_worker_dir(data: &Path, uid: u32, power: IdMapMode) -> Resu
     }
     let failed = || format!("could not create {}", directory.display());
     safe_fs::create_dir_for_user(&directory, &data.join("launcher/nursery"), uid).with_context(failed)?;
-    match power {
+    match id_map_mode {
         IdMapMode::Root => Ok(()),
         IdMapMode::Rootless => Ok(safe_fs::allow_group_traversal(&directory).with_context(failed)?),
     }

@@ -1,4 +1,4 @@
-//! The descriptors that are attached to the request of a role.
+//! Access to the descriptors that the launcher attaches to its request to a helper process, such as a supervisor.
 
 use crate::error::StepContext;
 use bulkhead_launcher_protocol::message::LauncherError;

@@ -66,11 +66,11 @@ pub(crate) fn run(channel: Connection) -> io::Result<()> {
     let worker = descriptors.next().ok_or(io::ErrorKind::InvalidInput)?;
     let worker = Connection::from_descriptor(worker)?;
     match start(&request, descriptors) {
-        Ok((program, ends)) => {
+        Ok((process, ends)) => {
             let theirs: Vec<_> = ends.iter().map(AsFd::as_fd).collect();
             worker.send(&ExecEvent::Started, &theirs)?; // on error this process exits, which kills the command
             drop(ends);
-            watch(&program, &worker)
+            watch(&process, &worker)
         }
         Err(error) => worker.send(&ExecEvent::Failed(error), &[]),
     }
@@ -108,15 +108,16 @@ fn start_in_task(
     raise_oom_score()?;
     let enter_groups = groups.open_for_attach()?;
     // This directory keeps showing the current namespaces after the process has joined others.
-    let own = File::open("/proc/self/ns").step("inspect the network namespace")?;
-    let network = || statat(&own, "net", AtFlags::empty()).step("inspect the network namespace");
+    let namespace_dir = File::open("/proc/self/ns").step("inspect the network namespace")?;
+    let network = || statat(&namespace_dir, "net", AtFlags::empty()).step("inspect the network namespace");
     let outside = network()?.st_ino;
     join(task).step("join the task, which may have exited")?;
     // Check the actual namespace rather than the request, whose sender could claim more access than the task
     // has.
-    let reach = match network()?.st_ino == outside {
-        true => IpcScope::TaskInHostNetwork,
-        false => IpcScope::Task,
+    let ipc_scope = if network()?.st_ino == outside {
+        IpcScope::TaskInHostNetwork
+    } else {
+        IpcScope::Task
     };
     // Switch only part of the credentials for now: a non-root user cannot set the cgroups of a process that
     // has changed its user.
@@ -124,16 +125,16 @@ fn start_in_task(
     let (ours, theirs) = create_streams(spec.terminal).step("create the standard streams")?;
     let (process, ()) = child::start(0, Some(START_TIMEOUT), enter_groups, |report| {
         confine::become_namespace_root()?;
-        let program = SandboxedCommand {
+        let command = SandboxedCommand {
             spec: &spec.program,
             filters,
             streams: theirs.each_ref().map(AsFd::as_fd),
             terminal: spec.terminal.is_some(),
-            scope: reach,
+            scope: ipc_scope,
             copy: spec.copy.as_ref(),
             report,
         };
-        program.run(&confine::resolve_user(&spec.program.user)?)
+        command.run(&confine::resolve_user(&spec.program.user)?)
     })?;
     confine::become_namespace_root()?;
     Ok((process, ours))
@@ -193,25 +194,25 @@ fn create_streams(terminal: Option<WindowSize>) -> io::Result<(Vec<OwnedFd>, [Ow
 
 /// Reports the command's exit to the worker. If the worker disconnects first, stops the command and its
 /// process group.
-fn watch(program: &Process, worker: &Connection) -> io::Result<()> {
+fn watch(process: &Process, worker: &Connection) -> io::Result<()> {
     // The worker sends nothing, so a readable socket means that it was closed.
-    let either = [program.pidfd.as_fd(), worker.as_fd()];
+    let either = [process.pidfd.as_fd(), worker.as_fd()];
     let mut either = either.map(|fd| PollFd::from_borrowed_fd(fd, PollFlags::IN));
     clock::wait(&mut either, None)?;
-    if !program.exits_within(Duration::ZERO)? {
-        signal(program, Signal::HUP);
-        if !program.exits_within(KILL_GRACE_PERIOD)? {
-            signal(program, Signal::KILL);
+    if !process.exits_within(Duration::ZERO)? {
+        signal(process, Signal::HUP);
+        if !process.exits_within(KILL_GRACE_PERIOD)? {
+            signal(process, Signal::KILL);
         }
     }
-    let _ = worker.send(&ExecEvent::Ended(program.reap()?), &[]); // the worker may have disconnected
+    let _ = worker.send(&ExecEvent::Ended(process.reap()?), &[]); // the worker may have disconnected
     Ok(())
 }
 
 /// Signals the command and its process group. The pid cannot have been reused, because the process is not
 /// reaped yet.
-fn signal(program: &Process, signal: Signal) {
-    let number = i32::try_from(program.pid).ok().and_then(Pid::from_raw);
+fn signal(process: &Process, signal: Signal) {
+    let number = i32::try_from(process.pid).ok().and_then(Pid::from_raw);
     let _ = number.map(|group| kill_process_group(group, signal)); // there is no group before `setsid`
-    program.signal(signal);
+    process.signal(signal);
 }

@@ -15,18 +15,18 @@ const ABSTRACT_SOCKET_ABI: u32 = 6;
 pub(crate) fn probe(
     cgroups: &CgroupSet,
     memory_limit: Option<u64>,
-    power: IdMapMode,
-    offers: Allowlist,
+    id_map_mode: IdMapMode,
+    allowlist: Allowlist,
 ) -> HostInfo {
     let read = |path: &str| fs::read_to_string(path).unwrap_or_default();
-    let is_root = power == IdMapMode::Root;
+    let is_root = id_map_mode == IdMapMode::Root;
     let cpus = std::thread::available_parallelism().map_or(1, usize::from);
     let total = meminfo_total(&read("/proc/meminfo"));
     let landlock_abi = sys::landlock_abi();
     // A rootless node ignores the allowlist: its user has no file that the user's own processes could not
     // read anyway.
-    let wants_network = offers.network && is_root;
-    let mut facts = HostInfo {
+    let wants_network = allowlist.network && is_root;
+    let mut host_info = HostInfo {
         kernel: read("/proc/sys/kernel/osrelease").trim().to_owned(),
         landlock_abi,
         cgroup: cgroups.kind().to_owned(),
@@ -35,7 +35,7 @@ pub(crate) fn probe(
         tmpfs_xattrs: mounts::tmpfs_supports_xattrs(),
         memory_bytes: memory_limit.map_or(total, |limit| limit.min(total)),
         cpu_millis: cpus as u64 * 1_000,
-        first_port: match power {
+        first_port: match id_map_mode {
             IdMapMode::Root => 1,
             IdMapMode::Rootless => {
                 first_unprivileged_port(&read("/proc/sys/net/ipv4/ip_unprivileged_port_start"))
@@ -43,41 +43,41 @@ pub(crate) fn probe(
         },
         volume_sizes: is_root && disk::supported(),
         calls: is_root && network::supported(),
-        offers: if is_root { offers.paths } else { Vec::new() },
+        offers: if is_root { allowlist.paths } else { Vec::new() },
         // Host services listen on abstract sockets in the host's network namespace, and do not check whether
         // root is only root of a namespace.
         offers_network: wants_network && landlock_abi >= ABSTRACT_SOCKET_ABI,
-        resources: offers.resources,
+        resources: allowlist.resources,
         fallbacks: Vec::new(),
         sandbox_error: None,
     };
-    note_fallbacks(&mut facts, is_root, wants_network);
-    facts
+    note_fallbacks(&mut host_info, is_root, wants_network);
+    host_info
 }
 
 /// Logs and records the fallback for each missing feature.
-fn note_fallbacks(facts: &mut HostInfo, is_root: bool, wants_network: bool) {
+fn note_fallbacks(host_info: &mut HostInfo, is_root: bool, wants_network: bool) {
     let mut note = |fallback: &str| {
         tracing::warn!(%fallback, "a kernel feature is missing");
-        facts.fallbacks.push(fallback.to_owned());
+        host_info.fallbacks.push(fallback.to_owned());
     };
-    if facts.landlock_abi == 0 {
+    if host_info.landlock_abi == 0 {
         note("no Landlock: files are protected by mounts and ids alone");
-    } else if facts.landlock_abi < ABSTRACT_SOCKET_ABI {
+    } else if host_info.landlock_abi < ABSTRACT_SOCKET_ABI {
         note("Landlock before version 6: signals and abstract sockets are confined by namespaces alone");
     }
-    if !facts.tmpfs_noswap {
+    if !host_info.tmpfs_noswap {
         note("no tmpfs noswap: secrets are kept in a sealed ramfs");
     }
-    if !facts.tmpfs_xattrs {
-        note(if facts.volume_sizes {
+    if !host_info.tmpfs_xattrs {
+        note(if host_info.volume_sizes {
             "no user xattrs on tmpfs: writable layers are stored on disk"
         } else {
             "no user xattrs on tmpfs: writable layers are stored on disk, without a size limit"
         });
     }
     for name in LIMIT_CONTROLLERS {
-        if !facts.controllers.iter().any(|controller| controller == name) {
+        if !host_info.controllers.iter().any(|controller| controller == name) {
             note(&format!("no {name} controller: that limit is not enforced"));
         }
     }
@@ -86,20 +86,20 @@ fn note_fallbacks(facts: &mut HostInfo, is_root: bool, wants_network: bool) {
             "not started as root: all tasks share the same host user ids and are isolated by namespaces alone",
         );
     }
-    if let port @ 2.. = facts.first_port {
+    if let port @ 2.. = host_info.first_port {
         note(&format!(
             "not started as root: ports below {port} cannot be published"
         ));
     }
-    if !facts.volume_sizes {
+    if !host_info.volume_sizes {
         note("not root, or no ext4, loop devices or mke2fs: volumes cannot have a size limit");
     }
-    if !facts.calls {
+    if !host_info.calls {
         note(
             "not root, or no BPF for sockets: tasks cannot connect to services or accept connections from them",
         );
     }
-    if wants_network && !facts.offers_network {
+    if wants_network && !host_info.offers_network {
         note(
             "Landlock before version 6: the host network is unavailable, because tasks could reach its \
              abstract sockets",

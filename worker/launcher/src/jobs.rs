@@ -20,8 +20,8 @@ use std::time::Duration;
 const MAX_CONCURRENT_JOBS: usize = 2;
 /// Maximum number of queued layer jobs. A worker requests the layers of a few images at a time.
 const MAX_QUEUED_LAYER_JOBS: usize = 512;
-/// A job that runs longer is stuck, because the byte and CPU time limits stop it much earlier. A removal that
-/// times out keeps its progress.
+/// Maximum duration of a job. A job that runs longer is stuck, because the byte and CPU time limits stop it
+/// much earlier. A removal that times out keeps its progress.
 const JOB_TIMEOUT: Duration = Duration::from_secs(900);
 /// The delay before retrying a job that could not start.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
@@ -52,7 +52,7 @@ pub(crate) struct JobRequest {
 
 #[derive(Debug)]
 struct RunningJob {
-    work: JobRequest,
+    job_request: JobRequest,
     channel: Connection,
     process: Process,
     deadline: Duration,
@@ -67,31 +67,35 @@ pub(crate) struct JobQueue {
 
 impl JobQueue {
     /// Queues a job. If the same job is already queued or running, the requesters are added to it instead.
-    pub(crate) fn submit(&mut self, work: JobRequest) -> Result<(), LauncherError> {
-        let running = self.running.iter_mut().map(|entry| &mut entry.work);
+    pub(crate) fn submit(&mut self, job_request: JobRequest) -> Result<(), LauncherError> {
+        let running = self.running.iter_mut().map(|entry| &mut entry.job_request);
         let mut all = running.chain(&mut self.waiting);
-        if let Some(same) = all.find(|existing| existing.target == work.target && existing.job == work.job) {
-            same.requesters.extend(work.requesters);
+        if let Some(same) =
+            all.find(|existing| existing.target == job_request.target && existing.job == job_request.job)
+        {
+            same.requesters.extend(job_request.requesters);
             return Ok(());
         }
         // Removals are always accepted: a task's anonymous volumes are removed when it exits, and nothing
         // would retry that.
         let layers = self.waiting.iter().filter(|queued| queued.target.is_layer());
-        if layers.count() >= MAX_QUEUED_LAYER_JOBS && work.job != Job::Remove {
+        if layers.count() >= MAX_QUEUED_LAYER_JOBS && job_request.job != Job::Remove {
             return Err(LauncherError::busy("too many layers are queued; try again later"));
         }
-        self.waiting.push_back(work);
+        self.waiting.push_back(job_request);
         Ok(())
     }
 
-    /// Returns whether a job for `subject` is running or queued.
-    pub(crate) fn has_job_for(&self, subject: &JobTarget) -> bool {
+    /// Returns whether a job for `job_target` is running or queued.
+    pub(crate) fn has_job_for(&self, job_target: &JobTarget) -> bool {
         let mut waiting = self.waiting.iter();
-        self.is_busy(subject) || waiting.any(|queued| queued.target == *subject)
+        self.is_busy(job_target) || waiting.any(|queued| queued.target == *job_target)
     }
 
-    fn is_busy(&self, subject: &JobTarget) -> bool {
-        self.running.iter().any(|entry| entry.work.target == *subject)
+    fn is_busy(&self, job_target: &JobTarget) -> bool {
+        self.running
+            .iter()
+            .any(|entry| entry.job_request.target == *job_target)
     }
 
     /// Returns the descriptors on which the running jobs report their results.
@@ -107,8 +111,8 @@ impl JobQueue {
     }
 
     /// Requeues jobs that could not start.
-    pub(crate) fn postpone(&mut self, works: Vec<JobRequest>) {
-        self.waiting.extend(works);
+    pub(crate) fn postpone(&mut self, job_requests: Vec<JobRequest>) {
+        self.waiting.extend(job_requests);
     }
 
     /// Removes and returns a finished job and its outcome. Kills a job that has timed out.
@@ -121,31 +125,37 @@ impl JobQueue {
                 _ => {
                     running.process.signal(Signal::KILL);
                     let over = "the unpacker stopped: the layer exceeds the limits";
-                    Err(match running.work.target {
+                    Err(match running.job_request.target {
                         JobTarget::Layer(_) => LauncherError::new(LauncherErrorCode::HostileLayer, over),
                         JobTarget::Volume(_) => LauncherError::busy("timed out removing the volume"),
                     })
                 }
             };
-            return Some((self.running.swap_remove(number).work, outcome));
+            return Some((self.running.swap_remove(number).job_request, outcome));
         }
         None
     }
 
     /// Removes and returns a queued job that can start now.
     pub(crate) fn next_runnable(&mut self) -> Option<JobRequest> {
-        let is_due = |work: &JobRequest| {
-            let is_alike = |entry: &&RunningJob| entry.work.target.is_layer() == work.target.is_layer();
-            self.running.iter().filter(is_alike).count() < MAX_CONCURRENT_JOBS && !self.is_busy(&work.target)
+        let is_due = |job_request: &JobRequest| {
+            let is_same_kind =
+                |entry: &&RunningJob| entry.job_request.target.is_layer() == job_request.target.is_layer();
+            self.running.iter().filter(is_same_kind).count() < MAX_CONCURRENT_JOBS
+                && !self.is_busy(&job_request.target)
         };
         let number = self.waiting.iter().position(is_due)?;
         self.waiting.remove(number)
     }
 
     /// Records that a job has started.
-    pub(crate) fn mark_started(&mut self, work: JobRequest, (channel, process): (Connection, Process)) {
+    pub(crate) fn mark_started(
+        &mut self,
+        job_request: JobRequest,
+        (channel, process): (Connection, Process),
+    ) {
         self.running.push(RunningJob {
-            work,
+            job_request,
             channel,
             process,
             deadline: clock::monotonic() + JOB_TIMEOUT,

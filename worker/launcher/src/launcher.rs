@@ -103,7 +103,7 @@ pub fn run(options: &Options) -> Result<(), DaemonError> {
 fn configure_children(
     options: &Options,
     data: &Path,
-    power: IdMapMode,
+    id_map_mode: IdMapMode,
     cgroups: &[PathBuf],
 ) -> Result<[Child; 3], DaemonError> {
     let worker = match &options.worker {
@@ -113,7 +113,7 @@ fn configure_children(
             .with_file_name("bulkhead-worker"),
     };
     let proxy = worker.with_file_name("bulkhead-proxy");
-    let proxy_uid = match power {
+    let proxy_uid = match id_map_mode {
         IdMapMode::Root => options.proxy_uid,
         IdMapMode::Rootless => options.worker_uid,
     };
@@ -138,8 +138,8 @@ fn configure_children(
     ])
 }
 
-fn open_server(options: &Options, data: &Path, power: IdMapMode) -> Result<Server, DaemonError> {
-    let offers = allowlist::read(&options.offers)?;
+fn open_server(options: &Options, data: &Path, id_map_mode: IdMapMode) -> Result<Server, DaemonError> {
+    let host_allowlist = allowlist::read(&options.offers)?;
     let state = data.join("launcher");
     safe_fs::create_private_dirs(&state.join("stage"))?;
     let directories = TaskStore::open(state.join("tasks"))?;
@@ -147,7 +147,7 @@ fn open_server(options: &Options, data: &Path, power: IdMapMode) -> Result<Serve
     let layers = LayerStore::open(state.join("layers")).context("could not open the layers")?;
     let volumes = VolumeStore::open(state.join("volumes")).context("could not open the volumes")?;
     let cgroup_file = options.task_cgroup.as_deref();
-    let hierarchies = find_cgroups(cgroup_file.unwrap_or(Path::new(OWN_CGROUPS)), power)?;
+    let hierarchies = find_cgroups(cgroup_file.unwrap_or(Path::new(OWN_CGROUPS)), id_map_mode)?;
     let supervisor_cgroups = match cgroup_file {
         Some(_) => prepare_leaves(&hierarchies).context("could not prepare the cgroup of the tasks")?,
         None => Vec::new(),
@@ -155,15 +155,20 @@ fn open_server(options: &Options, data: &Path, power: IdMapMode) -> Result<Serve
     let cgroups = CgroupSet::prepare(&hierarchies, &group_name(data));
     let cgroups = cgroups.context("could not create cgroups")?;
     cleanup::record_cgroups(&state, &cgroups).context("could not record the cgroups")?;
-    let ids = match power {
+    let ids = match id_map_mode {
         IdMapMode::Root => Some(claim_ids(data, &records).context("could not claim id ranges")?),
         IdMapMode::Rootless => None,
     };
-    let children = configure_children(options, data, power, &supervisor_cgroups)?;
+    let children = configure_children(options, data, id_map_mode, &supervisor_cgroups)?;
     let mut server = Server {
         roles: RoleSpawner::new()?,
         state: File::open(&state)?.into(),
-        host_info: host_info::probe(&cgroups, own_memory_limit(&hierarchies), power, offers),
+        host_info: host_info::probe(
+            &cgroups,
+            own_memory_limit(&hierarchies),
+            id_map_mode,
+            host_allowlist,
+        ),
         directories,
         layers,
         volumes,

@@ -18,21 +18,28 @@ pub(crate) const OWN_CGROUPS: &str = "/proc/self/cgroup";
 /// Finds the cgroups that `cgroup_file` lists. In rootless mode, those that were not delegated to the user
 /// are left out. In a container they are mounted read-only, and are remounted writable in a private mount
 /// namespace, where only the container's own subtree is visible.
-pub(crate) fn find_cgroups(cgroup_file: &Path, power: IdMapMode) -> Result<Vec<Hierarchy>, DaemonError> {
-    let controllers = |own: &Path| fs::read_to_string(own.join("cgroup.controllers")).unwrap_or_default();
+pub(crate) fn find_cgroups(
+    cgroup_file: &Path,
+    id_map_mode: IdMapMode,
+) -> Result<Vec<Hierarchy>, DaemonError> {
+    let controllers =
+        |own_cgroup: &Path| fs::read_to_string(own_cgroup.join("cgroup.controllers")).unwrap_or_default();
     let mountinfo = fs::read_to_string("/proc/self/mountinfo")?;
     let membership = fs::read_to_string(cgroup_file)
         .with_context(|| format!("could not read {}", cgroup_file.display()))?;
     let mut found = discover(&membership, &mountinfo, controllers);
-    if power == IdMapMode::Rootless {
+    if id_map_mode == IdMapMode::Rootless {
         let writable = |path: &Path| access(path, Access::WRITE_OK).is_ok();
-        found.retain(|hierarchy| writable(&hierarchy.own) && writable(&hierarchy.own.join("cgroup.procs")));
+        found.retain(|hierarchy| {
+            writable(&hierarchy.own_cgroup) && writable(&hierarchy.own_cgroup.join("cgroup.procs"))
+        });
         return Ok(found);
     }
     if found.is_empty() {
         return Err(DaemonError::NoCgroups);
     }
-    let read_only = |hierarchy: &&Hierarchy| access(&hierarchy.own, Access::WRITE_OK) == Err(Errno::ROFS);
+    let read_only =
+        |hierarchy: &&Hierarchy| access(&hierarchy.own_cgroup, Access::WRITE_OK) == Err(Errno::ROFS);
     if found.iter().any(|hierarchy| read_only(&hierarchy)) {
         unshare_mounts()
             .map_err(io::Error::other)
@@ -47,9 +54,15 @@ pub(crate) fn find_cgroups(cgroup_file: &Path, power: IdMapMode) -> Result<Vec<H
 
 /// Returns the memory limit of the launcher's own cgroup, if it has one.
 pub(crate) fn own_memory_limit(hierarchies: &[Hierarchy]) -> Option<u64> {
-    let own = hierarchies
+    let memory_hierarchy = hierarchies
         .iter()
         .find(|hierarchy| hierarchy.controllers.iter().any(|c| c == "memory"))?;
-    let read = |file: &str| fs::read_to_string(own.own.join(file)).ok()?.trim().parse().ok();
+    let read = |file: &str| {
+        fs::read_to_string(memory_hierarchy.own_cgroup.join(file))
+            .ok()?
+            .trim()
+            .parse()
+            .ok()
+    };
     read("memory.max").or_else(|| read("memory.limit_in_bytes"))
 }

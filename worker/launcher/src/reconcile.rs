@@ -12,11 +12,11 @@ use std::io;
 
 /// Returns whether a task is still running: it has no exit record, it is from this boot, and its own
 /// supervisor accepted the connection.
-fn is_still_running(record: &TaskRecord, boot_id: &str, ended: bool, peer: Option<ProcessId>) -> bool {
+fn is_still_running(record: &TaskRecord, boot_id: &str, has_exited: bool, peer: Option<ProcessId>) -> bool {
     // A launcher may have died between starting a supervisor and recording it. The socket in the root-only
     // directory then identifies it.
     let is_own_supervisor = |process| record.supervisor.is_none_or(|supervisor| supervisor == process);
-    !ended && record.boot_id == boot_id && peer.is_some_and(is_own_supervisor)
+    !has_exited && record.boot_id == boot_id && peer.is_some_and(is_own_supervisor)
 }
 
 /// Restores the server's tasks from `records`, and cleans up orphaned volumes and cgroups.
@@ -25,8 +25,8 @@ pub(crate) fn reconcile(server: &mut Server, records: Vec<TaskRecord>) -> io::Re
         let id = record.task.clone();
         let (socket, pid) = server.directories.connect(&id).ok().unzip();
         let peer = pid.and_then(|pid| ProcessId::from_pid(pid).ok());
-        let ended = server.directories.load_exit(&id);
-        if is_still_running(&record, &server.boot_id, ended.is_some(), peer) {
+        let recorded_exit = server.directories.load_exit(&id);
+        if is_still_running(&record, &server.boot_id, recorded_exit.is_some(), peer) {
             tracing::info!(task.id = %id, "task adopted");
             record.supervisor = peer;
             let control = socket.map(Connection::from_descriptor).transpose()?;
@@ -34,9 +34,12 @@ pub(crate) fn reconcile(server: &mut Server, records: Vec<TaskRecord>) -> io::Re
             server.tasks.insert(id, task);
             continue;
         }
-        let end = ended.unwrap_or_else(|| match record.boot_id == server.boot_id {
-            true => lost_exit_record("its supervisor exited without recording the exit status"),
-            false => lost_exit_record("the machine was restarted"),
+        let end = recorded_exit.unwrap_or_else(|| {
+            if record.boot_id == server.boot_id {
+                lost_exit_record("its supervisor exited without recording the exit status")
+            } else {
+                lost_exit_record("the machine was restarted")
+            }
         });
         record.kill()?;
         server.directories.save_exit(&id, &end)?;

@@ -45,9 +45,9 @@ impl RoleSpawner {
     /// Copies the binary into memory and compiles the filters.
     pub(crate) fn new() -> Result<RoleSpawner, SpawnerError> {
         let filters = |name, calls: &str| sealed_memfd(name, &SeccompFilters::from_list(calls)?.to_bytes());
-        let program = fs::read("/proc/self/exe").and_then(|bytes| sealed_memfd("bulkhead", &bytes));
+        let sealed_binary = fs::read("/proc/self/exe").and_then(|bytes| sealed_memfd("bulkhead", &bytes));
         Ok(RoleSpawner {
-            binary: program.context("could not copy the launcher binary into memory")?,
+            binary: sealed_binary.context("could not copy the launcher binary into memory")?,
             task_filters: sealed_memfd("task-filters", &SeccompFilters::for_tasks()?.to_bytes())?,
             supervisor_filters: filters("supervisor-filters", supervisor::SYSTEM_CALLS)?,
             unpacker_filters: filters("unpacker-filters", unpack::SYSTEM_CALLS)?,

@@ -60,8 +60,8 @@ pub enum RootlessError {
         free: u32,
         last: u32,
     },
-    #[error("{program} failed: {stderr}")]
-    IdMapFailed { program: &'static str, stderr: String },
+    #[error("{map_tool} failed: {stderr}")]
+    IdMapFailed { map_tool: &'static str, stderr: String },
 }
 
 /// Moves a non-root process into a user namespace in which it is root. Its children inherit the namespace.
@@ -129,7 +129,7 @@ fn map_ids(process: u32, worker_uid: u32) -> Result<(), RootlessError> {
         IDS_PER_TASK + 1,
         next_free_subordinate_id(&(read("/etc/subuid") + &read("/etc/subgid"))),
     );
-    for (program, file, own) in [
+    for (map_tool, file, own_id) in [
         ("newuidmap", "/etc/subuid", uid),
         ("newgidmap", "/etc/subgid", gid),
     ] {
@@ -143,17 +143,17 @@ fn map_ids(process: u32, worker_uid: u32) -> Result<(), RootlessError> {
                 last,
             });
         };
-        let map = id_map(own, first, worker_uid).map(|id| id.to_string());
-        let output = Command::new(program).arg(process.to_string()).args(map).output();
+        let map = id_map(own_id, first, worker_uid).map(|id| id.to_string());
+        let output = Command::new(map_tool).arg(process.to_string()).args(map).output();
         let output = output.with_context(|| {
             format!(
-                "could not run {program}: install it (package uidmap or shadow-utils), or start the \
+                "could not run {map_tool}: install it (package uidmap or shadow-utils), or start the \
                  launcher as root"
             )
         })?;
         if !output.status.success() {
             let stderr = String::from_utf8_lossy(&output.stderr).trim().to_owned();
-            return Err(RootlessError::IdMapFailed { program, stderr });
+            return Err(RootlessError::IdMapFailed { map_tool, stderr });
         }
     }
     Ok(())
@@ -161,10 +161,10 @@ fn map_ids(process: u32, worker_uid: u32) -> Result<(), RootlessError> {
 
 /// Returns the (inside, outside, count) triples of the id map: the user as root, the range for images and
 /// tasks, and the worker's id.
-fn id_map(own: u32, first: u32, worker: u32) -> [u32; 9] {
+fn id_map(own_id: u32, first: u32, worker: u32) -> [u32; 9] {
     [
         0,
-        own,
+        own_id,
         1,
         IMAGE_RANGE.base(),
         first,

@@ -45,10 +45,10 @@ pub(crate) fn remove_all(directory: &Path) -> io::Result<()> {
 pub(crate) fn ensure_owned_dir(path: &Path, mode: u32) -> io::Result<OwnedFd> {
     fs::DirBuilder::new().recursive(true).mode(mode).create(path)?;
     let directory = open_directory(CWD, path)?;
-    let (owner, own) = (fstat(&directory)?.st_uid, rustix::process::geteuid().as_raw());
-    if owner != own {
+    let (owner, own_uid) = (fstat(&directory)?.st_uid, rustix::process::geteuid().as_raw());
+    if owner != own_uid {
         let message = format!(
-            "{} belongs to user {owner}, who could replace its contents: change its owner to user {own} \
+            "{} belongs to user {owner}, who could replace its contents: change its owner to user {own_uid} \
              or use another directory",
             path.display()
         );

@@ -24,7 +24,8 @@ use std::time::Duration;
 
 /// The name of the check's directory and cgroup. No task id contains a dot.
 const NAME: &str = "sandbox.check";
-/// A check takes milliseconds. This limit only keeps a hung kernel call from blocking the launcher.
+/// Maximum duration of the sandbox check. It normally takes milliseconds; the limit only keeps
+/// a hung kernel call from blocking the launcher.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Returns what failed and how to fix it, or `None` if a sandbox starts. `state` is the launcher's state directory.

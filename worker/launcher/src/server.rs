@@ -111,14 +111,14 @@ pub(crate) struct Server {
     pub(crate) cgroups: CgroupSet,
     /// The cgroups that supervisors move to. Empty if they stay in the cgroups of the launcher.
     pub(crate) supervisor_cgroups: Vec<PathBuf>,
-    /// `None` in rootless mode, where all tasks share the image range.
+    /// The allocator of host id ranges. `None` in rootless mode, where all tasks share the image range.
     pub(crate) ids: Option<IdRangeAllocator>,
     pub(crate) boot_id: String,
     pub(crate) host_info: HostInfo,
     pub(crate) tasks: BTreeMap<TaskId, Task>,
     pub(crate) jobs: JobQueue,
     pub(crate) pending_starts: Vec<PendingStart>,
-    /// In the order of [`ChildKind::ALL`].
+    /// The worker and the proxies, in the order of [`ChildKind::ALL`].
     pub(crate) children: [Child; 3],
     pub(crate) handover: HandoverDeadlines,
     /// Whether the worker has reported the host's shutdown to the managers.
@@ -335,7 +335,7 @@ fn is_permitted(kind: ChildKind, request: &Request) -> bool {
     match kind {
         ChildKind::Worker => true,
         ChildKind::Proxy => is_proxy_request,
-        // It must not overwrite the destinations that its successor has set.
+        // The previous proxy must not overwrite the destinations that its successor has set.
         ChildKind::PreviousProxy => is_proxy_request && !matches!(request, Request::Reach { .. }),
     }
 }

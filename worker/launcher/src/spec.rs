@@ -10,7 +10,8 @@ use bulkhead_launcher_protocol::message::{
 use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
 
-/// One more than Docker's limit. The overlay's mount options for this many layers fit in one page.
+/// Maximum number of layers of a task, which is one more than Docker's limit. The overlay's mount options for
+/// this many layers fit in one page.
 const MAX_LAYERS: usize = 128;
 /// Maximum size of the arguments and the environment together, so that the whole spec fits in one message.
 const MAX_ARGUMENT_BYTES: usize = 128 * 1024;
@@ -19,7 +20,7 @@ const MAX_SECRETS: usize = 128;
 const MAX_VOLUMES: usize = 32;
 const MAX_BIND_MOUNTS: usize = 16;
 const MAX_SECRET_BYTES: u32 = 1_000 * 1024;
-/// Not even a static binary starts with less memory.
+/// The lowest memory limit of a task. Not even a static binary starts with less.
 const MIN_MEMORY_BYTES: u64 = 4 << 20;
 const MAX_GRACE_MS: u64 = 24 * 3_600_000;
 /// Paths that the sandbox reserves and that no mount may cover.
@@ -43,10 +44,11 @@ pub(crate) fn validate(spec: &TaskSpec) -> Result<(), LauncherError> {
     spec.network.as_ref().map_or(Ok(()), validate_network)
 }
 
-fn require(holds: bool, message: &str) -> Result<(), LauncherError> {
-    match holds {
-        true => Ok(()),
-        false => Err(LauncherError::invalid(message)),
+fn require(condition: bool, message: &str) -> Result<(), LauncherError> {
+    if condition {
+        Ok(())
+    } else {
+        Err(LauncherError::invalid(message))
     }
 }
 
@@ -56,7 +58,7 @@ fn validate_command(spec: &TaskSpec) -> Result<(), LauncherError> {
     let texts: Vec<&String> = spec.argv.iter().chain(variables).collect();
     let bytes: usize = texts.iter().map(|text| text.len() + 9).sum();
     require(
-        spec.argv.first().is_some_and(|program| !program.is_empty()),
+        spec.argv.first().is_some_and(|executable| !executable.is_empty()),
         "there is no command to run",
     )?;
     require(

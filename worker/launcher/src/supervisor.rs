@@ -119,9 +119,10 @@ fn start(assignment: Assignment, descriptors: Vec<OwnedFd>) -> Result<Supervisor
     );
     let task_filters = SeccompFilters::read(next_descriptor(&mut descriptors)?)?;
     let own_filters = SeccompFilters::read(next_descriptor(&mut descriptors)?)?;
-    let values = match spec.has_secret_stream() {
-        true => Some(open_secret_stream(next_descriptor(&mut descriptors)?).step("receive secrets")?),
-        false => None,
+    let values = if spec.has_secret_stream() {
+        Some(open_secret_stream(next_descriptor(&mut descriptors)?).step("receive secrets")?)
+    } else {
+        None
     };
 
     rustix::process::umask(Mode::empty());
@@ -163,8 +164,8 @@ fn start(assignment: Assignment, descriptors: Vec<OwnedFd>) -> Result<Supervisor
         // Join the task's network namespace, so that sockets created for the proxy never touch the host's.
         // This happens before the task's command runs, so that not even its first connection bypasses the
         // mesh.
-        let own = namespaces::open(process, "net").step("open the task's network namespace")?;
-        move_into_link_name_space(own.as_fd(), Some(LinkNameSpaceType::Network))
+        let task_namespace = namespaces::open(process, "net").step("open the task's network namespace")?;
+        move_into_link_name_space(task_namespace.as_fd(), Some(LinkNameSpaceType::Network))
             .step("enter the task's network namespace")?;
         if !spec.host_network {
             network::bring_up_loopback().step("bring up the loopback interface")?;

@@ -24,7 +24,7 @@ use std::time::Duration;
 pub(crate) struct TaskRecord {
     /// The task's id.
     pub task: TaskId,
-    /// The fencing epoch it was started with.
+    /// The fencing epoch that the task was started with.
     pub epoch: u64,
     /// The task's layers, base first. They must not be removed while the task exists.
     pub layers: Vec<DiffId>,
@@ -68,7 +68,7 @@ impl ProcessId {
     /// Returns a handle to the process, unless it has exited.
     pub(crate) fn open(self) -> Option<Process> {
         let process = Process::open(self.pid).ok()?;
-        // A process that is alive after the handle was opened had the PID all the time.
+        // A process that is alive after the handle was opened has held the pid throughout, so the handle refers to it.
         (self.is_alive() && !process.exits_within(Duration::ZERO).ok()?).then_some(process)
     }
 
@@ -233,7 +233,7 @@ mod tests {
     /// After a reboot, the same pid and start time can belong to an unrelated process.
     #[test]
     fn process_from_earlier_boot_is_ignored() {
-        let own = ProcessId::from_pid(std::process::id()).expect("this process exists");
+        let this_process = ProcessId::from_pid(std::process::id()).expect("this process exists");
         let mut record = TaskRecord {
             task: TaskId::try_from("t".to_owned()).expect("an id"),
             epoch: 1,
@@ -243,10 +243,10 @@ mod tests {
             groups: CgroupSet::default(),
             boot_id: boot_id().expect("a boot"),
             started_at_ms: 0,
-            supervisor: Some(own),
-            process: Some(own),
+            supervisor: Some(this_process),
+            process: Some(this_process),
         };
-        assert!(record.process().is_some() && record.live_supervisor() == Some(own));
+        assert!(record.process().is_some() && record.live_supervisor() == Some(this_process));
         record.boot_id = "another".to_owned();
         assert!(record.process().is_none() && record.live_supervisor().is_none());
     }

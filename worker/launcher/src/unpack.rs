@@ -58,11 +58,11 @@ pub enum Job {
 pub struct JobSummary {
     /// The tree digest; empty after a removal.
     pub tree_digest: String,
-    /// Entries written.
+    /// The number of entries that were written.
     pub entries: u64,
-    /// Bytes of files written.
+    /// The total size of the files that were written.
     pub bytes: u64,
-    /// Whether there are whiteouts.
+    /// Whether the layer has whiteouts.
     pub masks: bool,
 }
 

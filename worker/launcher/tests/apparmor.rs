@@ -24,7 +24,7 @@ fn restrict_user_namespaces(setting: &str) {
     std::fs::write("/proc/sys/kernel/apparmor_restrict_unprivileged_userns", setting).unwrap();
 
     let mut filter = ScmpFilterContext::new(ScmpAction::Allow).unwrap();
-    // newuidmap is a setuid program.
+    // newuidmap is a setuid binary.
     filter.set_ctl_nnp(false).unwrap();
     let mount_namespace = ScmpArgCompare::new(0, ScmpCompareOp::Equal, libc::CLONE_NEWNS as u64);
     let call = ScmpSyscall::from_name("unshare").unwrap();

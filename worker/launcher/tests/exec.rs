@@ -15,11 +15,11 @@ use std::io::{Read, Write};
 use std::os::fd::OwnedFd;
 use std::os::linux::net::SocketAddrExt as _;
 use std::os::unix::net::{SocketAddr, UnixListener, UnixStream};
-use support::{Layer, Node, is_root, plain};
+use support::{Layer, Node, is_root, rootless};
 
 #[test]
 fn rootless_launcher_passes_the_same_tests() {
-    plain::repeat(&[
+    rootless::repeat(&[
         "exec_has_same_sandbox_as_main_process",
         "exec_stops_on_disconnect_and_task_keeps_running",
         "exec_terminal_has_size_and_forwards_input",
@@ -44,7 +44,7 @@ fn start_exec(
         argv: argv.map(|argument| (*argument).to_owned()).collect(),
         ..spec.clone()
     };
-    let (life, far) = Connection::pair().unwrap();
+    let (event_socket, far) = Connection::pair().unwrap();
     let far: OwnedFd = far.into();
     let id = node.send(
         Request::Exec(Box::new(ExecSpec {
@@ -56,9 +56,9 @@ fn start_exec(
     );
     drop(far);
     node.reply(id)?;
-    match next_event(&life) {
+    match next_event(&event_socket) {
         (ExecEvent::Started, ends) => Ok(ExecSession {
-            events: life,
+            events: event_socket,
             streams: ends.into_iter().map(File::from).collect(),
         }),
         (ExecEvent::Failed(error), _) => Err(error),
@@ -66,9 +66,12 @@ fn start_exec(
     }
 }
 
-fn next_event(life: &Connection) -> (ExecEvent, Vec<OwnedFd>) {
-    poll(&mut [PollFd::new(life, PollFlags::IN)], None).unwrap();
-    life.receive().unwrap().expect("the monitor reports an event")
+fn next_event(event_socket: &Connection) -> (ExecEvent, Vec<OwnedFd>) {
+    poll(&mut [PollFd::new(event_socket, PollFlags::IN)], None).unwrap();
+    event_socket
+        .receive()
+        .unwrap()
+        .expect("the monitor reports an event")
 }
 
 impl ExecSession {
@@ -100,14 +103,14 @@ fn exec_has_same_sandbox_as_main_process() {
     for sandbox in [Sandbox::Restricted, Sandbox::Baseline] {
         let task = start_idle_task(&mut node, &format!("idle-{sandbox:?}"), sandbox);
         for subcommand in ["inspect", "syscalls"] {
-            let mut own = node.spec(
+            let mut reference_task = node.spec(
                 &format!("{subcommand}-{sandbox:?}"),
                 vec![Layer::scratch()],
                 &[subcommand],
             );
-            own.sandbox = sandbox;
-            own.writable = task.writable;
-            let (_, expected, _) = node.run(&own);
+            reference_task.sandbox = sandbox;
+            reference_task.writable = task.writable;
+            let (_, expected, _) = node.run(&reference_task);
             let (found, cause) = start_exec(&mut node, &task, &[subcommand], None)
                 .unwrap()
                 .finish();
@@ -162,7 +165,7 @@ fn exec_uses_task_network_regardless_of_request() {
     UnixStream::connect_addr(&address).unwrap();
     let mut task = node.spec("with", vec![Layer::scratch()], &["sleep"]);
     task.host_network = true;
-    if node.facts().landlock_abi < support::LANDLOCK_ABI_WITH_SCOPES {
+    if node.host_info().landlock_abi < support::LANDLOCK_ABI_WITH_SCOPES {
         let error = node.start_task(&task).unwrap_err();
         assert!(error.message.contains("not in the host's allowlist"), "{error}");
         return;
@@ -208,13 +211,13 @@ fn exec_terminal_has_size_and_forwards_input() {
         rows: 24,
         columns: 80,
     };
-    let mut program = start_exec(&mut node, &task, &["sleep"], Some(window)).unwrap();
-    assert_eq!(program.streams.len(), 1);
-    let size = rustix::termios::tcgetwinsize(&program.streams[0]).unwrap();
+    let mut session = start_exec(&mut node, &task, &["sleep"], Some(window)).unwrap();
+    assert_eq!(session.streams.len(), 1);
+    let size = rustix::termios::tcgetwinsize(&session.streams[0]).unwrap();
     assert_eq!((size.ws_row, size.ws_col), (24, 80));
-    program.streams[0].write_all(&[3]).unwrap(); // Ctrl-C, which only a controlling terminal turns into a signal
+    session.streams[0].write_all(&[3]).unwrap(); // Ctrl-C, which only a controlling terminal turns into a signal
     assert!(matches!(
-        next_event(&program.events),
+        next_event(&session.events),
         (ExecEvent::Ended(ExitCause::Signal(2)), _)
     ));
 }

@@ -5,11 +5,11 @@ mod support;
 
 use bulkhead_launcher_protocol::message::{ExitCause, Sandbox, TaskSpec};
 use std::fs;
-use support::{Layer, Node, is_root, plain};
+use support::{Layer, Node, is_root, rootless};
 
 #[test]
 fn rootless_launcher_passes_the_same_tests() {
-    plain::repeat(&[
+    rootless::repeat(&[
         "main_process_creates_threads",
         "sandbox_check_passes_and_leaves_nothing",
         "writable_root_allows_replacing_an_image_directory",
@@ -53,7 +53,7 @@ fn writable_root_works_without_loop_devices() {
     // The launcher uses no loop device if it cannot see the features of ext4.
     let script = r#"[ ! -d /sys/fs/ext4 ] || mount -t tmpfs tmpfs /sys/fs/ext4; exec "$@""#;
     let mut node = Node::start_with(&["unshare", "--mount", "sh", "-c", script, "sh"]);
-    assert!(!node.facts().volume_sizes);
+    assert!(!node.host_info().volume_sizes);
     assert_replaces_directory(node);
 }
 
@@ -80,8 +80,8 @@ fn writable_root_is_limited_to_half_of_the_memory_limit() {
         return;
     }
     let mut node = Node::start();
-    let facts = node.facts();
-    if !facts.tmpfs_xattrs && !facts.volume_sizes {
+    let host_info = node.host_info();
+    if !host_info.tmpfs_xattrs && !host_info.volume_sizes {
         eprintln!("SKIPPED: this host cannot limit the size of a writable layer");
         return;
     }
@@ -115,7 +115,7 @@ fn sandbox_check_passes_and_leaves_nothing() {
     }
     // Dropping the node checks that no cgroup remains.
     let mut node = Node::start();
-    assert_eq!(node.facts().sandbox_error, None);
+    assert_eq!(node.host_info().sandbox_error, None);
     assert_eq!(node.tasks(), []);
     assert!(!node.data().join("launcher/sandbox.check").exists());
 }
@@ -130,7 +130,7 @@ fn sandbox_check_reports_a_data_directory_without_id_mapped_mounts() {
     let mut node = Node::start_with(&["unshare", "--mount", "sh", "-c", script, "sh"]);
     // The launcher's directories are visible only in its mount namespace, and dropping the node lists this one.
     fs::create_dir(node.data().join("launcher/tasks")).unwrap();
-    let error = node.facts().sandbox_error.expect("the check fails");
+    let error = node.host_info().sandbox_error.expect("the check fails");
     assert!(error.contains("the data directory is on ramfs"), "{error}");
     assert!(error.contains("move it to ext4"), "{error}");
 }
@@ -138,6 +138,6 @@ fn sandbox_check_reports_a_data_directory_without_id_mapped_mounts() {
 #[test]
 #[ignore = "the root must be an initramfs; tests/guest/kernel-init runs this test"]
 fn sandbox_check_reports_a_root_on_an_initramfs() {
-    let error = Node::start().facts().sandbox_error.expect("the check fails");
+    let error = Node::start().host_info().sandbox_error.expect("the check fails");
     assert!(error.contains("the root file system is an initramfs"), "{error}");
 }

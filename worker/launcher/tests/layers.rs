@@ -6,11 +6,11 @@ mod support;
 use bulkhead_launcher_protocol::message::{Compression, DiffId, LauncherErrorCode, Reply, Request};
 use std::io::Write;
 use std::os::unix::fs::MetadataExt;
-use support::{Layer, Node, diff_id, is_root, plain};
+use support::{Layer, Node, diff_id, is_root, rootless};
 
 #[test]
 fn rootless_launcher_passes_the_same_tests() {
-    plain::repeat(&[
+    rootless::repeat(&[
         "hostile_archives_are_rejected_and_cleaned_up",
         "unusual_but_valid_archives_are_unpacked",
         "archive_with_nonstandard_trailer_is_accepted",
@@ -63,14 +63,17 @@ fn hostile_archives_are_rejected_and_cleaned_up() {
             Layer::new().raw(b"a/../../x", b"", |_| {}).bytes(),
         ),
         (
-            "through a link to nothing",
+            "through a dangling symlink",
             Layer::new().symlink("a", "/etc").file("a/x", b"", 0o644).bytes(),
         ),
         (
             "hard link outside",
             Layer::new().hardlink("a", "../../../etc/passwd").bytes(),
         ),
-        ("hard link to nothing", Layer::new().hardlink("a", "b").bytes()),
+        (
+            "hard link to a missing file",
+            Layer::new().hardlink("a", "b").bytes(),
+        ),
         (
             "file in a file",
             Layer::new()
@@ -79,16 +82,19 @@ fn hostile_archives_are_rejected_and_cleaned_up() {
                 .bytes(),
         ),
         ("newline in a name", long_name(b"a\nb").bytes()),
-        ("zero in a name", long_name(b"a\0b").bytes()),
-        ("part over 255", long_name(&[b'a'; 256]).bytes()),
-        ("name over 4096", long_name(&b"abcdefg/".repeat(600)).bytes()),
+        ("NUL byte in a name", long_name(b"a\0b").bytes()),
+        ("path component over 255 bytes", long_name(&[b'a'; 256]).bytes()),
+        (
+            "path over 4096 bytes",
+            long_name(&b"abcdefg/".repeat(600)).bytes(),
+        ),
         ("too deep", long_name(deep.as_bytes()).bytes()),
         ("two sizes", pax("size=3").bytes()),
         ("path twice", pax("path=a;path=b").bytes()),
         ("sparse by PAX", pax("GNU.sparse.major=1").bytes()),
         ("sparse", kind(tar::EntryType::GNUSparse).bytes()),
         (
-            "whiteout of nothing",
+            "whiteout with an empty name",
             Layer::new().file(".wh.", b"", 0o644).bytes(),
         ),
         (
@@ -105,7 +111,7 @@ fn hostile_archives_are_rejected_and_cleaned_up() {
         ),
         ("an empty block between entries", between),
         ("cut off", cut),
-        ("cut off in a header", vec![b'x'; 100]),
+        ("truncated header", vec![b'x'; 100]),
         ("not an archive", vec![b'x'; 4_096]),
     ];
     for (name, bytes) in cases {
@@ -203,11 +209,11 @@ fn archive_with_nonstandard_trailer_is_accepted() {
         ("none", &whole, padded),
         ("no padding either", &whole, 512 + 2),
         (
-            "something after it",
+            "trailing data",
             &[&whole[..], &[1; 700]].concat(),
             whole.len() + 700,
         ),
-        ("nothing at all", &[], 0),
+        ("empty input", &[], 0),
     ];
     for (name, bytes, end) in ends {
         let bytes = &bytes[..end];

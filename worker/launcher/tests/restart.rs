@@ -5,11 +5,11 @@ mod support;
 
 use bulkhead_launcher_protocol::message::{ExitCause, Reply, Request, TaskSignal, TaskState};
 use std::os::unix::fs::MetadataExt;
-use support::{Layer, Node, is_root, launcher_command, plain};
+use support::{Layer, Node, is_root, launcher_command, rootless};
 
 #[test]
 fn rootless_launcher_passes_the_same_tests() {
-    plain::repeat(&[
+    rootless::repeat(&[
         "task_survives_launcher_crash_and_is_adopted",
         "exit_while_launcher_is_down_is_recorded",
         "worker_is_unprivileged_and_finds_tasks_after_restart",
@@ -43,12 +43,12 @@ fn task_survives_launcher_crash_and_is_adopted() {
     assert_eq!(node.wait_exit(&spec.task).cause, ExitCause::Signal(9));
     assert_eq!(node.log(&spec.task).0, "ready\n");
     // A task that exits on its own after the adoption.
-    let ended = |node: &mut Node| {
+    let has_exited = |node: &mut Node| {
         node.tasks()
             .into_iter()
             .any(|t| t.task == short.task && matches!(t.state, TaskState::Exited(_)))
     };
-    if !ended(&mut node) {
+    if !has_exited(&mut node) {
         assert_eq!(node.wait_exit(&short.task).cause, ExitCause::Code(0));
     }
 }
@@ -154,7 +154,7 @@ fn forget_cleans_up_after_crashed_launcher() {
         "{error}"
     );
     node.kill();
-    assert!(!support::traces_of(&node.data()).is_empty());
+    assert!(!support::host_state_of(&node.data()).is_empty());
     for _again in 0..2 {
         let done = launcher_command(&node.data()).arg("--forget").output().unwrap();
         assert!(done.status.success(), "{}", String::from_utf8_lossy(&done.stderr));
@@ -162,7 +162,10 @@ fn forget_cleans_up_after_crashed_launcher() {
             !std::path::Path::new(&format!("/proc/{}", task.pid)).exists(),
             "the task is killed"
         );
-        assert_eq!(support::traces_of(&node.data()), Vec::<std::path::PathBuf>::new());
+        assert_eq!(
+            support::host_state_of(&node.data()),
+            Vec::<std::path::PathBuf>::new()
+        );
     }
     // A mistyped directory is an error, and is left unchanged.
     let other = node.dir.path().join("other");

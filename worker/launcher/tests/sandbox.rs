@@ -11,12 +11,12 @@ use serde_json::{Value, json};
 use std::collections::BTreeSet;
 use std::io::{Read as _, Write as _};
 use std::net::Ipv4Addr;
-use support::{Layer, Node, is_root, plain};
+use support::{Layer, Node, is_root, rootless};
 
 /// A task under a rootless launcher is isolated from the host's users in the same way.
 #[test]
 fn rootless_launcher_passes_the_same_tests() {
-    plain::repeat(&[
+    rootless::repeat(&[
         "task_starts_with_exactly_the_specified_environment",
         "mounts_and_devices_leak_no_host_path",
         "only_declared_paths_are_writable",
@@ -220,8 +220,8 @@ fn baseline_root_has_privileges_only_inside_task() {
         assert_eq!(report["write"][path], "ok", "{path}");
     }
     let system = ["/", "/etc", "/etc/hosts", "/bin", "/run", "/run/secrets"];
-    let own = [&system[..], &["/tmp", "/dev/shm", "/dev/null"]].concat();
-    assert_isolated(&report, &own);
+    let writable_paths = [&system[..], &["/tmp", "/dev/shm", "/dev/null"]].concat();
+    assert_isolated(&report, &writable_paths);
 
     spec = node.spec("user", vec![Layer::scratch()], &["inspect"]);
     (spec.sandbox, spec.user) = (Sandbox::Baseline, "7".into());
@@ -532,11 +532,12 @@ fn inspect_reports_effective_sandbox_profile() {
     assert_eq!(line("CapEff"), Some("0000000000000000"));
     assert_eq!((line("NoNewPrivs"), line("Seccomp")), (Some("1"), Some("2")));
     let [inside, outside, count] = profile.uid_map[0];
-    let own = match plain::is_rootless() {
-        true => outside == 0x7000_0000, // the only range that a rootless launcher has
-        false => outside >= 0x7001_0000,
+    let is_expected_range = if rootless::is_rootless() {
+        outside == 0x7000_0000 // the only range that a rootless launcher has
+    } else {
+        outside >= 0x7001_0000
     };
-    assert!(inside == 0 && own && count == 65_535);
+    assert!(inside == 0 && is_expected_range && count == 65_535);
     for (kind, inode) in &profile.namespaces {
         use std::os::unix::fs::MetadataExt;
         let host = std::fs::metadata(format!("/proc/self/ns/{kind}")).unwrap().ino();
@@ -589,7 +590,7 @@ fn sockets_connect_inside_task_network() {
 
 #[test]
 fn task_connects_only_to_allowed_destinations() {
-    if !is_root() || plain::is_rootless() {
+    if !is_root() || rootless::is_rootless() {
         return;
     }
     let mut node = Node::start();

@@ -12,11 +12,11 @@ use std::time::{Duration, Instant};
 use bulkhead_launcher_protocol::message::{
     ExitCause, LauncherErrorCode, Reply, Request, TaskSignal, TaskState,
 };
-use support::{Layer, Node, is_root, plain, task};
+use support::{Layer, Node, is_root, rootless, task};
 
 #[test]
 fn rootless_launcher_passes_the_same_tests() {
-    plain::repeat(&[
+    rootless::repeat(&[
         "scratch_image_runs_and_output_is_logged",
         "exit_codes_and_signals_are_reported",
         "task_is_listed_stopped_and_removed",
@@ -109,7 +109,7 @@ fn exec_failure_is_explained_and_cleaned_up() {
         .file("bad", b"\x7fELFnonsense", 0o755)
         .directory("directory", 0o755);
     let spec = node.spec("n1", vec![image], &[]);
-    for (program, why) in [
+    for (executable, why) in [
         ("/missing", "No such file"),
         ("missing", "No such file"),
         ("/text", "the file is not executable"),
@@ -124,10 +124,14 @@ fn exec_failure_is_explained_and_cleaned_up() {
         ("/bad", "Exec format error"),
     ] {
         let mut spec = spec.clone();
-        spec.argv = vec![program.to_owned()];
+        spec.argv = vec![executable.to_owned()];
         let error = node.start_task(&spec).unwrap_err();
-        assert_eq!(error.code, LauncherErrorCode::NotExecutable, "{program}: {error}");
-        assert!(error.message.contains(why), "{program}: {error}");
+        assert_eq!(
+            error.code,
+            LauncherErrorCode::NotExecutable,
+            "{executable}: {error}"
+        );
+        assert!(error.message.contains(why), "{executable}: {error}");
     }
     assert!(node.tasks().is_empty());
     assert_eq!(
@@ -144,8 +148,12 @@ fn three_capabilities_are_enough_for_the_launcher() {
     }
     // As in a container: the launcher has its own cgroups below the root cgroup, whose directory is not
     // writable.
-    let own = format!("few-{}", std::process::id());
-    let cgroup_path = |hierarchy: &str| std::path::Path::new("/sys/fs/cgroup").join(hierarchy).join(&own);
+    let cgroup_name = format!("few-{}", std::process::id());
+    let cgroup_path = |hierarchy: &str| {
+        std::path::Path::new("/sys/fs/cgroup")
+            .join(hierarchy)
+            .join(&cgroup_name)
+    };
     let cgroup_paths = ["memory", "pids", "cpu", "unified", ""].map(cgroup_path);
     let cgroup_paths: Vec<_> = cgroup_paths
         .iter()

@@ -8,11 +8,11 @@ use bulkhead_launcher_protocol::message::{
 };
 use std::fs;
 use std::os::unix::fs::{MetadataExt, chown, symlink};
-use support::{Layer, Node, is_root, plain};
+use support::{Layer, Node, is_root, rootless};
 
 #[test]
 fn rootless_launcher_passes_the_same_tests() {
-    plain::repeat(&[
+    rootless::repeat(&[
         "new_volume_is_initialized_from_image_and_persists",
         "volume_mounts_over_any_image_content",
         "mounts_can_be_nested",
@@ -92,8 +92,8 @@ fn new_volume_is_initialized_from_image_and_persists() {
     };
     let seen = append_and_list(&mut node, "c", other(), ["/data", ""], read_only);
     assert!(seen.contains("one two") && !seen.contains("other"), "{seen}");
-    let refused = append_and_list(&mut node, "d", other(), ["/data", "three"], read_only);
-    assert!(refused.starts_with("Read-only file system"), "{refused}");
+    let write_error = append_and_list(&mut node, "d", other(), ["/data", "three"], read_only);
+    assert!(write_error.starts_with("Read-only file system"), "{write_error}");
 }
 
 #[test]
@@ -110,32 +110,52 @@ fn volume_mounts_over_any_image_content() {
         let seen = append_and_list(&mut node, &name, image, [path, "x"], mounts);
         assert_eq!(seen, expected, "{what}");
     };
-    let users = "1000:1001 755\nkept 1000:1001 644 x \n";
+    let owned_by_task_user = "1000:1001 755\nkept 1000:1001 644 x \n";
     check(
         "no directory in the image: the task's user owns the volume",
         vec![Layer::scratch()],
         "/var/lib/new",
-        users,
+        owned_by_task_user,
     );
     let linked = Layer::scratch()
         .directory("run/app", 0o777)
         .symlink("var/run", "/run");
-    let image_s = "0:0 777\nkept 1000:1001 644 x \n";
-    check("a link on the way", vec![linked], "/var/run/app", image_s);
+    let owned_as_in_image = "0:0 777\nkept 1000:1001 644 x \n";
+    check(
+        "a link on the way",
+        vec![linked],
+        "/var/run/app",
+        owned_as_in_image,
+    );
     let nowhere = Layer::scratch().symlink("var/run", "/nowhere");
-    check("a link to nowhere", vec![nowhere], "/var/run/app", users);
+    check(
+        "a link to nowhere",
+        vec![nowhere],
+        "/var/run/app",
+        owned_by_task_user,
+    );
     let deleted = Layer::new().file(".wh.data", b"", 0o644);
     let deletes = vec![Layer::scratch().file("data/old", b"", 0o644), deleted];
-    check("a directory that a later layer deletes", deletes, "/data", users);
+    check(
+        "a directory that a later layer deletes",
+        deletes,
+        "/data",
+        owned_by_task_user,
+    );
     let within = Layer::scratch().directory("etc", 0o755);
-    check("a directory of the skeleton", vec![within], "/etc/app", users);
+    check(
+        "a directory of the skeleton",
+        vec![within],
+        "/etc/app",
+        owned_by_task_user,
+    );
     let file = Layer::scratch().file("data", b"", 0o644);
-    check("a file", vec![file], "/data", users);
+    check("a file", vec![file], "/data", owned_by_task_user);
     check(
         "the path of a default tmpfs",
         vec![Layer::scratch()],
         "/tmp",
-        users,
+        owned_by_task_user,
     );
 }
 
@@ -230,7 +250,7 @@ fn image_symlink_cannot_redirect_volume_over_sandbox_mounts() {
         let image = Layer::scratch().symlink("data", target);
         let mut spec = node.spec(&format!("l{number}"), vec![image], &["inspect"]);
         spec.volumes = vec![at(Some("data"), "/data")];
-        // It starts, and sees what everybody sees, or it does not start.
+        // Either the task starts and has the normal sandbox mounts, or the start fails.
         if node.start_task(&spec).is_ok() {
             node.wait_exit(&spec.task);
             let (output, error) = node.log(&spec.task);
@@ -248,11 +268,11 @@ fn sized_volume_is_limited_encrypted_and_persistent() {
         return;
     }
     let mut node = Node::start();
-    let Reply::Node(facts) = node.request(Request::Probe).unwrap().0 else {
+    let Reply::Node(host_info) = node.request(Request::Probe).unwrap().0 else {
         panic!("Probe returns the host information");
     };
-    if !facts.volume_sizes {
-        eprintln!("not run: {:?}", facts.fallbacks);
+    if !host_info.volume_sizes {
+        eprintln!("not run: {:?}", host_info.fallbacks);
         return;
     }
     let sized = |path| Volume {
@@ -280,8 +300,8 @@ fn sized_volume_is_limited_encrypted_and_persistent() {
     node.volume_key += 1;
     let mut other = node.spec("other", vec![Layer::scratch()], &["keep", "/data", ""]);
     other.volumes = vec![sized("/data")];
-    let refusal = node.start_task(&other).unwrap_err();
-    assert!(refusal.message.contains("a different key"), "{refusal}");
+    let key_error = node.start_task(&other).unwrap_err();
+    assert!(key_error.message.contains("a different key"), "{key_error}");
     node.volume_key -= 1;
 
     let mut full = node.spec("full", vec![Layer::scratch()], &["fill", "/data/more"]);
@@ -318,13 +338,13 @@ fn bind_mount_follows_allowlist_and_maps_owner() {
     }
     fs::write(at("roots/zone"), "UTC").unwrap();
     symlink("/etc", at("own/link")).unwrap();
-    let offers = format!(
+    let allowlist_text = format!(
         "{}\n{} read-only\n{}\n",
         at("own").display(),
         at("roots").display(),
         at("roots/open").display()
     );
-    fs::write(at("allowlist"), offers).unwrap();
+    fs::write(at("allowlist"), allowlist_text).unwrap();
     node.kill_and_restart();
     let host = |source: &str, read_only| BindMount {
         source: at(source).display().to_string(),
@@ -334,9 +354,9 @@ fn bind_mount_follows_allowlist_and_maps_owner() {
     let image = || vec![Layer::scratch()];
     let line = |word| ["/srv/host", word];
 
-    let own =
+    let as_owner =
         |spec: &mut TaskSpec| (spec.user, spec.bind_mounts) = ("1000:1000".into(), vec![host("own", false)]);
-    let seen = append_and_list(&mut node, "a", image(), line("one"), own);
+    let seen = append_and_list(&mut node, "a", image(), line("one"), as_owner);
     assert!(
         seen.starts_with("1000:1000 755\n") && seen.contains("kept 1000:1000 644 one"),
         "{seen}"
@@ -358,8 +378,8 @@ fn bind_mount_follows_allowlist_and_maps_owner() {
     assert_eq!(fs::metadata(at("own/inner/kept")).unwrap().uid(), 65_534);
     let other =
         |spec: &mut TaskSpec| (spec.user, spec.bind_mounts) = ("7:7".into(), vec![host("own", false)]);
-    let refused = append_and_list(&mut node, "c", image(), line("three"), other);
-    assert!(refused.contains("Permission denied"), "{refused}");
+    let write_error = append_and_list(&mut node, "c", image(), line("three"), other);
+    assert!(write_error.contains("Permission denied"), "{write_error}");
 
     let read = |spec: &mut TaskSpec| spec.bind_mounts = vec![host("own", true)];
     assert!(append_and_list(&mut node, "d", image(), line("four"), read).contains("Read-only file system"));
@@ -496,17 +516,17 @@ fn host_devices_and_network_require_request_and_allowlist() {
 
     let mut spec = node.spec("beside", vec![Layer::scratch()], &["inspect"]);
     spec.host_network = true;
-    if node.facts().landlock_abi < support::LANDLOCK_ABI_WITH_SCOPES {
+    if node.host_info().landlock_abi < support::LANDLOCK_ABI_WITH_SCOPES {
         let error = node.start_task(&spec).unwrap_err();
         assert!(error.message.contains("not in the host's allowlist"), "{error}");
         return;
     }
     let seen = node.inspect_inside(&spec);
-    let mut own: Vec<String> = fs::read_dir("/sys/class/net")
+    let mut host_interfaces: Vec<String> = fs::read_dir("/sys/class/net")
         .unwrap()
         .map(|entry| entry.unwrap().file_name().into_string().unwrap())
         .collect();
-    own.sort_unstable();
+    host_interfaces.sort_unstable();
     let mut shown: Vec<&str> = seen["interfaces"]
         .as_array()
         .unwrap()
@@ -514,7 +534,7 @@ fn host_devices_and_network_require_request_and_allowlist() {
         .filter_map(|entry| entry.as_str())
         .collect();
     shown.sort_unstable();
-    assert_eq!(shown, own, "the host's interfaces");
+    assert_eq!(shown, host_interfaces, "the host's interfaces");
     for set in ["CapPrm", "CapEff", "CapBnd"] {
         assert_eq!(seen["status"][set], "0000000000000000", "{set}");
     }

@@ -133,7 +133,7 @@ impl LauncherClient {
     /// Returns the capabilities and resources of this host.
     pub async fn probe(&self) -> Result<HostInfo, RuntimeError> {
         match self.call(Request::Probe, vec![]).await?.0 {
-            Reply::Node(facts) => Ok(facts),
+            Reply::Node(host_info) => Ok(host_info),
             _ => Err(RuntimeError::UnexpectedResponse),
         }
     }
@@ -239,7 +239,7 @@ impl LauncherClient {
     /// Returns the connections that the kernel has denied to the task since it started.
     pub async fn denied_connections(&self, task: TaskId) -> Result<Vec<DeniedTraffic>, RuntimeError> {
         match self.call(Request::RefusedCalls { task }, vec![]).await?.0 {
-            Reply::RefusedCalls(refused) => Ok(refused),
+            Reply::RefusedCalls(denied_traffic) => Ok(denied_traffic),
             _ => Err(RuntimeError::UnexpectedResponse),
         }
     }

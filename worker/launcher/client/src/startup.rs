@@ -29,12 +29,12 @@ enum StartupError {
 /// Sets up logging, the sandbox and the runtime, and runs the daemon with its launcher connection until it
 /// exits.
 pub fn run<F: Future<Output = Result<(), E>>, E: Error>(
-    program: DaemonKind,
+    daemon_kind: DaemonKind,
     launcher: Option<Connection>,
     run: impl FnOnce(Connection) -> F,
 ) -> ExitCode {
     let suppressed = logging::start(EnvFilter::try_from_default_env().unwrap_or_else(|_| "info".into()));
-    let result = confine(program, launcher).map(|(launcher, runtime)| {
+    let result = confine(daemon_kind, launcher).map(|(launcher, runtime)| {
         runtime.block_on(async {
             let log_reporter = tokio::spawn(suppressed.report_suppressed());
             let result = run(launcher).await;
@@ -52,9 +52,12 @@ pub fn run<F: Future<Output = Result<(), E>>, E: Error>(
 }
 
 /// Sandboxes this process, and only then starts the runtime's threads.
-fn confine(program: DaemonKind, launcher: Option<Connection>) -> Result<(Connection, Runtime), StartupError> {
+fn confine(
+    daemon_kind: DaemonKind,
+    launcher: Option<Connection>,
+) -> Result<(Connection, Runtime), StartupError> {
     hardening::harden()?;
-    hardening::confine(program)?;
+    hardening::confine(daemon_kind)?;
     let launcher = launcher.ok_or(StartupError::NoLauncher)?;
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(RUNTIME_THREADS)

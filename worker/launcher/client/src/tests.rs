@@ -112,7 +112,7 @@ async fn rejected_start_returns_error_despite_unsent_secrets() {
         );
     });
     assert!(
-        matches!(started, Err(RuntimeError::Rejected(refusal)) if refusal.code == LauncherErrorCode::TaskExists)
+        matches!(started, Err(RuntimeError::Rejected(rejection)) if rejection.code == LauncherErrorCode::TaskExists)
     );
 }
 
@@ -123,7 +123,9 @@ async fn oversized_request_does_not_affect_others() {
         .start(spec(&"x".repeat(200 << 10)), &[])
         .await
         .expect_err("too large");
-    assert!(matches!(error, RuntimeError::Rejected(refusal) if refusal.code == LauncherErrorCode::Invalid));
+    assert!(
+        matches!(error, RuntimeError::Rejected(rejection) if rejection.code == LauncherErrorCode::Invalid)
+    );
     let (removed, ()) = tokio::join!(runtime.execute(Request::Remove { task: task("a") }), async {
         let (envelope, _) = far.next().await;
         far.reply(envelope.id, Ok(Reply::Done), &[]);

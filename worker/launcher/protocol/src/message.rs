@@ -62,7 +62,7 @@ pub fn is_disk_full(error: &io::Error) -> bool {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Envelope {
-    /// Chosen by the worker; unique among its pending requests.
+    /// The request id. The sender chooses it, and it is unique among its pending requests.
     pub id: u64,
     /// The request.
     pub request: Request,
@@ -100,7 +100,7 @@ pub enum Request {
     },
     /// Lists the unpacked layers. Reply: [`Reply::Layers`].
     Layers {
-        /// Only layers after this one, for the next page.
+        /// The pagination cursor: only layers after this id are listed.
         after: Option<DiffId>,
     },
     /// Starts a task. If [`TaskSpec::has_secret_stream`] is true, carries one descriptor: a stream socket
@@ -169,7 +169,7 @@ pub enum Request {
     },
     /// Lists all tasks, including exited ones that are not yet removed. Reply: [`Reply::Tasks`].
     List {
-        /// Only tasks after this one, for the next page.
+        /// The pagination cursor: only tasks after this id are listed.
         after: Option<TaskId>,
     },
     /// Queries the sandbox of a running task as the kernel reports it. Reply: [`Reply::Profile`].
@@ -245,7 +245,7 @@ pub enum Event {
     Exited {
         /// The task's id.
         task: TaskId,
-        /// The fencing epoch it was started with.
+        /// The fencing epoch that the task was started with.
         epoch: u64,
         /// The exit status.
         exit: ExitRecord,

@@ -1,7 +1,7 @@
 //! A proxy that outlives its launcher, so that published ports stay open during a restart.
 //!
 //! Its standard input is a listening socket in the launcher's state directory, which only root can enter. Each launcher connects to that
-//! socket. The proxy is detached only with `--task-cgroup`, because the owner of that cgroup stops it in the end.
+//! socket. The proxy is detached only with `--task-cgroup`, because the owner of that cgroup stops the proxy together with the tasks.
 //!
 //! If its binary or its settings have changed, the launcher starts a new proxy, which takes over the listening sockets.
 
@@ -40,9 +40,9 @@ pub(crate) struct DetachedProxy {
     pub cgroups: Vec<PathBuf>,
     /// The proxy's binary.
     pub binary: PathBuf,
-    /// The user that it runs as.
+    /// The user that the proxy runs as.
     pub uid: u32,
-    /// Its environment variables.
+    /// The proxy's environment variables.
     pub environment: Vec<(&'static str, OsString)>,
 }
 
@@ -146,7 +146,7 @@ fn read_record(file: &Path) -> Option<ProxyRecord> {
     (record.boot_id == boot_id().ok()?).then_some(record)
 }
 
-/// Names the socket through a descriptor, because a socket's path is limited to 107 bytes.
+/// Returns a path to the proxy's socket through a descriptor, because a socket's path is limited to 107 bytes.
 fn socket_path(state: &File) -> PathBuf {
     format!("/proc/self/fd/{}/{SOCKET_FILE}", state.as_raw_fd()).into()
 }

@@ -153,6 +153,7 @@ fn sorted_names(directory: BorrowedFd<'_>) -> io::Result<Vec<CString>> {
 /// Returns at most `limit` names from a directory, in arbitrary order.
 fn read_names(directory: BorrowedFd<'_>, limit: usize) -> io::Result<Vec<CString>> {
     let names = Dir::read_from(directory)?.map(|entry| Ok(entry?.file_name().to_owned()));
-    let own = |name: &io::Result<CString>| !matches!(name.as_deref().map(CStr::to_bytes), Ok(b"." | b".."));
-    names.filter(own).take(limit).collect()
+    let is_child =
+        |name: &io::Result<CString>| !matches!(name.as_deref().map(CStr::to_bytes), Ok(b"." | b".."));
+    names.filter(is_child).take(limit).collect()
 }

@@ -232,7 +232,7 @@ fn kill_members(directory: &Path) -> io::Result<bool> {
     if members.trim().is_empty() {
         return Ok(true);
     }
-    // Version 1 has no such file.
+    // cgroup v1 has no `cgroup.kill` file.
     let kill_file = directory.join("cgroup.kill");
     if kill_file.exists() && fs::write(kill_file, "1").is_ok() {
         return Ok(false);
@@ -279,7 +279,7 @@ pub(crate) fn counter(text: &str, name: &str) -> u64 {
 pub(crate) fn prepare_leaves(hierarchies: &[Hierarchy]) -> io::Result<Vec<PathBuf>> {
     let prepare_leaf = |hierarchy: &Hierarchy| {
         if hierarchy.version == Version::V1 || hierarchy.controllers.is_empty() {
-            return Ok(hierarchy.own.clone());
+            return Ok(hierarchy.own_cgroup.clone());
         }
         let leaf = delegate(hierarchy)?.join(LEAF);
         ensure_dir(&leaf)?;
@@ -297,9 +297,10 @@ pub(crate) fn move_process(pid: u32, cgroups: &[PathBuf]) -> io::Result<()> {
 /// Creates a launcher's parent cgroup for tasks in one hierarchy.
 fn create_parent_cgroup(hierarchy: &Hierarchy, name: &str) -> io::Result<PathBuf> {
     let enforces = hierarchy.version == Version::V2 && !hierarchy.controllers.is_empty();
-    let parent = match enforces {
-        true => delegate(hierarchy)?,
-        false => hierarchy.own.clone(),
+    let parent = if enforces {
+        delegate(hierarchy)?
+    } else {
+        hierarchy.own_cgroup.clone()
     };
     let directory = parent.join(name);
     create_cgroup(&directory, &hierarchy.controllers)?;
@@ -338,19 +339,23 @@ fn enable_controllers(directory: &Path, controllers: &[String]) -> io::Result<()
 /// processes, so they move to a leaf. The root cgroup is exempt.
 fn delegate(hierarchy: &Hierarchy) -> io::Result<PathBuf> {
     // If an earlier launcher has already moved to the leaf, the delegated cgroup is the parent.
-    let own = match hierarchy.own.file_name() {
-        Some(name) if name == LEAF => hierarchy.own.parent().unwrap_or(&hierarchy.own).to_owned(),
-        _ => hierarchy.own.clone(),
+    let own_cgroup = match hierarchy.own_cgroup.file_name() {
+        Some(name) if name == LEAF => hierarchy
+            .own_cgroup
+            .parent()
+            .unwrap_or(&hierarchy.own_cgroup)
+            .to_owned(),
+        _ => hierarchy.own_cgroup.clone(),
     };
-    if own != hierarchy.mount || own.join("cgroup.type").exists() {
-        let leaf = own.join(LEAF);
+    if own_cgroup != hierarchy.mount || own_cgroup.join("cgroup.type").exists() {
+        let leaf = own_cgroup.join(LEAF);
         ensure_dir(&leaf)?;
-        for pid in fs::read_to_string(own.join("cgroup.procs"))?.lines() {
+        for pid in fs::read_to_string(own_cgroup.join("cgroup.procs"))?.lines() {
             fs::write(leaf.join("cgroup.procs"), pid)?;
         }
     }
-    enable_controllers(&own, &hierarchy.controllers)?;
-    Ok(own)
+    enable_controllers(&own_cgroup, &hierarchy.controllers)?;
+    Ok(own_cgroup)
 }
 
 #[cfg(test)]
@@ -361,17 +366,17 @@ mod tests {
     #[test]
     fn unified_tree_is_delegated_and_limited() {
         let tree = tempfile::tempdir().expect("directory");
-        let own = tree.path().join("bulkhead.service");
-        fs::create_dir(&own).expect("own");
-        fs::write(own.join("cgroup.procs"), "41\n42\n").expect("procs");
+        let own_cgroup = tree.path().join("bulkhead.service");
+        fs::create_dir(&own_cgroup).expect("create the cgroup");
+        fs::write(own_cgroup.join("cgroup.procs"), "41\n42\n").expect("write cgroup.procs");
         let one = Hierarchy {
             version: Version::V2,
             controllers: LIMIT_CONTROLLERS.map(str::to_owned).to_vec(),
             mount: tree.path().to_owned(),
-            own: own.clone(),
+            own_cgroup: own_cgroup.clone(),
         };
         let groups = CgroupSet::prepare(&[one], "bulkhead-0").expect("prepare");
-        let read = |path: &str| fs::read_to_string(own.join(path)).expect("written");
+        let read = |path: &str| fs::read_to_string(own_cgroup.join(path)).expect("the file was written");
         assert_eq!(read("launcher/cgroup.procs"), "42"); // a regular file keeps only the last write
         assert_eq!(read("cgroup.subtree_control"), "+memory +pids +cpu");
         assert_eq!(read("bulkhead-0/cgroup.subtree_control"), "+memory +pids +cpu");
@@ -388,8 +393,8 @@ mod tests {
         );
         assert_eq!(groups.child_names().expect("list"), ["t1".to_owned()].into());
 
-        fs::write(own.join("bulkhead-0/t1/cgroup.procs"), "1999999999\n").expect("member");
-        fs::write(own.join("bulkhead-0/t1/cgroup.kill"), "").expect("kill file");
+        fs::write(own_cgroup.join("bulkhead-0/t1/cgroup.procs"), "1999999999\n").expect("write cgroup.procs");
+        fs::write(own_cgroup.join("bulkhead-0/t1/cgroup.kill"), "").expect("create cgroup.kill");
         assert!(!task.kill().expect("kill"));
         assert_eq!(read("bulkhead-0/t1/cgroup.kill"), "1");
     }
@@ -399,7 +404,7 @@ mod tests {
         let tree = tempfile::tempdir().expect("directory");
         let unit = tree.path().join("bulkhead-tasks.service");
         fs::create_dir(&unit).expect("cgroup");
-        fs::write(unit.join("cgroup.procs"), "").expect("procs");
+        fs::write(unit.join("cgroup.procs"), "").expect("write cgroup.procs");
         for (version, controllers, expected) in [
             (Version::V1, vec!["memory".to_owned()], unit.clone()),
             (Version::V2, vec![], unit.clone()),
@@ -409,7 +414,7 @@ mod tests {
                 version,
                 controllers,
                 mount: tree.path().to_owned(),
-                own: unit.clone(),
+                own_cgroup: unit.clone(),
             };
             assert_eq!(prepare_leaves(&[hierarchy]).expect("prepare"), [expected]);
         }

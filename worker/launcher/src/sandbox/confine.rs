@@ -76,7 +76,7 @@ pub(crate) fn run_task(
     stage.apply_ownership(spec, &user)?;
     let null = openat(CWD, "/dev/null", OFlags::RDONLY | OFlags::CLOEXEC, Mode::empty());
     let null = ManuallyDrop::new(null.step("open /dev/null")?); // closed later with all other descriptors
-    let program = SandboxedCommand {
+    let command = SandboxedCommand {
         spec,
         filters,
         streams: [null.as_fd(), output, error],
@@ -85,7 +85,7 @@ pub(crate) fn run_task(
         scope: IpcScope::Descendants,
         report,
     };
-    program.run(&user)
+    command.run(&user)
 }
 
 /// A command to execute in a finished sandbox: the task's main process or an exec command.
@@ -184,10 +184,10 @@ fn writable_paths(spec: &TaskSpec) -> Vec<&str> {
 /// Builds the error that explains why none of the candidates could be executed.
 fn exec_error(error: nix::errno::Errno, spec: &TaskSpec, candidates: &[CString]) -> LauncherError {
     let error = io::Error::from(error);
-    let program = &spec.argv[0];
+    let executable = &spec.argv[0];
     let reason = candidates.iter().find_map(|path| exec_error::diagnose(path));
     let reason = reason.map_or_else(String::new, |reason| format!("; {reason}"));
-    let message = format!("could not execute the command: {error} ({program:?}){reason}");
+    let message = format!("could not execute the command: {error} ({executable:?}){reason}");
     LauncherError::new(LauncherErrorCode::NotExecutable, message)
 }
 
@@ -289,14 +289,14 @@ fn enter_workdir(workdir: &str) -> Result<(), LauncherError> {
 
 /// Returns the executable paths to try, in order.
 fn executable_candidates(spec: &TaskSpec) -> Result<Vec<CString>, LauncherError> {
-    let program = spec.argv.first().map_or("", String::as_str);
-    if program.contains('/') {
-        return c_strings([program.to_owned()]);
+    let executable = spec.argv.first().map_or("", String::as_str);
+    if executable.contains('/') {
+        return c_strings([executable.to_owned()]);
     }
     let path = spec.env.iter().find(|(name, _)| name == "PATH");
     let path = path.map_or(DEFAULT_PATH, |(_, value)| value);
     let directories = path.split(':').filter(|directory| directory.starts_with('/'));
-    c_strings(directories.map(|directory| format!("{directory}/{program}")))
+    c_strings(directories.map(|directory| format!("{directory}/{executable}")))
 }
 
 fn c_strings(strings: impl IntoIterator<Item = String>) -> Result<Vec<CString>, LauncherError> {

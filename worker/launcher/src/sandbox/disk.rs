@@ -22,19 +22,19 @@ use std::process::{Command, Stdio};
 use zeroize::Zeroizing;
 
 /// The tool that creates file systems. It is part of e2fsprogs, which distributions install by default.
-const MAKER: &str = "mke2fs";
+const MKE2FS: &str = "mke2fs";
 const SEARCH_PATH: [&str; 4] = ["/usr/sbin", "/sbin", "/usr/bin", "/bin"];
 /// The name of the encrypted directory.
 pub(crate) const CONTENT_DIR: &str = "content";
 /// The key length for AES-256-XTS.
 pub(crate) const KEY_BYTES: usize = 64;
-/// Retries of a mount. A loop device that was just released may still be detaching.
+/// Maximum number of retries of a mount. A loop device that was just released may still be detaching.
 const MOUNT_RETRIES: u32 = 50;
 /// The largest temporary file system. The time to create one grows with its size.
 const MAX_TEMPORARY_BYTES: u64 = 64 << 30;
-/// A temporary file system has at most as many inodes as a task's tmpfs.
+/// Maximum number of inodes in a temporary file system, the same as in a task's tmpfs.
 const MAX_TEMPORARY_INODES: u64 = 65_536;
-/// A small temporary file system has one inode for each block.
+/// The inode ratio of a small temporary file system: one inode per block.
 const BYTES_PER_INODE: u64 = 4_096;
 
 /// A volume's own file system and its encryption key. Does not implement `Debug`, to protect the key.
@@ -87,7 +87,7 @@ pub(crate) fn supported() -> bool {
 fn find_mke2fs() -> Option<PathBuf> {
     let candidates = SEARCH_PATH
         .iter()
-        .map(|directory| Path::new(directory).join(MAKER));
+        .map(|directory| Path::new(directory).join(MKE2FS));
     candidates.into_iter().find(|path| path.exists())
 }
 
@@ -142,7 +142,7 @@ pub(crate) fn mount_temporary(size_bytes: u64, owner: u32) -> io::Result<OwnedFd
 }
 
 fn mke2fs_command() -> io::Result<Command> {
-    let missing = || io::Error::other(format!("this node has no {MAKER}: install e2fsprogs"));
+    let missing = || io::Error::other(format!("this node has no {MKE2FS}: install e2fsprogs"));
     let mut command = Command::new(find_mke2fs().ok_or_else(missing)?);
     command.env_clear().args(["-q", "-F", "-t", "ext4", "-m", "0"]);
     Ok(command)
@@ -152,7 +152,7 @@ fn run_mke2fs(command: &mut Command) -> io::Result<()> {
     let output = command.output()?;
     if !output.status.success() {
         let message = String::from_utf8_lossy(&output.stderr);
-        return Err(io::Error::other(format!("{MAKER}: {}", message.trim())));
+        return Err(io::Error::other(format!("{MKE2FS}: {}", message.trim())));
     }
     Ok(())
 }

@@ -21,8 +21,8 @@ const MACHINES: [(u16, &str, &str); 7] = [
 ];
 
 /// Returns what is wrong with the executable at this path, if it exists and a problem is found.
-pub(super) fn diagnose(program: &CStr) -> Option<String> {
-    let path = Path::new(OsStr::from_bytes(program.to_bytes()));
+pub(super) fn diagnose(executable: &CStr) -> Option<String> {
+    let path = Path::new(OsStr::from_bytes(executable.to_bytes()));
     if path.is_dir() {
         return Some("the path is a directory".to_owned());
     }
@@ -35,9 +35,10 @@ pub(super) fn diagnose(program: &CStr) -> Option<String> {
         (Some(line), _) => {
             let line = line.split(|byte| *byte == b'\n').next()?.trim_ascii_start();
             let name = line.split(|byte| matches!(byte, b' ' | b'\t')).next()?;
-            let windows = match name.ends_with(b"\r") {
-                true => ": the script has Windows line endings",
-                false => "",
+            let windows = if name.ends_with(b"\r") {
+                ": the script has Windows line endings"
+            } else {
+                ""
             };
             missing_interpreter(name).map(|message| message + windows)
         }
@@ -61,8 +62,8 @@ fn missing_interpreter(name: &[u8]) -> Option<String> {
     })
 }
 
-fn wrong_architecture(program: &[u8]) -> Option<String> {
-    let wanted = u16::from_le_bytes([*program.get(18)?, *program.get(19)?]);
+fn wrong_architecture(elf_header: &[u8]) -> Option<String> {
+    let wanted = u16::from_le_bytes([*elf_header.get(18)?, *elf_header.get(19)?]);
     let (_, name, machine) = MACHINES.iter().find(|(number, ..)| *number == wanted)?;
     (*machine != std::env::consts::ARCH).then(|| format!("the binary is for another architecture: {name}"))
 }

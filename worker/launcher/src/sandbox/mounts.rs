@@ -100,7 +100,7 @@ pub(crate) struct StagedMounts {
     lower: String,
     writable: bool,
     dev: OwnedFd,
-    /// Sorted with parents before children, so that no mount hides another.
+    /// The detached mounts, sorted with parents before children, so that no mount hides another.
     mounts: Vec<PendingMount>,
     /// All mount points. One that is nested in another mount must be created inside that mount.
     mount_points: Vec<MountPoint>,
@@ -159,14 +159,14 @@ impl StagedMounts {
             attach(&disk.mount, &disk.directory).step("mount a volume")?;
         }
         let in_memory = tmpfs_mounts(spec);
-        let places = collect_mount_points(spec, &in_memory, &host);
+        let all_mount_points = collect_mount_points(spec, &in_memory, &host);
         let groups = task.cgroups.task_mounts();
         let mut placed = open_volumes(task, mapping)?;
         placed.extend(open_devices()?);
-        for (place, group) in &groups {
+        for (cgroup_mount_point, group) in &groups {
             let cgroup_mount = clone_read_only(&group.to_string_lossy()).step("mount the task's cgroups")?;
             placed.push(PendingMount::new(
-                &format!("/{place}"),
+                &format!("/{cgroup_mount_point}"),
                 cgroup_mount,
                 MountKind::Internal,
             ));
@@ -186,7 +186,8 @@ impl StagedMounts {
         placed.extend(host.mounts);
 
         let owner = FsIdGuard::become_id(base);
-        build_skeleton(spec, &places, &groups, &names).step("create the skeleton of the root file system")?;
+        build_skeleton(spec, &all_mount_points, &groups, &names)
+            .step("create the skeleton of the root file system")?;
         fill_dev(dev.as_fd()).step("populate /dev")?;
         let mut workload_api = None;
         if spec.network.as_ref().is_some_and(|network| network.workload_api) {
@@ -208,7 +209,7 @@ impl StagedMounts {
         }
         for tmpfs_spec in &in_memory {
             let tmpfs_mount = tmpfs(base, tmpfs_spec.size_bytes, "1777", DATA_ONLY).step("create a tmpfs")?;
-            create_nested_mount_points(tmpfs_mount.as_fd(), &tmpfs_spec.path, &places)
+            create_nested_mount_points(tmpfs_mount.as_fd(), &tmpfs_spec.path, &all_mount_points)
                 .step("create a mount point inside a tmpfs")?;
             placed.push(PendingMount::new(
                 &tmpfs_spec.path,
@@ -232,7 +233,7 @@ impl StagedMounts {
             writable: spec.writable,
             dev,
             mounts: placed,
-            mount_points: places,
+            mount_points: all_mount_points,
             workload_api,
         })
     }
@@ -289,9 +290,10 @@ impl StagedMounts {
             "lowerdir={above}{},redirect_dir=nofollow,metacopy=off",
             self.lower
         );
-        match self.writable {
-            true => options += ",upperdir=/u/upper,workdir=/u/work,userxattr",
-            false => flags |= MountFlags::RDONLY,
+        if self.writable {
+            options += ",upperdir=/u/upper,workdir=/u/work,userxattr";
+        } else {
+            flags |= MountFlags::RDONLY;
         }
         let step = "mount the image's layers";
         let options = CString::new(options).step(step)?;

@@ -12,7 +12,7 @@ use std::fs;
 use std::io;
 use std::os::fd::OwnedFd;
 
-/// The namespaces of a task, made in one step. The task unshares its cgroup namespace later,
+/// The namespaces of a task, created in one system call. The task unshares its cgroup namespace later,
 /// because that namespace must have the task's own cgroup as its root.
 ///
 /// A task has no time namespace. Linux 6.1 does not enter one at `execve`, and the process then cannot create threads.
@@ -25,9 +25,10 @@ pub(crate) const TASK_NAMESPACES: libc::c_int = libc::CLONE_NEWUSER
 
 /// Returns the clone flags for a task. A task on the host network gets no network namespace.
 pub(crate) fn clone_flags(spec: &TaskSpec) -> libc::c_int {
-    match spec.host_network {
-        true => TASK_NAMESPACES & !libc::CLONE_NEWNET,
-        false => TASK_NAMESPACES,
+    if spec.host_network {
+        TASK_NAMESPACES & !libc::CLONE_NEWNET
+    } else {
+        TASK_NAMESPACES
     }
 }
 
@@ -63,8 +64,8 @@ pub(crate) fn host_mapping(owner: [u32; 2], base: u32) -> Result<OwnedFd, Launch
     let is_system = owner[0] == 0;
     let lines = owner.map(|id| {
         let is_regular_id = (1..NOBODY).contains(&id) && !is_system;
-        let own = is_regular_id.then(|| format!("{id} {} 1\n", base + id));
-        format!("{}{NOBODY} {base} 1", own.unwrap_or_default())
+        let owner_line = is_regular_id.then(|| format!("{id} {} 1\n", base + id));
+        format!("{}{NOBODY} {base} 1", owner_line.unwrap_or_default())
     });
     create_mapping([&lines[0], &lines[1]], "create the id mapping for a bind mount")
 }

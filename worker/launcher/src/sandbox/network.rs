@@ -97,7 +97,7 @@ pub(crate) fn supported() -> bool {
 fn open_sockets(families: &[AddressFamily]) -> io::Result<Vec<OwnedFd>> {
     let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
     // One IPv6 socket accepts both IPv4 and IPv6.
-    let newest = *families.last().expect("IPv4 at least");
+    let newest = *families.last().expect("IPv4 is always configured");
     let hidden = match newest {
         AddressFamily::INET => IpAddr::V4(LISTENER_ADDRESS.0),
         _ => LISTENER_ADDRESS.0.to_ipv6_mapped().into(),
@@ -124,7 +124,7 @@ fn open_sockets(families: &[AddressFamily]) -> io::Result<Vec<OwnedFd>> {
 
 /// Attaches the BPF program, which steers TCP traffic to the first socket and all other traffic to the
 /// second.
-fn attach_bpf_program(own: Ipv4Addr, sockets: &[OwnedFd]) -> io::Result<(MappedBpfArray, OwnedFd)> {
+fn attach_bpf_program(own_address: Ipv4Addr, sockets: &[OwnedFd]) -> io::Result<(MappedBpfArray, OwnedFd)> {
     let policy_map = bpf::create_policy_map()?;
     let allowed = MappedBpfArray::new(policy_map.as_fd(), bpf::POLICY_MAP_BYTES)?;
     let socket_map = bpf::create_socket_map()?;
@@ -135,7 +135,7 @@ fn attach_bpf_program(own: Ipv4Addr, sockets: &[OwnedFd]) -> io::Result<(MappedB
         sys::bpf_put_socket(socket_map.as_fd(), key, socket.as_fd())?;
     }
     let program = sys::bpf_program(&bpf::assemble_program(
-        own,
+        own_address,
         socket_map.as_fd(),
         policy_map.as_fd(),
     ))?;

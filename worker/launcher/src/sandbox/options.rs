@@ -105,9 +105,10 @@ pub(super) fn capabilities(options: &Options) -> CapabilitySet {
         let names = names.iter();
         names.filter_map(|name| CapabilitySet::from_name(name)).collect()
     };
-    let dropped = match options.capabilities_dropped.iter().any(|name| name == "ALL") {
-        true => BASELINE,
-        false => named(&options.capabilities_dropped),
+    let dropped = if options.capabilities_dropped.iter().any(|name| name == "ALL") {
+        BASELINE
+    } else {
+        named(&options.capabilities_dropped)
     };
     BASELINE.difference(dropped) | named(&options.capabilities_added) & ALLOWED_CAPABILITIES
 }

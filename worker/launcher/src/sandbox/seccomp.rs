@@ -18,7 +18,7 @@ use std::io;
 use std::os::fd::OwnedFd;
 use std::os::unix::fs::FileExt;
 
-/// Files and directories. The sandbox's mounts, ids and Landlock rules decide which ones are accessible.
+/// System calls for files and directories. The sandbox's mounts, ids and Landlock rules decide which ones are accessible.
 const FILES: &str = "access chdir chmod chown chroot close close_range copy_file_range creat dup dup2 dup3 faccessat
     faccessat2 fadvise64 fallocate fchdir fchmod fchmodat fchown fchownat fcntl fdatasync fgetxattr flistxattr
     flock fremovexattr fsetxattr fstat fstatfs fsync ftruncate futimesat getcwd getdents getdents64 getxattr
@@ -27,12 +27,12 @@ const FILES: &str = "access chdir chmod chown chroot close close_range copy_file
     openat2 pread64 preadv preadv2 pwrite64 pwritev pwritev2 read readahead readlink readlinkat readv
     removexattr rename renameat renameat2 rmdir sendfile setxattr splice stat statfs statx symlink symlinkat sync
     sync_file_range syncfs tee truncate umask unlink unlinkat utime utimensat utimes vmsplice write writev";
-/// The process's own memory. `memfd_secret` and protection keys only add protection.
+/// System calls for the process's own memory. `memfd_secret` and protection keys only add protection.
 const MEMORY: &str =
     "brk get_mempolicy madvise mbind memfd_create memfd_secret mincore mlock mlock2 mlockall mmap
     mprotect mremap msync munlock munlockall munmap pkey_alloc pkey_free pkey_mprotect process_madvise
     process_mrelease remap_file_pages set_mempolicy set_mempolicy_home_node";
-/// Processes and threads inside the task's PID namespace. [`ARGUMENT_RULES`] restricts `clone`.
+/// System calls for processes and threads in the task's PID namespace. [`ARGUMENT_RULES`] restricts `clone`.
 const PROCESSES: &str =
     "arch_prctl capget capset clone execve execveat exit exit_group fork futex futex_waitv
     get_robust_list get_thread_area getcpu getegid geteuid getgid getgroups getpgid getpgrp getpid getppid
@@ -43,23 +43,23 @@ const PROCESSES: &str =
     sched_yield set_robust_list set_thread_area set_tid_address setfsgid setfsuid setgid setgroups setpgid
     setpriority setregid setresgid setresuid setreuid setrlimit setsid setuid sysinfo tgkill times tkill uname
     vfork wait4 waitid";
-/// Signals, timers and clocks. The host's clocks can only be read.
+/// System calls for signals, timers and clocks. The host's clocks can only be read.
 const SIGNALS_AND_TIME: &str =
     "alarm clock_getres clock_gettime clock_nanosleep getitimer gettimeofday nanosleep
     pause rt_sigaction rt_sigpending rt_sigprocmask rt_sigqueueinfo rt_sigreturn rt_sigsuspend
     rt_sigtimedwait rt_tgsigqueueinfo setitimer sigaltstack signalfd signalfd4 time timer_create timer_delete
     timer_getoverrun timer_gettime timer_settime timerfd_create timerfd_gettime timerfd_settime";
-/// Sockets of the families in [`ARGUMENT_RULES`], in the task's network namespace, and polling.
+/// System calls for sockets of the families in [`ARGUMENT_RULES`], in the task's network namespace, and for polling.
 const SOCKETS: &str = "accept accept4 bind connect epoll_create epoll_create1 epoll_ctl epoll_ctl_old
     epoll_pwait epoll_pwait2 epoll_wait epoll_wait_old eventfd eventfd2 getpeername getsockname getsockopt listen
     pipe pipe2 poll ppoll pselect6 recvfrom recvmmsg recvmsg select sendmmsg sendmsg sendto setsockopt
     shutdown socket socketpair";
-/// System V and POSIX IPC, in the task's IPC namespace.
-const QUEUES: &str = "mq_getsetattr mq_notify mq_open mq_timedreceive mq_timedsend mq_unlink msgctl msgget
+/// System calls for System V and POSIX IPC, in the task's IPC namespace.
+const IPC_CALLS: &str = "mq_getsetattr mq_notify mq_open mq_timedreceive mq_timedsend mq_unlink msgctl msgget
     msgrcv msgsnd semctl semget semop semtimedop shmat shmctl shmdt shmget";
-/// Linux AIO, which databases use. Its successor io_uring is denied, because its operations bypass seccomp.
+/// System calls for Linux AIO, which databases use. Its successor io_uring is denied, because its operations bypass seccomp.
 const ASYNC_IO: &str = "io_cancel io_destroy io_getevents io_pgetevents io_setup io_submit";
-/// Randomness, and further self-sandboxing.
+/// System calls for random bytes, and for a process to restrict itself further.
 const OTHERS: &str = "getrandom landlock_add_rule landlock_create_ruleset landlock_restrict_self seccomp";
 
 /// All system calls that a task may make.
@@ -69,7 +69,7 @@ const ALLOWED: [&str; 8] = [
     PROCESSES,
     SIGNALS_AND_TIME,
     SOCKETS,
-    QUEUES,
+    IPC_CALLS,
     ASYNC_IO,
     OTHERS,
 ];
@@ -169,7 +169,7 @@ impl SeccompFilters {
     }
 
     fn from_bytes(bytes: &[u8]) -> Option<SeccompFilters> {
-        let words = words(bytes)?;
+        let words = parse_instructions(bytes)?;
         let (count, instructions) = words.split_first()?;
         let (arguments, list) = instructions.split_at_checked(usize::try_from(*count).ok()?)?;
         Some(SeccompFilters {
@@ -208,7 +208,7 @@ fn compile_list(names: &str) -> io::Result<Vec<u64>> {
         filter.export_bpf(&file)
     };
     compile().map_err(io::Error::other)?;
-    Ok(words(&read_whole_file(&file)?).ok_or(io::ErrorKind::InvalidData)?)
+    Ok(parse_instructions(&read_whole_file(&file)?).ok_or(io::ErrorKind::InvalidData)?)
 }
 
 fn read_whole_file(file: &File) -> io::Result<Vec<u8>> {
@@ -217,7 +217,7 @@ fn read_whole_file(file: &File) -> io::Result<Vec<u8>> {
 }
 
 /// Converts bytes to instructions. Returns `None` if the length is not a multiple of eight.
-fn words(bytes: &[u8]) -> Option<Vec<u64>> {
+fn parse_instructions(bytes: &[u8]) -> Option<Vec<u64>> {
     let (words, rest) = bytes.as_chunks();
     let words = words.iter().copied().map(u64::from_ne_bytes);
     rest.is_empty().then(|| words.collect())
@@ -240,7 +240,7 @@ const NATIVE: u32 = 0xc000_003e;
 const NATIVE: u32 = 0xc000_00b7;
 
 /// Returns the offset of an argument's low 32 bits in `struct seccomp_data` (little endian).
-fn low_half(argument: u32) -> u32 {
+fn low_half_offset(argument: u32) -> u32 {
     16 + 8 * argument
 }
 
@@ -259,7 +259,7 @@ fn compile_arguments(rules: &[ArgumentRule]) -> Vec<u64> {
     ];
     for rule in rules {
         let number = u32::try_from(rule.call).expect("call numbers are small");
-        let mut body = vec![op(LOAD, 0, 0, low_half(rule.argument))];
+        let mut body = vec![op(LOAD, 0, 0, low_half_offset(rule.argument))];
         match rule.check {
             ArgumentCondition::OneOf(values) => {
                 for (i, value) in values.iter().enumerate() {
@@ -277,7 +277,10 @@ fn compile_arguments(rules: &[ArgumentRule]) -> Vec<u64> {
         body.push(op(RETURN, 0, 0, DENY));
         if let Some((argument, value)) = rule.when {
             let skip = body.len();
-            let only = [op(LOAD, 0, 0, low_half(argument)), op(JUMP_EQUAL, 0, skip, value)];
+            let only = [
+                op(LOAD, 0, 0, low_half_offset(argument)),
+                op(JUMP_EQUAL, 0, skip, value),
+            ];
             body.splice(0..0, only);
         }
         program.extend([op(LOAD, 0, 0, 0), op(JUMP_EQUAL, 0, body.len(), number)]);

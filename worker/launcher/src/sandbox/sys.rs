@@ -43,7 +43,7 @@ pub(crate) fn fork(namespaces: libc::c_int) -> io::Result<Option<Process>> {
 
 /// Exits without running exit handlers, which in a child of [`fork`] belong to the parent.
 pub(crate) fn exit_now(code: i32) -> ! {
-    // SAFETY: `_exit` has no conditions.
+    // SAFETY: `_exit` has no preconditions.
     unsafe { libc::_exit(code) }
 }
 
@@ -265,7 +265,10 @@ pub(crate) fn add_key(root: BorrowedFd<'_>, key: &[u8; 64]) -> io::Result<KeyIde
     let added = Errno::result(result);
     request.key.zeroize();
     added?;
-    Ok(*request.name.first_chunk().expect("32 bytes begin with 16"))
+    Ok(*request
+        .name
+        .first_chunk()
+        .expect("the 32-byte field holds a 16-byte identifier"))
 }
 
 /// `struct fscrypt_policy_v2`.

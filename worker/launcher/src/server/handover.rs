@@ -28,7 +28,7 @@ impl HandoverDeadlines {
 }
 
 impl Server {
-    /// Starts the overall deadline, unless it is running. The worker's request for a proxy calls this.
+    /// Sets the deadline of the whole handover, unless it is already set. Called when the worker requests a proxy.
     pub(super) fn begin_handover(&mut self) {
         self.handover
             .overall
@@ -52,7 +52,7 @@ impl Server {
         }
     }
 
-    /// Enforces the deadlines. Responds to the two requests when both are there, or when there is no previous proxy.
+    /// Enforces the deadlines. Responds to `Predecessor` and `Successor` once both have arrived, or if there is no previous proxy.
     pub(super) fn advance_handover(&mut self) {
         if self
             .handover

@@ -114,7 +114,7 @@ impl Server {
         let record = &mut task.record;
         let writable_layer = WritableLayer::choose(&start.spec, &self.host_info);
         if let Some(WritableLayer::Volume(name)) = &writable_layer {
-            // It follows the spec's volumes, and the launcher removes it like any anonymous volume.
+            // The writable layer's volume follows the spec's volumes, and the launcher removes it like any anonymous volume.
             record.volumes.push(name.clone());
             self.open_volume(name, 0)?;
         }

@@ -28,19 +28,19 @@ impl Server {
                 "the blob is not a regular file of the declared size",
             ));
         }
-        let subject = JobTarget::Layer(layer.diff_id.clone());
-        self.submit_job(subject, Job::Unpack(layer), Some(blob), Some(requester))
+        let job_target = JobTarget::Layer(layer.diff_id.clone());
+        self.submit_job(job_target, Job::Unpack(layer), Some(blob), Some(requester))
     }
 
     pub(super) fn submit_job(
         &mut self,
-        subject: JobTarget,
+        job_target: JobTarget,
         job: Job,
         blob: Option<OwnedFd>,
         requester: Option<Requester>,
     ) -> HandlerResult {
         self.jobs.submit(JobRequest {
-            target: subject,
+            target: job_target,
             job,
             blob,
             requesters: requester.into_iter().collect(),
@@ -80,73 +80,74 @@ impl Server {
 
     /// Creates or opens a volume for use, unless it is being removed. See [`crate::storage::volumes`].
     pub(super) fn open_volume(&self, name: &str, bytes: u64) -> io::Result<Option<OwnedFd>> {
-        match self.jobs.has_job_for(&JobTarget::Volume(name.to_owned())) {
-            true => Err(io::Error::other("one of its volumes is being removed")),
-            false => self.volumes.create_or_open(name, bytes),
+        if self.jobs.has_job_for(&JobTarget::Volume(name.to_owned())) {
+            Err(io::Error::other("one of its volumes is being removed"))
+        } else {
+            self.volumes.create_or_open(name, bytes)
         }
     }
 
     /// Completes finished jobs and starts queued ones.
     pub(super) fn run_jobs(&mut self) {
-        while let Some((work, outcome)) = self.jobs.next_finished() {
-            self.finish_job(work, outcome);
+        while let Some((job_request, outcome)) = self.jobs.next_finished() {
+            self.finish_job(job_request, outcome);
         }
         // Requeue afterward, so that a job that cannot start does not block the others.
         let mut postponed = Vec::new();
-        while let Some(mut work) = self.jobs.next_runnable() {
-            let directory = match &work.target {
+        while let Some(mut job_request) = self.jobs.next_runnable() {
+            let directory = match &job_request.target {
                 JobTarget::Volume(name) => Ok(self.volumes.path(name)),
                 JobTarget::Layer(diff_id) => {
                     // The layer was requested twice in different forms, and the first job has already
                     // completed it.
                     if let Some(record) = self.layers.verified(diff_id) {
                         let reply = Ok(Reply::Layer(record.clone()));
-                        self.send_reply_to_all(work.requesters, &reply);
+                        self.send_reply_to_all(job_request.requesters, &reply);
                         continue;
                     }
-                    self.layers.prepare(diff_id, &work.job)
+                    self.layers.prepare(diff_id, &job_request.job)
                 }
             };
-            let blob = work.blob.take();
+            let blob = job_request.blob.take();
             let started = directory.and_then(|directory| {
                 let directory = OwnedFd::from(File::open(directory)?);
                 let descriptors = [&directory, &self.roles.unpacker_filters]
                     .into_iter()
                     .chain(&blob);
                 self.roles
-                    .spawn("bulkhead-unpacker", None, &work.job, descriptors)
+                    .spawn("bulkhead-unpacker", None, &job_request.job, descriptors)
             });
             match started.step_as(LauncherErrorCode::Internal, "start the unpacker") {
-                Ok(process) => self.jobs.mark_started(work, process),
+                Ok(process) => self.jobs.mark_started(job_request, process),
                 // Retry, because nothing else would request the removal of an anonymous volume again.
-                Err(error) if matches!(work.target, JobTarget::Volume(_)) => {
+                Err(error) if matches!(job_request.target, JobTarget::Volume(_)) => {
                     tracing::warn!(%error, "could not start removing a volume; retrying");
-                    postponed.push(work);
+                    postponed.push(job_request);
                 }
-                Err(error) => self.finish_job(work, Err(error)),
+                Err(error) => self.finish_job(job_request, Err(error)),
             }
         }
         self.jobs.postpone(postponed);
     }
 
-    fn finish_job(&mut self, mut work: JobRequest, outcome: JobResult) {
-        let result = match &work.target {
-            JobTarget::Layer(diff_id) => self.layers.finish_job(diff_id, &work.job, outcome),
+    fn finish_job(&mut self, mut job_request: JobRequest, outcome: JobResult) {
+        let result = match &job_request.target {
+            JobTarget::Layer(diff_id) => self.layers.finish_job(diff_id, &job_request.job, outcome),
             JobTarget::Volume(name) => outcome.and_then(|_| {
                 let removed = self.volumes.remove_emptied(name).map(|()| Reply::Done);
                 removed.step_as(LauncherErrorCode::Busy, "remove the volume")
             }),
         };
         if let Err(error) = &result {
-            tracing::warn!(on = ?work.target, reason = ?error.to_string(), "a job failed");
-            if let (JobTarget::Layer(diff_id), Job::Verify) = (&work.target, &work.job) {
+            tracing::warn!(on = ?job_request.target, reason = ?error.to_string(), "a job failed");
+            if let (JobTarget::Layer(diff_id), Job::Verify) = (&job_request.target, &job_request.job) {
                 // Fail the starts that are waiting for this layer.
                 let waits = |start: &mut PendingStart| start.spec.layers.contains(diff_id);
                 let starts = self.pending_starts.extract_if(.., waits);
-                work.requesters.extend(starts.map(|start| start.requester));
+                job_request.requesters.extend(starts.map(|start| start.requester));
             }
         }
-        self.send_reply_to_all(work.requesters, &result);
+        self.send_reply_to_all(job_request.requesters, &result);
     }
 
     fn send_reply_to_all(&mut self, requesters: Vec<Requester>, result: &Result<Reply, LauncherError>) {

@@ -253,9 +253,10 @@ fn now_ns() -> u64 {
 /// if the kernel has no IPv6.
 fn create_sockets(count: u32, datagrams: bool) -> io::Result<Vec<OwnedFd>> {
     let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
-    let kind = match datagrams {
-        true => SocketType::DGRAM,
-        false => SocketType::STREAM,
+    let kind = if datagrams {
+        SocketType::DGRAM
+    } else {
+        SocketType::STREAM
     };
     let one = || {
         let socket = socket_with(AddressFamily::INET6, kind, flags, None);

@@ -22,7 +22,7 @@ use std::io::{self, Write};
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::time::{Duration, UNIX_EPOCH};
 
-/// Later modification times are clamped to this one, which is in the year 2242.
+/// The latest modification time of an extracted file, in the year 2242. Later times are clamped to it.
 const MAX_TIME: u64 = 1 << 33;
 /// The mode of directories that have no entry in the archive.
 const DIRECTORY_MODE: Mode = Mode::from_raw_mode(0o755);

@@ -1,4 +1,4 @@
-//! A real launcher with a real probe, driven through its socket as the worker drives it.
+//! Test support: starts a real launcher, sends it requests as the worker does, and runs the probe binary in its tasks.
 #![allow(dead_code, reason = "each test binary uses only part of this module")]
 #![allow(
     unreachable_pub,
@@ -6,7 +6,7 @@
 )]
 #![allow(clippy::unwrap_used, reason = "a test fails when a step fails")]
 
-pub mod plain;
+pub mod rootless;
 
 use bulkhead_launcher_protocol::connection::Connection;
 use bulkhead_launcher_protocol::log_file::{Decoder, Stream};
@@ -29,10 +29,10 @@ use std::sync::OnceLock;
 /// The uid of all test workers. It need not be unique, because they share no directory.
 const WORKER_UID: u32 = 0x6fff_fe00;
 
-/// Before this version (Linux 6.12), Landlock cannot hide the host's abstract sockets, so no task gets the host's network.
+/// The first Landlock ABI version with scopes (Linux 6.12). An older one cannot hide the host's abstract sockets, so no task gets the host's network.
 pub const LANDLOCK_ABI_WITH_SCOPES: u32 = 6;
 
-/// A launcher that is silent for this long hangs. The limit also holds on an emulated CPU of a busy host.
+/// The time without a message after which a launcher counts as hung. It is long enough for an emulated CPU of a busy host.
 const HANG_TIMEOUT: Timespec = Timespec {
     tv_sec: 300,
     tv_nsec: 0,
@@ -40,17 +40,19 @@ const HANG_TIMEOUT: Timespec = Timespec {
 
 /// Returns the worker's uid on the host.
 pub fn worker_uid() -> u32 {
-    match plain::is_rootless() {
-        true => plain::WORKER,
-        false => WORKER_UID,
+    if rootless::is_rootless() {
+        rootless::WORKER
+    } else {
+        WORKER_UID
     }
 }
 
 /// Returns the host uid that owns an image's root-owned files.
 pub fn image_uid() -> u32 {
-    match plain::is_rootless() {
-        true => plain::FIRST_SUBORDINATE_ID,
-        false => 0x7000_0000,
+    if rootless::is_rootless() {
+        rootless::FIRST_SUBORDINATE_ID
+    } else {
+        0x7000_0000
     }
 }
 
@@ -467,9 +469,9 @@ impl Node {
         .map(|_| ())
     }
 
-    pub fn facts(&mut self) -> HostInfo {
+    pub fn host_info(&mut self) -> HostInfo {
         match self.request(Request::Probe).unwrap().0 {
-            Reply::Node(facts) => facts,
+            Reply::Node(host_info) => host_info,
             other => panic!("unexpected {other:?}"),
         }
     }
@@ -527,11 +529,11 @@ impl Drop for Node {
         assert_eq!(groups_of(&data), Vec::<PathBuf>::new(), "no cgroup is left");
         self.terminate();
         assert_eq!(
-            traces_of(&data),
+            host_state_of(&data),
             Vec::<PathBuf>::new(),
             "no cgroup or id claim is left"
         );
-        plain::clean(self.dir.path());
+        rootless::clean(self.dir.path());
     }
 }
 
@@ -568,7 +570,7 @@ pub fn launcher_groups(data: &Path) -> Vec<PathBuf> {
 }
 
 /// Returns the state that a launcher keeps outside its data directory: cgroups and id claims.
-pub fn traces_of(data: &Path) -> Vec<PathBuf> {
+pub fn host_state_of(data: &Path) -> Vec<PathBuf> {
     let claims = fs::read_dir("/run/bulkhead/id-ranges")
         .into_iter()
         .flatten()
@@ -614,17 +616,18 @@ fn accept_worker(listener: &OwnedFd) -> (Connection, Vec<String>) {
 
 /// Returns the command that starts a launcher on this data directory.
 pub fn launcher_command(data: &Path) -> Command {
-    let program = Path::new(env!("CARGO_BIN_EXE_bulkhead-launcher"));
-    let worker = program.parent().unwrap().join("examples/hand_over");
-    let mut command = Command::new(program);
+    let executable = Path::new(env!("CARGO_BIN_EXE_bulkhead-launcher"));
+    let worker = executable.parent().unwrap().join("examples/hand_over");
+    let mut command = Command::new(executable);
     command.arg("--data").arg(data).arg("--worker").arg(worker);
     command.arg("--allowlist").arg(data.with_file_name("allowlist"));
     command
         .args(["--worker-uid", &WORKER_UID.to_string()])
         .stdin(Stdio::null());
-    match plain::is_rootless() {
-        true => plain::command(data, &command),
-        false => command,
+    if rootless::is_rootless() {
+        rootless::command(data, &command)
+    } else {
+        command
     }
 }
 
@@ -642,8 +645,8 @@ fn launch(dir: &Path, wrapper: &[&str]) -> (Child, Connection, Vec<String>) {
     }
     let listener = listen_for_worker(&worker);
     let mut command = launcher_command(&data);
-    if let Some((program, arguments)) = wrapper.split_first() {
-        let mut wrapped = Command::new(program);
+    if let Some((executable, arguments)) = wrapper.split_first() {
+        let mut wrapped = Command::new(executable);
         wrapped
             .args(arguments)
             .arg(command.get_program())

@@ -41,7 +41,7 @@ pub enum LauncherErrorCode {
     UnknownTask,
     /// No such layer: unpack it first.
     UnknownLayer,
-    /// A task of this id exists.
+    /// A task with this id already exists.
     TaskExists,
     /// The task is in the wrong state for this request (running when it must not be, or the reverse).
     WrongState,
@@ -59,6 +59,6 @@ pub enum LauncherErrorCode {
     NotExecutable,
     /// Setting up the sandbox failed.
     StartFailed,
-    /// Anything else; the launcher's log has the details.
+    /// Any other error. The launcher's log has the details.
     Internal,
 }

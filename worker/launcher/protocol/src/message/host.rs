@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Resource {
-    /// Its name.
+    /// The resource's name.
     pub name: String,
     /// The available amount.
     pub amount: u64,
@@ -17,7 +17,7 @@ pub struct Resource {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct AllowedPath {
-    /// Its absolute path.
+    /// The absolute path on the host.
     pub path: String,
     /// Whether tasks may only mount it read-only.
     pub read_only: bool,
@@ -29,11 +29,11 @@ pub struct AllowedPath {
 pub struct HostInfo {
     /// The kernel's release.
     pub kernel: String,
-    /// Landlock's version; 0 when absent.
+    /// The Landlock ABI version, or 0 if the kernel has no Landlock.
     pub landlock_abi: u32,
-    /// `v1`, `v2` or `hybrid`.
+    /// The cgroup layout: `v1`, `v2` or `hybrid`.
     pub cgroup: String,
-    /// Controllers that limits are enforced with.
+    /// The cgroup controllers that enforce limits.
     pub controllers: Vec<String>,
     /// Whether tmpfs supports `noswap`, which keeps secrets out of swap.
     pub tmpfs_noswap: bool,

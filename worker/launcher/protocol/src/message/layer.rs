@@ -19,9 +19,9 @@ pub struct UnpackLayer {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct LayerRecord {
-    /// The digest of its uncompressed archive.
+    /// The digest of the layer's uncompressed archive.
     pub diff_id: DiffId,
-    /// SHA-256 (hex) over the unpacked tree: names, types, modes, owners, contents.
+    /// The BLAKE3 digest (hex) of the unpacked tree: names, types, modes, owners, contents.
     pub tree_digest: String,
     /// The number of files, directories and links.
     pub entries: u64,

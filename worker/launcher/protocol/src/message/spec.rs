@@ -17,8 +17,8 @@ pub struct TaskSpec {
     pub argv: Vec<String>,
     /// The environment. `PATH`, `HOSTNAME` and `HOME` are added where they are missing.
     pub env: Vec<(String, String)>,
-    /// `""` (root of the sandbox), `uid`, `uid:gid`, `name` or `name:group`; numbers are ids,
-    /// names are looked up in the image.
+    /// The user to run as: `""` (root of the sandbox), `uid`, `uid:gid`, `name` or `name:group`.
+    /// Numbers are ids, and names are looked up in the image.
     pub user: String,
     /// The absolute working directory inside the image, or `""` for `/`.
     pub workdir: String,
@@ -98,7 +98,7 @@ pub enum Sandbox {
 pub struct Tmpfs {
     /// Absolute path inside the task.
     pub path: String,
-    /// Its size; counts towards the memory limit as it fills.
+    /// The size of the tmpfs. Its content counts toward the task's memory limit.
     pub size_bytes: u64,
 }
 
@@ -133,7 +133,7 @@ pub struct Volume {
     pub bytes: u64,
     /// Absolute path inside the task.
     pub path: String,
-    /// Whether the task may only read it.
+    /// Whether the mount is read-only.
     pub read_only: bool,
 }
 
@@ -141,11 +141,11 @@ pub struct Volume {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct BindMount {
-    /// Its absolute path on the host.
+    /// The absolute path on the host.
     pub source: String,
     /// Absolute path inside the task.
     pub path: String,
-    /// Whether the task may only read it.
+    /// Whether the mount is read-only.
     pub read_only: bool,
 }
 
@@ -160,9 +160,9 @@ impl BindMount {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Limits {
-    /// Memory, including page cache and tmpfs. The task gets no additional swap.
+    /// The memory limit, including page cache and tmpfs. The task gets no additional swap.
     pub memory_bytes: u64,
-    /// Processes and threads.
+    /// The maximum number of processes and threads.
     pub pids: u32,
     /// The CPU limit in millicores, if any.
     pub cpu_millis: Option<u32>,
@@ -190,7 +190,7 @@ impl Default for Limits {
 pub struct SecretFile {
     /// The name, which is also the file name in `/run/secrets`.
     pub name: String,
-    /// The length of its value in the stream.
+    /// The length of the secret's value in the stream.
     pub size: u32,
     /// The absolute path of the file, if it is not in `/run/secrets`.
     pub path: String,
@@ -203,9 +203,9 @@ pub struct SecretFile {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct FileOwner {
-    /// User.
+    /// The owner's uid.
     pub uid: u32,
-    /// Group.
+    /// The owner's gid.
     pub gid: u32,
     /// Permission bits, up to 0777.
     pub mode: u32,

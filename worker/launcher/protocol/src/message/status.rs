@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 pub struct TaskStatus {
     /// The task's id.
     pub task: TaskId,
-    /// The fencing epoch it was started with.
+    /// The fencing epoch that the task was started with.
     pub epoch: u64,
     /// The host pid of the task's main process, or 0 while it is starting.
     pub pid: u32,
@@ -29,7 +29,7 @@ impl TaskStatus {
 /// The lifecycle state of a task. A task only moves forward through these states.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum TaskState {
-    /// Its sandbox is being built.
+    /// The task's sandbox is being built.
     Starting,
     /// The main process was executed.
     Running,
@@ -76,9 +76,9 @@ pub struct Profile {
     pub uid_map: Vec<[u32; 3]>,
     /// The gid map, in the same format.
     pub gid_map: Vec<[u32; 3]>,
-    /// Namespace kind and inode number.
+    /// The kind and inode number of each of the task's namespaces.
     pub namespaces: Vec<(String, u64)>,
-    /// Mount point, file system, options; as the task sees them.
+    /// The mount point, file system type and options of each mount, as the task sees them.
     pub mounts: Vec<(String, String, String)>,
     /// The cgroup limit files and their values.
     pub limits: Vec<(String, String)>,

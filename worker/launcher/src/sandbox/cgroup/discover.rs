@@ -18,7 +18,7 @@ pub(crate) struct Hierarchy {
     /// The mount point.
     pub mount: PathBuf,
     /// The directory of the launcher's own cgroup.
-    pub own: PathBuf,
+    pub own_cgroup: PathBuf,
 }
 
 /// Finds the hierarchies needed for limits, and the unified one for killing, given the contents of
@@ -43,10 +43,10 @@ pub(crate) fn discover(
         };
         // In a container, the mount exposes only a subtree of the hierarchy.
         let below = path.strip_prefix(root).unwrap_or(path).trim_start_matches('/');
-        let own: PathBuf = mount.join(below).components().collect();
+        let own_cgroup: PathBuf = mount.join(below).components().collect();
         let listed = match version {
             Version::V1 => names.replace(',', " "),
-            Version::V2 => controllers_of(&own),
+            Version::V2 => controllers_of(&own_cgroup),
         };
         let is_used = |name: &&str| {
             LIMIT_CONTROLLERS.contains(name) || version == Version::V1 && AUXILIARY_CONTROLLERS.contains(name)
@@ -60,7 +60,7 @@ pub(crate) fn discover(
             version,
             controllers,
             mount,
-            own,
+            own_cgroup,
         });
     }
     found
@@ -97,11 +97,11 @@ mod tests {
 34 20 0:30 / /sys/fs/cgroup/unified rw - cgroup2 cgroup2 rw
 ";
 
-    fn own(hierarchies: &[Hierarchy]) -> Vec<(&str, String)> {
+    fn summarize(hierarchies: &[Hierarchy]) -> Vec<(&str, String)> {
         let shown = |one: &Hierarchy| one.controllers.join("+");
         hierarchies
             .iter()
-            .map(|one| (one.own.to_str().expect("text"), shown(one)))
+            .map(|one| (one.own_cgroup.to_str().expect("text"), shown(one)))
             .collect()
     }
 
@@ -109,7 +109,7 @@ mod tests {
     fn hybrid_host_uses_v1_for_limits_and_v2_for_killing() {
         let found = discover(HYBRID, HYBRID_MOUNTS, |_| "hugetlb".into());
         assert_eq!(
-            own(&found),
+            summarize(&found),
             [
                 ("/sys/fs/cgroup/pids", "pids".into()),
                 ("/sys/fs/cgroup/memory/agents/one", "memory".into()),
@@ -129,7 +129,7 @@ mod tests {
 ";
         let found = discover(cgroup, mounts, |_| String::new());
         assert_eq!(
-            own(&found),
+            summarize(&found),
             [
                 ("/sys/fs/cgroup/cpu,cpuacct", "cpu+cpuacct".into()),
                 ("/sys/fs/cgroup/unified", String::new())
@@ -144,7 +144,7 @@ mod tests {
             "cpuset cpu io memory pids\n".into()
         });
         assert_eq!(
-            own(&found),
+            summarize(&found),
             [(
                 "/sys/fs/cgroup/system.slice/bulkhead.service",
                 "cpu+memory+pids".into()

@@ -39,9 +39,10 @@ impl HostMounts {
     ) -> Result<HostMounts, LauncherError> {
         let mut host = HostMounts::default();
         for requested in &spec.bind_mounts {
-            match requested.is_device() {
-                true => host.devices.extend(find_devices(allowlist, requested)?),
-                false => host.mounts.push(open_bind_mount(allowlist, requested, base)?),
+            if requested.is_device() {
+                host.devices.extend(find_devices(allowlist, requested)?);
+            } else {
+                host.mounts.push(open_bind_mount(allowlist, requested, base)?);
             }
         }
         Ok(host)
@@ -64,11 +65,11 @@ fn find_allowlist_entry<'a>(
     });
     match around.max_by_key(|entry| entry.path.len()) {
         None => Err(host_path_error(requested, "not in the host's allowlist")),
-        Some(offer) if offer.read_only && !requested.read_only => Err(host_path_error(
+        Some(allowed_path) if allowed_path.read_only && !requested.read_only => Err(host_path_error(
             requested,
             "the host's allowlist permits only read-only access",
         )),
-        Some(offer) => Ok(offer),
+        Some(allowed_path) => Ok(allowed_path),
     }
 }
 
@@ -158,9 +159,9 @@ fn resolve_host_path(
     allowlist: &[AllowedPath],
     requested: &BindMount,
 ) -> Result<(OwnedFd, [u32; 2], u32), LauncherError> {
-    let offer = find_allowlist_entry(allowlist, requested)?;
+    let allowed_path = find_allowlist_entry(allowlist, requested)?;
     let failed = |error: io::Error| host_path_error(requested, &error.to_string());
-    let (opened, owner) = open_beneath(offer, &requested.source).map_err(|error| match error {
+    let (opened, owner) = open_beneath(allowed_path, &requested.source).map_err(|error| match error {
         Errno::NOENT => host_path_error(requested, "not found"),
         Errno::LOOP => host_path_error(
             requested,
@@ -191,12 +192,12 @@ fn resolve_host_path(
 
 /// Opens `source` below an allowlist entry without following symlinks, which tasks may have created there.
 /// Also returns the uid and gid of the entry's own path.
-fn open_beneath(offer: &AllowedPath, source: &str) -> Result<(OwnedFd, [u32; 2]), Errno> {
+fn open_beneath(allowed_path: &AllowedPath, source: &str) -> Result<(OwnedFd, [u32; 2]), Errno> {
     let flags = OFlags::PATH | OFlags::CLOEXEC;
-    let root = openat(CWD, &*offer.path, flags, Mode::empty())?;
+    let root = openat(CWD, &*allowed_path.path, flags, Mode::empty())?;
     let stat = fstat(&root)?;
     let owner = [stat.st_uid, stat.st_gid];
-    match Path::new(source).strip_prefix(&offer.path) {
+    match Path::new(source).strip_prefix(&allowed_path.path) {
         Ok(rest) if !rest.as_os_str().is_empty() => {
             let no_links = ResolveFlags::NO_SYMLINKS | ResolveFlags::NO_MAGICLINKS;
             let resolve = ResolveFlags::BENEATH | ResolveFlags::NO_XDEV | no_links;
@@ -221,7 +222,7 @@ fn has_mounts(directory: &Path, mountinfo: &str) -> bool {
 mod tests {
     use super::*;
 
-    fn offer(path: &str, read_only: bool) -> AllowedPath {
+    fn allowed_path(path: &str, read_only: bool) -> AllowedPath {
         AllowedPath {
             path: path.to_owned(),
             read_only,
@@ -238,15 +239,15 @@ mod tests {
 
     #[test]
     fn device_requires_explicit_allowlist_entry() {
-        let found = |offers: &[AllowedPath], source: &str, read_only| {
+        let found = |allowed_paths: &[AllowedPath], source: &str, read_only| {
             let wanted = BindMount {
                 source: source.to_owned(),
                 path: "/dev/x".to_owned(),
                 read_only,
             };
-            find_devices(offers, &wanted).map_err(|error| error.message)
+            find_devices(allowed_paths, &wanted).map_err(|error| error.message)
         };
-        let full = [offer("/dev/full", true)];
+        let full = [allowed_path("/dev/full", true)];
         let device = Device {
             path: "/dev/x".to_owned(),
             number: libc::makedev(1, 7),
@@ -254,19 +255,29 @@ mod tests {
             read_only: true,
         };
         assert_eq!(found(&full, "/dev/full", true), Ok(vec![device]));
-        for (offers, source, read_only, part) in [
+        for (allowed_paths, source, read_only, part) in [
             (&full[..], "/dev/full", false, "only read-only"),
             (&full, "/dev/null", true, "not in the host's allowlist"),
             (
-                &[offer("/", false)],
+                &[allowed_path("/", false)],
                 "/dev/full",
                 true,
                 "not in the host's allowlist",
             ),
-            (&[offer("/dev/shm", false)], "/dev/shm", true, "world-writable"),
-            (&[offer("/dev/none", false)], "/dev/none", true, "No such file"),
+            (
+                &[allowed_path("/dev/shm", false)],
+                "/dev/shm",
+                true,
+                "world-writable",
+            ),
+            (
+                &[allowed_path("/dev/none", false)],
+                "/dev/none",
+                true,
+                "No such file",
+            ),
         ] {
-            let why = found(offers, source, read_only).expect_err(part);
+            let why = found(allowed_paths, source, read_only).expect_err(part);
             assert!(why.contains(part), "{why}");
         }
     }
@@ -280,14 +291,14 @@ mod tests {
             std::fs::create_dir_all(at(name)).expect("made");
         }
         std::os::unix::fs::symlink(at("closed"), at("open/link")).expect("a link");
-        let offers = [offer(&at("open"), false), offer(&at("fixed"), true)];
+        let allowed_paths = [allowed_path(&at("open"), false), allowed_path(&at("fixed"), true)];
         let why = |source: &str, read_only| {
             let wanted = BindMount {
                 source: source.to_owned(),
                 path: "/x".to_owned(),
                 read_only,
             };
-            resolve_host_path(&offers, &wanted)
+            resolve_host_path(&allowed_paths, &wanted)
                 .err()
                 .map(|error| error.message)
         };

@@ -24,9 +24,10 @@ pub(super) fn fill(
     let mut buffer = Zeroizing::new([0; 8192]);
     let mut placed = Vec::new();
     for (number, secret) in spec.secrets.iter().enumerate() {
-        let (file_path, file_mode) = match secret.path.is_empty() {
-            true => (format!("f/s/{}", secret.name), DEFAULT_MODES.0),
-            false => (format!("f/{number}"), DEFAULT_MODES.1),
+        let (file_path, file_mode) = if secret.path.is_empty() {
+            (format!("f/s/{}", secret.name), DEFAULT_MODES.0)
+        } else {
+            (format!("f/{number}"), DEFAULT_MODES.1)
         };
         let file_mode = secret.owner.map_or(file_mode, |owner| owner.mode);
         let mut file = create_file(CWD, &file_path, file_mode).step("create a secret's file")?;

@@ -148,8 +148,8 @@ pub(super) fn resolver_files(spec: &TaskSpec) -> (String, String) {
         let hosts = format!("127.0.0.1\tlocalhost {name}\n::1\tlocalhost {name}\n");
         return (hosts, "# this task has a loopback network only\n".to_owned());
     };
-    let own = network.address;
-    let mut hosts = format!("127.0.0.1\tlocalhost\n::1\tlocalhost\n{own}\t{name}\n");
+    let own_address = network.address;
+    let mut hosts = format!("127.0.0.1\tlocalhost\n::1\tlocalhost\n{own_address}\t{name}\n");
     for (name, address) in &network.names {
         hosts += &format!("{address}\t{name}\n");
     }
@@ -203,9 +203,10 @@ pub(super) fn new_dev(base: u32, host: &HostMounts) -> io::Result<OwnedFd> {
     for device in &host.devices {
         let path = device.path.trim_start_matches("/dev/");
         create_parent_dirs(dev.as_fd(), path)?;
-        let kind = match device.is_block {
-            true => FileType::BlockDevice,
-            false => FileType::CharacterDevice,
+        let kind = if device.is_block {
+            FileType::BlockDevice
+        } else {
+            FileType::CharacterDevice
         };
         let permissions = Mode::from_raw_mode(if device.read_only { 0o444 } else { 0o666 });
         mknodat(&dev, path, kind, permissions, device.number)?;

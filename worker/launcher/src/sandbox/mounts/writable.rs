@@ -22,11 +22,11 @@ pub(crate) enum WritableLayer {
 
 impl WritableLayer {
     /// Chooses the best storage that the node supports. Returns `None` for a read-only root.
-    pub(crate) fn choose(spec: &TaskSpec, facts: &HostInfo) -> Option<WritableLayer> {
+    pub(crate) fn choose(spec: &TaskSpec, host_info: &HostInfo) -> Option<WritableLayer> {
         spec.writable.then(|| {
-            if facts.tmpfs_xattrs {
+            if host_info.tmpfs_xattrs {
                 WritableLayer::Tmpfs
-            } else if facts.volume_sizes {
+            } else if host_info.volume_sizes {
                 WritableLayer::LoopDevice
             } else {
                 WritableLayer::Volume(format!("{}.root", spec.task))

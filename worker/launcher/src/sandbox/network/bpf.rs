@@ -36,11 +36,11 @@ const SK_PASS: u32 = 1;
 mod sk_lookup {
     pub(super) const FAMILY: i16 = 8;
     pub(super) const PROTOCOL: i16 = 12;
-    /// In network byte order.
+    /// The IPv4 destination address, in network byte order.
     pub(super) const LOCAL_IP4: i16 = 40;
-    /// Four words in network byte order.
+    /// The four 32-bit words of the IPv6 destination address, in network byte order.
     pub(super) const LOCAL_IP6: [i16; 4] = [44, 48, 52, 56];
-    /// In host byte order.
+    /// The destination port, in host byte order.
     pub(super) const LOCAL_PORT: i16 = 60;
 }
 
@@ -96,7 +96,7 @@ enum Match {
     Wildcard,
 }
 
-/// Creates the socket map, which has room for two sockets.
+/// Creates the socket map, which holds two sockets.
 pub(super) fn create_socket_map() -> io::Result<OwnedFd> {
     let (value_bytes, entries) = (8, 2);
     sys::bpf_map(BPF_MAP_TYPE_SOCKMAP, value_bytes, entries, 0)

@@ -25,8 +25,8 @@ pub fn repeat(tests: &[&str]) {
     if is_rootless() || !super::is_root() {
         return;
     }
-    let program = std::env::current_exe().expect("a test has a path");
-    let run = Command::new(program)
+    let test_binary = std::env::current_exe().expect("a test has a path");
+    let run = Command::new(test_binary)
         .arg("--exact")
         .args(tests)
         .env(ROOTLESS_ENV_VAR, "1")
@@ -86,9 +86,10 @@ fn groups(dir: &Path) -> Vec<PathBuf> {
         .flatten()
         .flatten()
         .map(|entry| entry.path());
-    let hierarchies = match root.join("cgroup.procs").exists() {
-        true => vec![root.to_owned()],
-        false => below.filter(|path| path.join("cgroup.procs").exists()).collect(),
+    let hierarchies = if root.join("cgroup.procs").exists() {
+        vec![root.to_owned()]
+    } else {
+        below.filter(|path| path.join("cgroup.procs").exists()).collect()
     };
     hierarchies.into_iter().map(|path| path.join(name)).collect()
 }
