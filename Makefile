@@ -55,7 +55,7 @@ bench: all
 test-rotation: setup
 	cargo build --locked --workspace --bins
 	"$(DEBUG)/bulkhead-chaos" sim --seeds 100 --level wire --report chaos-report/rotations
-	"$(DEBUG)/bulkhead-chaos" run chaos/scenarios/rotations-while-managers-are-away.yml --report chaos-report/away
+	"$(DEBUG)/bulkhead-chaos" run chaos/scenarios/rotation-with-manager-faults.yml --report chaos-report/manager-faults
 	cargo test --locked --workspace --test e2e -- --ignored --nocapture ca_rotation_stress::
 
 # Simulates Raft replicas with SEEDS seeds and whole daemons with 100. As root, it also injects all fault types into a real

@@ -2,12 +2,12 @@
 #
 #   make compose-image                                           # builds the binaries and the image, once
 #   docker-compose -f chaos/compose/docker-compose.yml up -d     # healthy in a few seconds; check with `ps`
-#   alias lab='docker-compose -f chaos/compose/docker-compose.yml run --rm -T cli'
-#   lab node ls                                                  # `bulkhead` as this cluster's first operator
-#   lab image pack /bin/bulkhead-probe -t web:1 --entrypoint /bin/bulkhead-probe --entrypoint serve
-#   echo secret | lab secret create db-password -
-#   lab service create --name web --replicas 2 --secret db-password --publish 8080:80 web:1
-#   lab service ls                                               # its URLs are reachable from this host
+#   alias bh='docker-compose -f chaos/compose/docker-compose.yml run --rm -T cli'
+#   bh node ls                                                   # `bulkhead` as this cluster's first operator
+#   bh image pack /bin/bulkhead-probe -t web:1 --entrypoint /bin/bulkhead-probe --entrypoint serve
+#   echo secret | bh secret create db-password -
+#   bh service create --name web --replicas 2 --secret db-password --publish 8080:80 web:1
+#   bh service ls                                                # its URLs are reachable from this host
 #   docker-compose -f chaos/compose/docker-compose.yml down -v   # removes everything, including the volumes
 #
 # These workers are for testing only. Root in a worker's container has CAP_SYS_ADMIN and no seccomp filter, so an attacker who
@@ -95,7 +95,7 @@ services:
     healthcheck: {disable: true}
     environment: {BULKHEAD_SOCKET: /run/bulkhead/manager.sock, XDG_CONFIG_HOME: /operator}
     command: [bulkhead, cluster, init, --if-needed, --listen, "0.0.0.0:7443", --advertise, "manager-1:7443", --name, manager-1,
-              --operator, lab, --allow-fault-injection, --token-dir, /tokens, --token-uses, "2"]
+              --operator, admin, --allow-fault-injection, --token-dir, /tokens, --token-uses, "2"]
     volumes: ["socket:/run/bulkhead", "operator:/operator", "manager-token:/tokens/manager", "worker-token:/tokens/worker"]
 
   # Each worker's data directory has a different name, because the name determines where its ID ranges start.

@@ -34,9 +34,9 @@ within() {
     done
 }
 compose() { docker-compose "$@" 2>>"$work/compose.log" || fail "docker-compose $*: $(tail -n 3 "$work/compose.log")"; }
-# `lab` runs `bulkhead` as the operator (see the header of docker-compose.yml). `ask` uses a manager's local socket, which is faster.
-lab() { compose run --rm -T cli "$@"; }
-ask() { docker exec -i "${id[$1]}" bulkhead "${@:2}"; }
+# `bh` runs `bulkhead` as the operator (see the header of docker-compose.yml). `local_cli` uses a manager's local socket, which is faster.
+bh() { compose run --rm -T cli "$@"; }
+local_cli() { docker exec -i "${id[$1]}" bulkhead "${@:2}"; }
 healthy() { # services
     local ids=() service
     for service in "$@"; do ids+=("${id[$service]}"); done
@@ -71,14 +71,14 @@ for service in "${managers[@]}" "${workers[@]}" init; do id[$service]=$(containe
 within $((HEALTHY_WITHIN - SECONDS + before)) healthy "${managers[@]}" "${workers[@]}"
 ok "all five nodes are healthy $(since "$started") after 'up'"
 [ "$(docker wait "${id[init]}")" = 0 ] || fail "the one-shot 'init' failed"
-lab node ls
+bh node ls
 
 say "A service with a secret responds on both workers"
 value=$(head -c 24 /dev/urandom | od -An -v -tx1 | tr -d ' \n')
-lab image pack /bin/bulkhead-probe -t web:1 --entrypoint /bin/bulkhead-probe --entrypoint serve
-printf %s "$value" | lab secret create db-password -
-lab service create --name web --replicas 4 --secret db-password --publish 80:80 web:1
-lab service ps web
+bh image pack /bin/bulkhead-probe -t web:1 --entrypoint /bin/bulkhead-probe --entrypoint serve
+printf %s "$value" | bh secret create db-password -
+bh service create --name web --replicas 4 --secret db-password --publish 80:80 web:1
+bh service ps web
 for worker in "${workers[@]}"; do
     within 10 curl -sf --max-time 2 "http://$(address "$worker")/health"
     got=$(curl -s --max-time 5 "http://$(address "$worker")/secret/db-password")
@@ -98,19 +98,19 @@ ok "each task has its own UID on the host"
 
 say "A task uses a volume, and exec runs a command in the task"
 # With --init, PID 1 of the task is not dumpable, so exec needs SYS_PTRACE.
-lab service create --name keeper --init --volume kept:/kept web:1
-lab exec keeper -- /bin/bulkhead-probe keep /kept first
-lab service update --force keeper
-kept=$(lab exec keeper -- /bin/bulkhead-probe keep /kept second)
+bh service create --name keeper --init --volume kept:/kept web:1
+bh exec keeper -- /bin/bulkhead-probe keep /kept first
+bh service update --force keeper
+kept=$(bh exec keeper -- /bin/bulkhead-probe keep /kept second)
 grep -q 'first second' <<<"$kept" || fail "the new task does not see the data of the previous task: $kept"
 ok "exec wrote to the volume, and the data outlived the task"
-lab service rm --yes keeper
+bh service rm --yes keeper
 
 say "The leader is killed"
-running() { ask "$1" service ps web --filter state=running -q | sort; }
+running() { local_cli "$1" service ps web --filter state=running -q | sort; }
 leader=
 for manager in "${managers[@]}"; do
-    if ask manager-1 node ls --filter "name=$manager" | grep -q ' leader '; then leader=$manager; fi
+    if local_cli manager-1 node ls --filter "name=$manager" | grep -q ' leader '; then leader=$manager; fi
 done
 [ -n "$leader" ] || fail "no leader is known"
 others=("${managers[@]/$leader}"); others=(${others[@]})
@@ -118,18 +118,18 @@ before=$(running "${others[0]}")
 [ "$(wc -w <<<"$before")" = 4 ] || fail "not all of the 4 replicas run"
 killed=$(now)
 docker kill -s KILL "${id[$leader]}" >/dev/null
-printf x | ask "${others[0]}" secret create written-after - >/dev/null
+printf x | local_cli "${others[0]}" secret create written-after - >/dev/null
 ok "a write succeeded $(since "$killed") after the kill of $leader"
 [ "$(running "${others[0]}")" = "$before" ] || fail "a task was replaced although only a manager died"
 ok "no task was replaced"
 docker start "${id[$leader]}" >/dev/null
 within 30 healthy "${managers[@]}"
-ask "$leader" secret ls | grep -q written-after || fail "$leader rejoined without the write that it missed"
+local_cli "$leader" secret ls | grep -q written-after || fail "$leader rejoined without the write that it missed"
 ok "$leader rejoined"
 
 say "A worker loses its network"
-on() { [ "$(ask manager-1 service ps web --filter state=running --filter "node=$1" -q | wc -l)" = "$2" ]; }
-ready() { ask manager-1 node ls --filter "name=$1" | grep -q ' ready '; }
+on() { [ "$(local_cli manager-1 service ps web --filter state=running --filter "node=$1" -q | wc -l)" = "$2" ]; }
+ready() { local_cli manager-1 node ls --filter "name=$1" | grep -q ' ready '; }
 groups() { find /sys/fs/cgroup -path "*${id[$1]}*" -path '*/bulkhead-*/*' -type d | grep .; }
 none() { ! groups "$1"; }
 groups worker-1 >/dev/null || fail "no task cgroups found on worker-1"
@@ -218,7 +218,7 @@ within 30 healthy "${managers[@]}" "${workers[@]}"
 ok "all five nodes are healthy $(since "$started") after 'up'"
 all() { [ "$(running manager-1 | wc -l)" = 4 ]; }
 within 60 all
-lab secret ls -q >/dev/null
+bh secret ls -q >/dev/null
 ok "its service runs again $(since "$started") after 'up'"
 [ "$(docker wait "${id[init]}")" = 0 ] || fail "the one-shot 'init' failed the second time"
 

@@ -17,9 +17,9 @@ faults:
   - {at: 27500ms, fault: split, target: leader, for: 5s}
   - {at: 42s, fault: rotate-root}
   - {at: 42200ms, fault: kill, target: leader, for: 3s}
-  - {at: 54s, fault: deaf, target: follower, for: 5s}
+  - {at: 54s, fault: drop-inbound, target: follower, for: 5s}
   - {at: 56s, fault: rotate-root}
 expect:
-  answered: 80%
+  success_rate: 80%
   recovery: 3s
   restarts: 8

@@ -156,7 +156,7 @@ impl Histories {
                         "began after {:?} returned, but has an earlier log index",
                         operations[later]
                     );
-                    record_violation(Rule::FreshReads, at, &why);
+                    record_violation(Rule::NoStaleReads, at, &why);
                 }
             }
         }

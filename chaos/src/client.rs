@@ -97,7 +97,7 @@ impl Client {
                 break;
             };
             if sent {
-                self.history.count(Counter::Repeats);
+                self.history.count(Counter::RetriedWrites);
             }
             match timeout(attempt_timeout, send(control, request.clone())).await {
                 Ok(Ok(done)) => return Outcome::Done(done.into_inner(), !sent),
@@ -136,7 +136,7 @@ impl Client {
                 return false;
             }
             Outcome::Unknown => {
-                self.history.count(Counter::Unknown);
+                self.history.count(Counter::IndeterminateWrites);
                 return false;
             }
         }
@@ -160,7 +160,7 @@ impl Client {
                     .record_ack(name, WriteOutcome::Removed, sent_us, change.index);
             }
             // "Not found" is also the response if an earlier attempt removed the secret.
-            Outcome::Rejected | Outcome::Unknown => self.history.count(Counter::Unknown),
+            Outcome::Rejected | Outcome::Unknown => self.history.count(Counter::IndeterminateWrites),
         }
     }
 
@@ -173,7 +173,7 @@ impl Client {
             ..ListRequest::of(Kind::Service)
         };
         let Ok(Ok(response)) = timeout(RPC_TIMEOUT, control.list_objects(request)).await else {
-            self.history.count(Counter::Unread);
+            self.history.count(Counter::FailedReads);
             return None;
         };
         let response = response.into_inner();
@@ -181,7 +181,7 @@ impl Client {
         if response.index < newest {
             let index = response.index;
             let evidence = format!("a read with index {index} missed the write acknowledged at {newest}");
-            self.history.record_violation(Rule::FreshReads, evidence);
+            self.history.record_violation(Rule::NoStaleReads, evidence);
         }
         let service = response.objects.first()?.of::<Service>()?;
         let version = service.meta.as_ref()?.version;
@@ -234,19 +234,19 @@ impl Client {
         let number = history.lock().contended.record_call(register, called, action);
         let response = match self.update(spec, version).await {
             Outcome::Done(change, first_attempt) => {
-                history.count(Counter::Accepted);
-                history.count(Counter::Swaps);
+                history.count(Counter::AcknowledgedWrites);
+                history.count(Counter::ConditionalWrites);
                 // After a retry, the index in the response may be later than that of the write.
                 Some((OperationOutcome::Done, first_attempt.then_some(change.index)))
             }
             // A stale version does not imply a different value, so the rejection proves nothing about the
             // value.
             Outcome::Rejected => {
-                history.count(Counter::Refused);
+                history.count(Counter::RejectedWrites);
                 None
             }
             Outcome::Unknown => {
-                history.count(Counter::Unknown);
+                history.count(Counter::IndeterminateWrites);
                 Some((OperationOutcome::Unknown, None))
             }
         };

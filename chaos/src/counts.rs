@@ -14,37 +14,37 @@ use crate::sim::Level;
 #[serde(rename_all = "snake_case")]
 pub(crate) enum Counter {
     /// Writes that were acknowledged.
-    Accepted,
+    AcknowledgedWrites,
     /// Writes that were definitely not applied.
-    Refused,
+    RejectedWrites,
     /// Writes with an unknown outcome.
-    Unknown,
+    IndeterminateWrites,
     /// Successful reads.
     Reads,
     /// Failed reads.
-    Unread,
+    FailedReads,
     /// Successful conditional writes.
-    Swaps,
+    ConditionalWrites,
     /// Operations on contended objects that were verified as linearizable.
-    Checked,
+    LinearizedOperations,
     /// Objects for which the linearizability check exhausted its budget.
-    Unclear,
+    InconclusiveChecks,
     /// Retries of writes that may already have been applied.
-    Repeats,
+    RetriedWrites,
     /// Requests to services.
     Requests,
     /// Requests to services that got no response.
-    Unanswered,
+    FailedRequests,
     /// Killed processes.
     Kills,
     /// Power losses, each of one machine.
     PowerLosses,
     /// Cluster-wide power losses. Each also counts once per machine in `PowerLosses`.
-    PowerLossesOfAll,
+    ClusterPowerLosses,
     /// Paused processes.
     Pauses,
     /// Stalled disks.
-    Stalls,
+    DiskStalls,
     /// Machines that were lost with their disks, and replaced.
     Replacements,
     /// Replicas that stopped because their disk failed.
@@ -53,25 +53,25 @@ pub(crate) enum Counter {
     /// Snapshots that went over the network.
     SnapshotsSent,
     /// Messages sent during a partition and delivered after it healed.
-    Late,
+    DelayedMessages,
     /// Requested leadership transfers.
-    HandOvers,
+    LeadershipTransfers,
     /// Messages from hostile members.
-    Lies,
+    HostileMessages,
     /// Raft terms that had a leader.
     Terms,
     /// Started root rotations.
     Rotations,
     /// Events delivered to watches.
-    Told,
+    WatchEvents,
     /// Watches that had to list again after compaction.
-    Compacted,
+    WatchRelists,
     /// Workers that were drained, crashed or lost power, and tasks that exited on their own.
     WorkerFaults,
     /// Tasks assigned to a node.
-    Placed,
+    AssignedTasks,
     /// Runs whose final observed state was compared with the desired state.
-    Settled,
+    ConvergenceChecks,
 }
 
 /// A minimum rate: `.0` events per `.1` runs.
@@ -80,15 +80,25 @@ const NONE: MinRate = (0, 1);
 
 /// The counters of simulations, each with its label and its minimum rate at the core and wire levels.
 const SIMULATED: &[(Counter, &str, MinRate, MinRate)] = &[
-    (Counter::Accepted, "acknowledged writes", (20, 1), (3, 1)),
-    (Counter::Refused, "rejected writes", (1, 2), NONE),
-    (Counter::Unknown, "unknown writes", (1, 4), NONE),
-    (Counter::Reads, "reads", (1, 2), (3, 1)),
-    (Counter::Swaps, "conditional writes", (2, 1), (1, 1)),
-    (Counter::Repeats, "retried writes", (1, 2), NONE),
-    (Counter::Checked, "linearized operations", (10, 1), (5, 1)),
     (
-        Counter::Unclear,
+        Counter::AcknowledgedWrites,
+        "acknowledged writes",
+        (20, 1),
+        (3, 1),
+    ),
+    (Counter::RejectedWrites, "rejected writes", (1, 2), NONE),
+    (Counter::IndeterminateWrites, "unknown writes", (1, 4), NONE),
+    (Counter::Reads, "reads", (1, 2), (3, 1)),
+    (Counter::ConditionalWrites, "conditional writes", (2, 1), (1, 1)),
+    (Counter::RetriedWrites, "retried writes", (1, 2), NONE),
+    (
+        Counter::LinearizedOperations,
+        "linearized operations",
+        (10, 1),
+        (5, 1),
+    ),
+    (
+        Counter::InconclusiveChecks,
         "objects with an inconclusive linearizability check",
         NONE,
         NONE,
@@ -96,27 +106,47 @@ const SIMULATED: &[(Counter, &str, MinRate, MinRate)] = &[
     (Counter::Kills, "kills", (1, 2), (1, 2)),
     (Counter::PowerLosses, "power losses", (1, 2), (1, 2)),
     (
-        Counter::PowerLossesOfAll,
+        Counter::ClusterPowerLosses,
         "cluster-wide power losses",
         (2, 5),
         NONE,
     ),
     (Counter::Pauses, "paused processes", (1, 4), NONE),
-    (Counter::Stalls, "stalled disks", (1, 10), NONE),
+    (Counter::DiskStalls, "stalled disks", (1, 10), NONE),
     (Counter::Replacements, "replaced machines", (1, 50), NONE),
     (Counter::DiskFailures, "disk failures", (1, 20), (1, 20)),
     (Counter::Partitions, "partitions", (1, 2), (1, 1)),
     (Counter::SnapshotsSent, "snapshots sent", (1, 20), NONE),
-    (Counter::Late, "delayed messages", (1, 20), NONE),
-    (Counter::HandOvers, "leadership transfers", (1, 10), NONE),
-    (Counter::Lies, "messages from hostile members", (1, 1), NONE),
+    (Counter::DelayedMessages, "delayed messages", (1, 20), NONE),
+    (
+        Counter::LeadershipTransfers,
+        "leadership transfers",
+        (1, 10),
+        NONE,
+    ),
+    (
+        Counter::HostileMessages,
+        "messages from hostile members",
+        (1, 1),
+        NONE,
+    ),
     (Counter::Terms, "terms", (2, 1), (1, 1)),
     (Counter::Rotations, "root rotations", NONE, (1, 3)),
-    (Counter::Told, "watch events", (20, 1), NONE),
-    (Counter::Compacted, "watches that had to list again", (1, 2), NONE),
+    (Counter::WatchEvents, "watch events", (20, 1), NONE),
+    (
+        Counter::WatchRelists,
+        "watches that had to list again",
+        (1, 2),
+        NONE,
+    ),
     (Counter::WorkerFaults, "worker faults", NONE, (1, 2)),
-    (Counter::Placed, "assigned tasks", NONE, (2, 1)),
-    (Counter::Settled, "runs checked for convergence", NONE, (1, 1)),
+    (Counter::AssignedTasks, "assigned tasks", NONE, (2, 1)),
+    (
+        Counter::ConvergenceChecks,
+        "runs checked for convergence",
+        NONE,
+        (1, 1),
+    ),
 ];
 
 /// The value of each counter.
@@ -157,15 +187,19 @@ impl Counts {
 
     /// Returns the coverage requirements for `runs` runs at `level`, with the actual counts.
     pub(crate) fn coverage(&self, level: Level, runs: u64) -> Vec<CoverageItem> {
-        let rows = SIMULATED.iter().map(|(counter, what, core, wire)| {
+        let rows = SIMULATED.iter().map(|(counter, label, core, wire)| {
             let (share, of) = match level {
                 Level::Core => core,
                 Level::Wire => wire,
             };
-            (share * runs / of, *share, what, self[*counter])
+            (share * runs / of, *share, label, self[*counter])
         });
         rows.filter(|(_, share, ..)| *share > 0)
-            .map(|(least, _, what, count)| CoverageItem { what, count, least })
+            .map(|(required, _, label, count)| CoverageItem {
+                label,
+                count,
+                required,
+            })
             .collect()
     }
 }

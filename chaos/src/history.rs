@@ -54,8 +54,8 @@ impl HistoryData {
     pub(crate) fn check_final_state(&self, existing: &BTreeSet<String>) -> Vec<(Rule, String)> {
         let mut violations = Vec::new();
         for (name, outcome) in &self.objects {
-            let kept = Rule::AcknowledgedIsKept;
-            let absent = Rule::RefusedNeverAppears;
+            let kept = Rule::NoLostWrites;
+            let absent = Rule::RejectedWritesNotApplied;
             violations.push(match (outcome, existing.contains(name)) {
                 (WriteOutcome::Created, false) => (kept, format!("{name} was acknowledged but is missing")),
                 (WriteOutcome::Removed, true) => (
@@ -71,7 +71,7 @@ impl HistoryData {
         let ours = existing.iter().filter(|name| name.starts_with(PREFIX));
         for name in ours.filter(|name| !self.objects.contains_key(*name) && name.matches('-').count() == 2) {
             let evidence = format!("{name} exists, but no client created it");
-            violations.push((Rule::AcknowledgedIsKept, evidence));
+            violations.push((Rule::NoLostWrites, evidence));
         }
         violations
     }
@@ -121,7 +121,7 @@ impl History {
     pub(crate) fn record_ack(&self, name: &str, outcome: WriteOutcome, sent_us: u64, index: u64) {
         let done_us = self.now_us();
         let mut data = self.lock();
-        data.counts.count(Counter::Accepted, 1);
+        data.counts.count(Counter::AcknowledgedWrites, 1);
         data.objects.insert(name.to_owned(), outcome);
         data.acks.push(Ack { sent_us, done_us });
         data.last_acked_index = data.last_acked_index.max(index);
@@ -129,7 +129,7 @@ impl History {
 
     /// Records that an object was definitely not created.
     pub(crate) fn record_rejection(&self, name: &str) {
-        self.count(Counter::Refused);
+        self.count(Counter::RejectedWrites);
         self.lock()
             .objects
             .insert(name.to_owned(), WriteOutcome::Rejected);
@@ -157,9 +157,12 @@ mod tests {
         };
         assert_eq!(against(&["chaos-1-1"]), []);
         assert_eq!(against(&["chaos-1-1", "chaos-1-2", "db"]), []);
-        assert_eq!(against(&[]), [Rule::AcknowledgedIsKept]);
-        assert_eq!(against(&["chaos-1-1", "chaos-1-3"]), [Rule::AcknowledgedIsKept]);
-        assert_eq!(against(&["chaos-1-1", "chaos-1-4"]), [Rule::RefusedNeverAppears]);
-        assert_eq!(against(&["chaos-1-1", "chaos-2-9"]), [Rule::AcknowledgedIsKept]);
+        assert_eq!(against(&[]), [Rule::NoLostWrites]);
+        assert_eq!(against(&["chaos-1-1", "chaos-1-3"]), [Rule::NoLostWrites]);
+        assert_eq!(
+            against(&["chaos-1-1", "chaos-1-4"]),
+            [Rule::RejectedWritesNotApplied]
+        );
+        assert_eq!(against(&["chaos-1-1", "chaos-2-9"]), [Rule::NoLostWrites]);
     }
 }

@@ -25,7 +25,7 @@ use crate::sim::{Level, Plan};
 
 /// The schema version of `report.json`. Increment it when a field is removed or changes its meaning, but not
 /// for new fields.
-const SCHEMA: u32 = 1;
+const SCHEMA: u32 = 2;
 
 /// The result of a run. The discriminants are the exit codes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
@@ -71,8 +71,8 @@ pub(crate) enum RuleStatus {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub(crate) struct RuleResult {
     pub(crate) rule: Rule,
-    pub(crate) says: &'static str,
-    pub(crate) held: RuleStatus,
+    pub(crate) description: &'static str,
+    pub(crate) status: RuleStatus,
     pub(crate) evidence: Vec<String>,
 }
 
@@ -81,8 +81,8 @@ impl RuleResult {
     pub(crate) fn new(rule: Rule, exercised: bool, evidence: Vec<String>) -> Self {
         Self {
             rule,
-            says: rule.description(),
-            held: match (evidence.is_empty(), exercised) {
+            description: rule.description(),
+            status: match (evidence.is_empty(), exercised) {
                 (false, _) => RuleStatus::Fail,
                 (true, true) => RuleStatus::Pass,
                 (true, false) => RuleStatus::Unknown,
@@ -97,7 +97,7 @@ impl RuleResult {
 pub(crate) struct ReportHeader {
     schema: u32,
     pub(crate) level: &'static str,
-    pub(crate) program: BuildInfo,
+    pub(crate) build: BuildInfo,
     pub(crate) verdict: Verdict,
 }
 
@@ -112,12 +112,12 @@ impl ReportHeader {
         Ok(Self {
             schema: SCHEMA,
             level,
-            program: BuildInfo {
+            build: BuildInfo {
                 version: env!("CARGO_PKG_VERSION"),
                 commit: env!("BULKHEAD_COMMIT"),
                 sha256: HEXLOWER.encode(&hash.finalize()),
             },
-            verdict: match (broken, coverage.iter().any(|item| item.count < item.least)) {
+            verdict: match (broken, coverage.iter().any(|item| item.count < item.required)) {
                 (true, _) => Verdict::Violation,
                 (false, true) => Verdict::Coverage,
                 (false, false) => Verdict::Pass,
@@ -145,11 +145,11 @@ pub(crate) fn write(
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub(crate) struct CoverageItem {
     /// The label of the event.
-    pub(crate) what: &'static str,
+    pub(crate) label: &'static str,
     /// The actual count.
     pub(crate) count: u64,
     /// The required count.
-    pub(crate) least: u64,
+    pub(crate) required: u64,
 }
 
 /// The version, commit and hash of the binary that produced a report.
@@ -182,7 +182,7 @@ pub(crate) struct Seeds {
     /// Total simulated time, in seconds.
     pub(crate) simulated_s: f64,
     /// Wall-clock time, in seconds.
-    pub(crate) took_s: f64,
+    pub(crate) wall_clock_s: f64,
 }
 
 impl Seeds {
@@ -199,7 +199,7 @@ impl Seeds {
             count,
             failed: failed.into_iter().collect(),
             simulated_s: Duration::from_micros(elapsed_us).as_secs_f64(),
-            took_s: took.as_secs_f64(),
+            wall_clock_s: took.as_secs_f64(),
         }
     }
 }
@@ -248,7 +248,7 @@ pub(crate) struct Document {
     rules: Vec<RuleResult>,
     counts: Counts,
     coverage: Vec<CoverageItem>,
-    shown: RunDetails,
+    run_details: RunDetails,
 }
 
 impl Document {
@@ -258,9 +258,9 @@ impl Document {
         counts: Counts,
         coverage: Vec<CoverageItem>,
         broken: &[(u64, Violation)],
-        shown: RunDetails,
+        run_details: RunDetails,
     ) -> io::Result<Self> {
-        let (level, levels) = match shown.plan.level {
+        let (level, levels) = match run_details.plan.level {
             Level::Core => ("core simulation", CORE),
             Level::Wire => ("simulation of complete daemons", WIRE),
         };
@@ -272,7 +272,7 @@ impl Document {
             seeds,
             counts,
             coverage,
-            shown,
+            run_details,
         })
     }
 
@@ -286,7 +286,7 @@ impl Document {
     /// # Errors
     /// Fails if the directory or a file cannot be written.
     pub(crate) fn write(&self, directory: &Path) -> io::Result<()> {
-        let timeline = timeline::of_simulation(&self.shown);
+        let timeline = timeline::of_simulation(&self.run_details);
         write(directory, self, &markdown::page(self), &timeline)
     }
 }
@@ -295,18 +295,20 @@ impl Document {
 fn evaluate_rule(rule: Rule, counts: &Counts, broken: &[(u64, Violation)]) -> RuleResult {
     let ended = counts[Counter::Kills] + counts[Counter::PowerLosses] > 0;
     let exercised = match rule {
-        Rule::AcknowledgedIsKept => counts[Counter::Accepted] > 0 && ended,
-        Rule::RefusedNeverAppears => counts[Counter::Refused] > 0,
-        Rule::OneSuccessor => counts[Counter::Swaps] > 0,
-        Rule::FreshReads => counts[Counter::Reads] > 0,
-        Rule::Linearizable => counts[Counter::Checked] > 0 && counts[Counter::Unclear] == 0,
-        Rule::StartsAgain => ended,
+        Rule::NoLostWrites => counts[Counter::AcknowledgedWrites] > 0 && ended,
+        Rule::RejectedWritesNotApplied => counts[Counter::RejectedWrites] > 0,
+        Rule::OneSuccessorPerVersion => counts[Counter::ConditionalWrites] > 0,
+        Rule::NoStaleReads => counts[Counter::Reads] > 0,
+        Rule::Linearizable => {
+            counts[Counter::LinearizedOperations] > 0 && counts[Counter::InconclusiveChecks] == 0
+        }
+        Rule::CrashRecovery => ended,
         Rule::OneLeaderPerTerm => counts[Counter::Terms] > 0,
-        Rule::RootKeyOpens | Rule::NothingOfADroppedRoot | Rule::RotationEnds => {
+        Rule::RootKeyDecryptable | Rule::NoRetiredRootCertificates | Rule::RotationCompletes => {
             counts[Counter::Rotations] > 0
         }
-        Rule::EveryoneComesBack | Rule::WhatIsAskedForRuns => counts[Counter::Settled] > 0,
-        Rule::PlacedWhereItMay => counts[Counter::Placed] > 0,
+        Rule::NodesRejoin | Rule::DesiredTasksRunning => counts[Counter::ConvergenceChecks] > 0,
+        Rule::ValidPlacement => counts[Counter::AssignedTasks] > 0,
         _ => true,
     };
     let violations = broken.iter().filter(|(_, violation)| violation.rule == rule);
@@ -329,15 +331,15 @@ mod tests {
         let report = plan.clone().run();
         let seeds = Seeds::new((3, 1), broken, report.elapsed_us, Duration::from_millis(100));
         let counts = report.counts.clone();
-        let shown = RunDetails::new(plan, report, "bulkhead-chaos sim --replay 3".into());
-        Document::new(seeds, counts, coverage, broken, shown).expect("read the test executable")
+        let run_details = RunDetails::new(plan, report, "bulkhead-chaos sim --replay 3".into());
+        Document::new(seeds, counts, coverage, broken, run_details).expect("read the test executable")
     }
 
     #[test]
     fn every_report_format_has_the_run_and_its_verdict() {
         let directory = tempfile::tempdir().expect("create a temporary directory");
         let broken = Violation {
-            rule: Rule::FreshReads,
+            rule: Rule::NoStaleReads,
             at_us: 7,
             evidence: "a read at m1 missed the write at 3".into(),
         };
@@ -347,18 +349,18 @@ mod tests {
         let text = fs::read_to_string(directory.path().join("report.json")).expect("the file exists");
         let json: serde_json::Value = serde_json::from_str(&text).expect("JSON");
         assert_eq!(json["schema"], SCHEMA);
-        assert_eq!(json["program"]["sha256"].as_str().expect("text").len(), 64);
-        assert_eq!(json["shown"]["replay"], "bulkhead-chaos sim --replay 3");
+        assert_eq!(json["build"]["sha256"].as_str().expect("text").len(), 64);
+        assert_eq!(json["run_details"]["replay"], "bulkhead-chaos sim --replay 3");
         let rules = json["rules"].as_array().expect("a list");
-        let held = |rule: &str| {
+        let status = |rule: &str| {
             rules
                 .iter()
                 .find(|entry| entry["rule"] == rule)
-                .expect("each rule")["held"]
+                .expect("each rule")["status"]
                 .clone()
         };
-        assert_eq!(held("fresh-reads"), "fail");
-        assert_eq!(held("one-leader-per-term"), "pass");
+        assert_eq!(status("no-stale-reads"), "fail");
+        assert_eq!(status("one-leader-per-term"), "pass");
         let page = fs::read_to_string(directory.path().join("report.md")).expect("the file exists");
         for part in [
             "violation",
@@ -379,11 +381,11 @@ mod tests {
 
     #[test]
     fn insufficient_coverage_does_not_pass() {
-        let covered = |least| {
+        let covered = |required| {
             vec![CoverageItem {
-                what: "kills",
+                label: "kills",
                 count: 2,
-                least,
+                required,
             }]
         };
         assert_eq!(document(covered(2), &[]).verdict().exit_code(), 0);

@@ -14,51 +14,51 @@ use serde::Serialize;
 #[serde(rename_all = "kebab-case")]
 pub(crate) enum Rule {
     /// An acknowledged write is never lost, even if any machines lose power.
-    AcknowledgedIsKept,
+    NoLostWrites,
     /// A rejected write never takes effect.
-    RefusedNeverAppears,
+    RejectedWritesNotApplied,
     OneStatePerIndex,
     OneLeaderPerTerm,
     /// Each object version has at most one successor, and an uncontended write is never rejected as stale.
-    OneSuccessor,
-    FreshReads,
+    OneSuccessorPerVersion,
+    NoStaleReads,
     Linearizable,
     /// The leader of the latest term has applied all previously acknowledged writes.
-    LeadersAreComplete,
+    LeaderCompleteness,
     /// Replacing a member never leaves too few voters.
-    VotersStay,
+    EnoughVoters,
     /// A watch receives every change once and in order, or is told to list again.
-    WatchesTellAll,
+    NoMissedWatchEvents,
     /// An honest member's message is never rejected as invalid.
-    HonestAreHeard,
+    HonestMessagesAccepted,
     NoPanic,
     /// A daemon can restart from the state on its disk after any crash.
-    StartsAgain,
+    CrashRecovery,
     /// After all faults are reverted, a write succeeds within 10 s.
-    ServesAgain,
-    Converges,
+    WritesResume,
+    ReplicasConverge,
     /// Every manager can decrypt the issuing root's key.
-    RootKeyOpens,
+    RootKeyDecryptable,
     /// No certificate from a retired root is committed.
-    NothingOfADroppedRoot,
+    NoRetiredRootCertificates,
     /// A root rotation completes by its deadline and leaves only the new root.
-    RotationEnds,
+    RotationCompletes,
     /// Every disconnected node rejoins automatically.
-    EveryoneComesBack,
+    NodesRejoin,
     /// A task keeps running unless a fault affects its node.
-    TasksRunOn,
+    TasksKeepRunning,
     /// A secret's value is in no file, log or packet, and in no process that does not need it.
-    SecretsStaySecret,
+    NoSecretLeaks,
     /// Removing the cluster leaks no resources.
-    NothingIsLeft,
+    NoResourceLeaks,
     /// The scenario's expectations are met.
-    Expected,
+    ExpectationsMet,
     /// After all faults are reverted, the desired tasks are running and have their secrets.
-    WhatIsAskedForRuns,
+    DesiredTasksRunning,
     /// A task is assigned only to a node that is active, meets the constraints and has enough capacity.
-    PlacedWhereItMay,
+    ValidPlacement,
     /// No manager, even a partitioned one, serves a client whose key was revoked.
-    NobodyRevokedIsServed,
+    RevokedClientsDenied,
 }
 
 /// Bit flags for the levels that check an invariant: simulated replicas, simulated daemons and live clusters.
@@ -83,41 +83,41 @@ impl Rule {
     /// Returns the levels that check the invariant, and its description.
     fn entry(self) -> (u8, &'static str) {
         match self {
-            Self::AcknowledgedIsKept => (ALL, "an acknowledged write is never lost"),
-            Self::RefusedNeverAppears => (ALL, "a rejected write never takes effect"),
+            Self::NoLostWrites => (ALL, "an acknowledged write is never lost"),
+            Self::RejectedWritesNotApplied => (ALL, "a rejected write never takes effect"),
             Self::OneStatePerIndex => (ALL, "replicas at the same index have the same state"),
             Self::OneLeaderPerTerm => (ALL, "a term has at most one leader"),
-            Self::OneSuccessor => (CORE, "each object version has at most one successor"),
-            Self::FreshReads => (ALL, "a read sees all writes acknowledged before it began"),
+            Self::OneSuccessorPerVersion => (CORE, "each object version has at most one successor"),
+            Self::NoStaleReads => (ALL, "a read sees all writes acknowledged before it began"),
             Self::Linearizable => (ALL, "the operations on each object are linearizable"),
-            Self::LeadersAreComplete => (CORE, "a leader has applied all previously acknowledged writes"),
-            Self::VotersStay => (CORE, "replacing a member never leaves too few voters"),
-            Self::WatchesTellAll => (
+            Self::LeaderCompleteness => (CORE, "a leader has applied all previously acknowledged writes"),
+            Self::EnoughVoters => (CORE, "replacing a member never leaves too few voters"),
+            Self::NoMissedWatchEvents => (
                 CORE,
                 "a watch receives every change once or is told to list again",
             ),
-            Self::HonestAreHeard => (CORE, "Raft messages from honest members are accepted"),
+            Self::HonestMessagesAccepted => (CORE, "Raft messages from honest members are accepted"),
             Self::NoPanic => (ALL, "consensus does not panic"),
-            Self::StartsAgain => (ALL, "a daemon can restart from the state on its disk"),
-            Self::ServesAgain => (ALL, "after all faults are reverted, a write succeeds within 10 s"),
-            Self::Converges => (ALL, "after all faults are reverted, the replicas converge"),
-            Self::RootKeyOpens => (WIRE, "every manager can decrypt the issuing root's key"),
-            Self::NothingOfADroppedRoot => (WIRE, "no certificate from a retired root is committed"),
-            Self::RotationEnds => (
+            Self::CrashRecovery => (ALL, "a daemon can restart from the state on its disk"),
+            Self::WritesResume => (ALL, "after all faults are reverted, a write succeeds within 10 s"),
+            Self::ReplicasConverge => (ALL, "after all faults are reverted, the replicas converge"),
+            Self::RootKeyDecryptable => (WIRE, "every manager can decrypt the issuing root's key"),
+            Self::NoRetiredRootCertificates => (WIRE, "no certificate from a retired root is committed"),
+            Self::RotationCompletes => (
                 DAEMON_LEVELS,
                 "a rotation completes by its deadline and leaves only the new root",
             ),
-            Self::EveryoneComesBack => (DAEMON_LEVELS, "every disconnected node rejoins automatically"),
-            Self::TasksRunOn => (LIVE, "a task keeps running unless a fault affects its node"),
-            Self::SecretsStaySecret => (LIVE, "a secret's value is exposed only to its tasks"),
-            Self::NothingIsLeft => (LIVE, "removing the cluster leaks no resources"),
-            Self::Expected => (LIVE, "the scenario's expectations are met"),
-            Self::WhatIsAskedForRuns => (
+            Self::NodesRejoin => (DAEMON_LEVELS, "every disconnected node rejoins automatically"),
+            Self::TasksKeepRunning => (LIVE, "a task keeps running unless a fault affects its node"),
+            Self::NoSecretLeaks => (LIVE, "a secret's value is exposed only to its tasks"),
+            Self::NoResourceLeaks => (LIVE, "removing the cluster leaks no resources"),
+            Self::ExpectationsMet => (LIVE, "the scenario's expectations are met"),
+            Self::DesiredTasksRunning => (
                 DAEMON_LEVELS,
                 "after all faults are reverted, the desired tasks are running",
             ),
-            Self::PlacedWhereItMay => (WIRE, "a task is assigned only to an eligible node"),
-            Self::NobodyRevokedIsServed => (WIRE, "no manager serves a client whose key was revoked"),
+            Self::ValidPlacement => (WIRE, "a task is assigned only to an eligible node"),
+            Self::RevokedClientsDenied => (WIRE, "no manager serves a client whose key was revoked"),
         }
     }
 }

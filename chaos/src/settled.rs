@@ -27,7 +27,7 @@ pub(crate) async fn check_converged(
     services: &[String],
     replicas: usize,
 ) -> Result<Vec<ListItem>, (Rule, String)> {
-    let not_converged = |why: String| (Rule::Converges, why);
+    let not_converged = |why: String| (Rule::ReplicasConverge, why);
     let mut issuers = BTreeSet::new();
     for at in 0..managers.count() {
         let control = managers.control(at);
@@ -48,13 +48,13 @@ pub(crate) async fn check_converged(
         }
         if status.roots.len() != 1 {
             let roots = status.roots.len();
-            return Err((Rule::RotationEnds, format!("{name} trusts {roots} roots")));
+            return Err((Rule::RotationCompletes, format!("{name} trusts {roots} roots")));
         }
         issuers.insert(status.issuer);
     }
     if issuers.len() != 1 {
         let evidence = format!("the managers report {} different issuing roots", issuers.len());
-        return Err((Rule::RotationEnds, evidence));
+        return Err((Rule::RotationCompletes, evidence));
     }
     let control = managers.control(0);
     let mut control = control.map_err(|error| not_converged(format!("{error:#}")))?;
@@ -65,23 +65,23 @@ pub(crate) async fn check_converged(
         let name = &node.name;
         if node.status() != NodeStatus::Ready {
             let evidence = format!("{name} is not ready: {}", node.status_reason);
-            return Err((Rule::EveryoneComesBack, evidence));
+            return Err((Rule::NodesRejoin, evidence));
         }
         if !node.issuer.is_empty() && !issuers.contains(&node.issuer) {
             let evidence = format!("{name} has a certificate from a retired root");
-            return Err((Rule::EveryoneComesBack, evidence));
+            return Err((Rule::NodesRejoin, evidence));
         }
     }
     let mut tasks = tasks_of(&mut control, services).await.unwrap_or_default();
     tasks.retain(is_running);
     if tasks.len() != replicas {
         let evidence = format!("{} of {replicas} tasks are running", tasks.len());
-        return Err((Rule::WhatIsAskedForRuns, evidence));
+        return Err((Rule::DesiredTasksRunning, evidence));
     }
     let all = tasks.iter().filter_map(ListItem::of::<Task>);
     let slots: BTreeSet<_> = all.map(|task| (&task.service_id, task.slot)).collect();
     if slots.len() != tasks.len() {
-        return Err((Rule::WhatIsAskedForRuns, "a slot has two running tasks".into()));
+        return Err((Rule::DesiredTasksRunning, "a slot has two running tasks".into()));
     }
     Ok(tasks)
 }

@@ -73,7 +73,7 @@ pub(crate) struct Plan {
     pub(crate) workers: u64,
     pub(crate) clients: u64,
     /// The length of the fault phase, in simulated time.
-    pub(crate) trouble: Duration,
+    pub(crate) fault_phase: Duration,
     /// The number of entries between snapshots.
     pub(crate) snapshot_every: u64,
     /// The number of entries retained before a snapshot.
@@ -110,7 +110,7 @@ impl Plan {
             members: if rng.percent(30) { 5 } else { 3 },
             workers: 0,
             clients: 3,
-            trouble: Duration::from_secs(3),
+            fault_phase: Duration::from_secs(3),
             // Frequent snapshots exercise follower catch-up, and rare ones exercise restarts.
             snapshot_every: match rng.below(4) {
                 0 => 10,
@@ -141,7 +141,7 @@ impl Plan {
             members,
             workers,
             clients: 2,
-            trouble: Duration::from_secs(6),
+            fault_phase: Duration::from_secs(6),
             snapshot_every: if store.percent(50) { 60 } else { 5_000 },
             keep: if store.percent(50) { 40 } else { 10_000 },
             flush_micros: if store.percent(20) { 30_000 } else { 3_000 },
@@ -156,7 +156,7 @@ impl Plan {
         Self {
             members: 3,
             workers: 2,
-            trouble: Duration::from_secs(3),
+            fault_phase: Duration::from_secs(3),
             ..Self::for_wire(seed)
         }
     }
@@ -234,7 +234,7 @@ async fn simulate(cluster: Arc<Cluster>) -> Report {
     let reconciler = tokio::spawn(cluster.clone().reconcile_members());
     let mut nemesis = Nemesis::new(cluster.clone());
     let pauses = SimRng::new(plan.seed, 5);
-    let fault_phase_end = Instant::now() + plan.trouble;
+    let fault_phase_end = Instant::now() + plan.fault_phase;
     while Instant::now() < fault_phase_end && !record.violated() {
         sleep(pauses.micros(50_000, 700_000)).await;
         if plan.faults {
@@ -278,6 +278,6 @@ async fn check_write_recovery(cluster: &Arc<Cluster>) {
                 .map(|process| (process.incarnation.member, process.replica.members())),
         );
         let why = format!("no write succeeded after all faults were reverted: {members:?}");
-        cluster.record.violation(Rule::ServesAgain, why);
+        cluster.record.violation(Rule::WritesResume, why);
     }
 }

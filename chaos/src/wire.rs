@@ -149,7 +149,7 @@ impl Run<'_> {
         }
         let pauses = SimRng::new(record.plan.seed, 5);
         let mut next = self.sim.elapsed();
-        let fault_phase_end = self.sim.elapsed() + record.plan.trouble;
+        let fault_phase_end = self.sim.elapsed() + record.plan.fault_phase;
         while self.sim.elapsed() < fault_phase_end && should_continue() {
             if self.sim.elapsed() >= next {
                 self.inject_next_fault();
@@ -201,7 +201,7 @@ impl Run<'_> {
                     record.remark(why);
                 } else {
                     let why = format!("{} exited unexpectedly: {why}", machine.name);
-                    record.violation(Rule::StartsAgain, why);
+                    record.violation(Rule::CrashRecovery, why);
                 }
             }
         }
@@ -214,7 +214,9 @@ impl Run<'_> {
         machine.replica.send_replace(None);
         machine.seen.take();
         if machine.is_manager() {
-            self.context.record.event(EventKind::Ends { member: machine.id });
+            self.context
+                .record
+                .event(EventKind::Exited { member: machine.id });
         }
     }
 
@@ -246,7 +248,9 @@ impl Run<'_> {
                 .check_converged(&Vec::from_iter(replicas), context.addresses.len());
             match agreed {
                 Ok(()) => return,
-                Err(why) if self.sim.elapsed() > deadline => context.record.violation(Rule::Converges, why),
+                Err(why) if self.sim.elapsed() > deadline => {
+                    context.record.violation(Rule::ReplicasConverge, why)
+                }
                 Err(_) => self.step(),
             }
         }

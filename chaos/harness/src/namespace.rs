@@ -13,7 +13,7 @@ use nix::sched::{CloneFlags, setns, unshare};
 use crate::tool;
 
 /// The name of the bridge, which is in its creator's namespace.
-const BRIDGE: &str = "lab";
+const BRIDGE: &str = "br0";
 /// This process's address on the bridge. The network has its own namespace, so it cannot conflict with
 /// another.
 pub const OWN_ADDRESS: Ipv4Addr = Ipv4Addr::new(10, 77, 0, 254);
@@ -97,7 +97,7 @@ impl Switch {
     /// address.
     pub(crate) fn connect(&self, host: u8) -> anyhow::Result<(Ipv4Addr, Namespace)> {
         let namespace = Namespace::new().context("failed to create a network namespace")?;
-        let (own_pid, port) = (std::process::id(), format!("lab{host}"));
+        let (own_pid, port) = (std::process::id(), format!("veth{host}"));
         let [a, b, c, _] = OWN_ADDRESS.octets();
         let address = Ipv4Addr::new(a, b, c, host);
         namespace.tool("ip link set lo up", "")?;

@@ -39,7 +39,7 @@ const CURRENT_MANAGER_KEY: &str = "the key of a current manager";
 /// All attacks, in the order in which they run.
 pub(crate) const ATTACKS: &[AttackCase] = &[
     AttackCase {
-        name: "former-manager-leads",
+        name: "demoted-manager-takeover",
         attack: SEIZE_LEADERSHIP,
         capabilities: "every key of a demoted manager",
         expected: Coded(Code::UnknownCaller),
@@ -47,7 +47,7 @@ pub(crate) const ATTACKS: &[AttackCase] = &[
         run: |fixture| consensus::former_manager_leads(fixture).boxed_local(),
     },
     AttackCase {
-        name: "old-copy-leads",
+        name: "stale-key-takeover",
         attack: SEIZE_LEADERSHIP,
         capabilities: "a manager's key file from before a root rotation",
         expected: Coded(Code::UnknownCaller),
@@ -55,7 +55,7 @@ pub(crate) const ATTACKS: &[AttackCase] = &[
         run: |fixture| consensus::seize_leadership(fixture, old_copy).boxed_local(),
     },
     AttackCase {
-        name: "forged-manager-leads",
+        name: "forged-manager-takeover",
         attack: SEIZE_LEADERSHIP,
         capabilities: RETIRED_ROOT_KEY,
         expected: Coded(Code::UnknownCaller),
@@ -63,7 +63,7 @@ pub(crate) const ATTACKS: &[AttackCase] = &[
         run: |fixture| consensus::seize_leadership(fixture, forged).boxed_local(),
     },
     AttackCase {
-        name: "last-term",
+        name: "max-term",
         attack: LAST_TERM,
         capabilities: RETIRED_ROOT_KEY,
         expected: Coded(Code::UnknownCaller),
@@ -71,7 +71,7 @@ pub(crate) const ATTACKS: &[AttackCase] = &[
         run: |fixture| consensus::last_term(fixture, forged).boxed_local(),
     },
     AttackCase {
-        name: "last-term-of-a-member",
+        name: "max-term-from-member",
         attack: LAST_TERM,
         capabilities: CURRENT_MANAGER_KEY,
         expected: Status(tonic::Code::OutOfRange),
@@ -79,7 +79,7 @@ pub(crate) const ATTACKS: &[AttackCase] = &[
         run: |fixture| consensus::last_term(fixture, current_manager).boxed_local(),
     },
     AttackCase {
-        name: "invented-marks",
+        name: "forged-watermarks",
         attack: FORGE_WATERMARKS,
         capabilities: RETIRED_ROOT_KEY,
         expected: Coded(Code::UnknownCaller),
@@ -87,7 +87,7 @@ pub(crate) const ATTACKS: &[AttackCase] = &[
         run: |fixture| consensus::forged_watermarks(fixture, forged).boxed_local(),
     },
     AttackCase {
-        name: "invented-marks-of-a-member",
+        name: "member-forged-watermarks",
         attack: FORGE_WATERMARKS,
         capabilities: CURRENT_MANAGER_KEY,
         expected: Rejection::Ignored,
@@ -95,7 +95,7 @@ pub(crate) const ATTACKS: &[AttackCase] = &[
         run: |fixture| consensus::forged_watermarks(fixture, current_manager).boxed_local(),
     },
     AttackCase {
-        name: "former-manager-employs",
+        name: "rogue-dispatcher",
         attack: "waits for a worker that was offline during the demotion and sends it assignments",
         capabilities: "a demoted manager's host and its old key",
         expected: Rejection::Ignored,
@@ -103,7 +103,7 @@ pub(crate) const ATTACKS: &[AttackCase] = &[
         run: |fixture| impostor::former_manager_captures_worker(fixture).boxed_local(),
     },
     AttackCase {
-        name: "copied-worker",
+        name: "cloned-worker",
         attack: "opens a second session as the worker and waits for its secrets",
         capabilities: "a copy of a worker's key file",
         expected: Coded(Code::Conflict),
@@ -111,7 +111,7 @@ pub(crate) const ATTACKS: &[AttackCase] = &[
         run: |fixture| workers::copied_key_gets_secrets(fixture).boxed_local(),
     },
     AttackCase {
-        name: "name-is-an-id",
+        name: "node-id-as-name",
         attack: "joins with another node's ID as its name to intercept commands for that node",
         capabilities: JOIN_TOKEN,
         expected: Rejection::Ignored,
@@ -119,7 +119,7 @@ pub(crate) const ATTACKS: &[AttackCase] = &[
         run: |fixture| workers::name_is_an_id(fixture).boxed_local(),
     },
     AttackCase {
-        name: "foreign-log",
+        name: "log-spoofing",
         attack: "sends log lines on behalf of another worker's task",
         capabilities: JOIN_TOKEN,
         expected: Coded(Code::Denied),
@@ -127,7 +127,7 @@ pub(crate) const ATTACKS: &[AttackCase] = &[
         run: |fixture| workers::foreign_log_lines(fixture).boxed_local(),
     },
     AttackCase {
-        name: "foreign-task",
+        name: "task-impersonation",
         attack: "requests the certificate of another worker's task to reach that task's upstreams",
         capabilities: JOIN_TOKEN,
         expected: Rejection::Ignored,
@@ -135,7 +135,7 @@ pub(crate) const ATTACKS: &[AttackCase] = &[
         run: |fixture| workers::foreign_task(fixture).boxed_local(),
     },
     AttackCase {
-        name: "task-is-a-node",
+        name: "task-key-as-worker",
         attack: "opens a worker session",
         capabilities: "the key of a task",
         expected: Rejection::Alert(rustls::AlertDescription::CertificateUnknown),
@@ -143,7 +143,7 @@ pub(crate) const ATTACKS: &[AttackCase] = &[
         run: |fixture| workers::task_is_a_node(fixture).boxed_local(),
     },
     AttackCase {
-        name: "entrance-to-all-ports",
+        name: "unpublished-port",
         attack: "forwards an ingress connection to an unpublished port of another worker's task",
         capabilities: JOIN_TOKEN,
         expected: Rejection::Status(tonic::Code::PermissionDenied),
@@ -151,7 +151,7 @@ pub(crate) const ATTACKS: &[AttackCase] = &[
         run: |fixture| workers::ingress_to_unpublished_port(fixture).boxed_local(),
     },
     AttackCase {
-        name: "uninvited-task",
+        name: "inbound-policy-bypass",
         attack: "connects to another worker's task whose service does not allow it",
         capabilities: "the key of a task",
         expected: Rejection::Status(tonic::Code::PermissionDenied),
@@ -159,7 +159,7 @@ pub(crate) const ATTACKS: &[AttackCase] = &[
         run: |fixture| workers::unauthorized_task(fixture).boxed_local(),
     },
     AttackCase {
-        name: "program-calls",
+        name: "leaked-workload-key",
         attack: "connects to another worker's task as the service that leaked the key",
         capabilities: "a key issued by the Workload API",
         expected: Rejection::Closed,
@@ -167,7 +167,7 @@ pub(crate) const ATTACKS: &[AttackCase] = &[
         run: |fixture| workers::workload_key_in_mesh(fixture).boxed_local(),
     },
     AttackCase {
-        name: "flood-of-reports",
+        name: "status-report-flood",
         attack: "floods the managers with task status reports",
         capabilities: JOIN_TOKEN,
         expected: Rejection::RateLimited,
@@ -175,7 +175,7 @@ pub(crate) const ATTACKS: &[AttackCase] = &[
         run: |fixture| workers::flood_of_reports(fixture).boxed_local(),
     },
     AttackCase {
-        name: "flood-of-announcements",
+        name: "restart-announcement-flood",
         attack: "floods a manager with announcements of a restart",
         capabilities: JOIN_TOKEN,
         expected: Coded(Code::Busy),
@@ -183,7 +183,7 @@ pub(crate) const ATTACKS: &[AttackCase] = &[
         run: |fixture| workers::flood_of_announcements(fixture).boxed_local(),
     },
     AttackCase {
-        name: "wrong-clock",
+        name: "leader-clock-skew",
         attack: "sends Raft messages after a node was removed with the leader's clock 130 days ahead",
         capabilities: "the last key of a demoted manager",
         expected: Coded(Code::UnknownCaller),
@@ -199,7 +199,7 @@ pub(crate) const ATTACKS: &[AttackCase] = &[
         run: |fixture| unauthenticated::idle_connections(fixture).boxed_local(),
     },
     AttackCase {
-        name: "long-path",
+        name: "long-method-name",
         attack: "calls unknown methods with 15,000-character names",
         capabilities: NETWORK_ACCESS,
         expected: Coded(Code::Unsupported),
@@ -207,7 +207,7 @@ pub(crate) const ATTACKS: &[AttackCase] = &[
         run: |fixture| unauthenticated::long_path(fixture).boxed_local(),
     },
     AttackCase {
-        name: "second-message",
+        name: "extra-unary-message",
         attack: "sends a second message to a unary method",
         capabilities: NETWORK_ACCESS,
         expected: Coded(Code::Invalid),
@@ -215,7 +215,7 @@ pub(crate) const ATTACKS: &[AttackCase] = &[
         run: |fixture| unauthenticated::second_message(fixture).boxed_local(),
     },
     AttackCase {
-        name: "wrong-tokens",
+        name: "join-token-lockout",
         attack: "guesses join tokens from a shared address to lock out other nodes",
         capabilities: NETWORK_ACCESS,
         expected: Coded(Code::JoinTokenRejected),
@@ -223,7 +223,7 @@ pub(crate) const ATTACKS: &[AttackCase] = &[
         run: |fixture| unauthenticated::wrong_join_tokens(fixture).boxed_local(),
     },
     AttackCase {
-        name: "text-turns-around",
+        name: "bidi-override",
         attack: "puts a bidirectional override in its description to spoof terminal output",
         capabilities: JOIN_TOKEN,
         expected: Rejection::Ignored,
@@ -231,7 +231,7 @@ pub(crate) const ATTACKS: &[AttackCase] = &[
         run: |fixture| operators::bidi_override(fixture).boxed_local(),
     },
     AttackCase {
-        name: "key-file-is-gone",
+        name: "deleted-unlock-key-file",
         attack: "removes a manager's unlock key file",
         capabilities: "access to the key file's directory",
         expected: Rejection::Ignored,
@@ -239,7 +239,7 @@ pub(crate) const ATTACKS: &[AttackCase] = &[
         run: |fixture| operators::missing_key_file(fixture).boxed_local(),
     },
     AttackCase {
-        name: "secret-of-another",
+        name: "cross-user-secret",
         attack: "attaches another user's secret to a service and reads it from there",
         capabilities: "an operator's certificate",
         expected: Rejection::Audited,
@@ -247,7 +247,7 @@ pub(crate) const ATTACKS: &[AttackCase] = &[
         run: |fixture| operators::foreign_secret(fixture).boxed_local(),
     },
     AttackCase {
-        name: "socket-is-a-link",
+        name: "socket-symlink",
         attack: "replaces the worker's socket with a symlink to a manager's, so that root makes the manager leave",
         capabilities: "the worker's user account",
         expected: Coded(Code::WrongPeer),
@@ -255,7 +255,7 @@ pub(crate) const ATTACKS: &[AttackCase] = &[
         run: |fixture| host::socket_is_a_link(fixture).boxed_local(),
     },
     AttackCase {
-        name: "open-directory",
+        name: "writable-data-directory",
         attack: "plants a symlink in the worker's data directory while it is writable, at first start",
         capabilities: "a user account on the host",
         expected: Rejection::Ignored,
@@ -263,7 +263,7 @@ pub(crate) const ATTACKS: &[AttackCase] = &[
         run: |fixture| host::world_writable_directory(fixture).boxed_local(),
     },
     AttackCase {
-        name: "stays-manager",
+        name: "ignored-demotion",
         attack: "ignores its demotion to remain a manager",
         capabilities: "a manager's host",
         expected: Rejection::Ignored,

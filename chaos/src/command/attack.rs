@@ -1,4 +1,4 @@
-//! `bulkhead-chaos attack`: runs the attacks and prints how each was blocked.
+//! `bulkhead-chaos attack`: runs the attacks and prints detail each was blocked.
 
 use bulkhead_harness::Network;
 use serde_json::json;
@@ -97,13 +97,13 @@ fn verdict(all: &[AttackReport]) -> Verdict {
 /// Returns the outcome as a keyword and an explanation.
 fn describe_outcome(report: &AttackReport) -> (&'static str, String) {
     match &report.outcome {
-        Ok(Outcome::Succeeded(effect)) => ("GOT THROUGH", effect.clone()),
-        Ok(Outcome::Blocked(rejection)) if report.blocked_as_expected() => ("refused", rejection.to_string()),
+        Ok(Outcome::Succeeded(effect)) => ("NOT BLOCKED", effect.clone()),
+        Ok(Outcome::Blocked(rejection)) if report.blocked_as_expected() => ("blocked", rejection.to_string()),
         Ok(Outcome::Blocked(rejection)) => (
-            "REFUSED BY CHANCE",
+            "BLOCKED BY WRONG CHECK",
             format!("{rejection}; expected: {}", report.case.expected),
         ),
-        Err(error) => ("NOT TRIED", format!("{error:#}")),
+        Err(error) => ("NOT RUN", format!("{error:#}")),
     }
 }
 
@@ -113,15 +113,15 @@ fn format_row(report: &AttackReport) -> String {
         capabilities: has,
         ..
     } = report.case;
-    let (keyword, how) = describe_outcome(report);
-    format!("{name:<28}{has:<58}{keyword}: {how}")
+    let (keyword, detail) = describe_outcome(report);
+    format!("{name:<28}{has:<58}{keyword}: {detail}")
 }
 
 fn to_json(report: &AttackReport) -> serde_json::Value {
-    let (case, (keyword, how)) = (report.case, describe_outcome(report));
+    let (case, (keyword, detail)) = (report.case, describe_outcome(report));
     json!({
-        "name": case.name, "attack": case.attack, "has": case.capabilities, "meant": case.expected.to_string(),
-        "held": report.blocked_as_expected(), "outcome": keyword.to_lowercase(), "by": how,
+        "name": case.name, "attack": case.attack, "capabilities": case.capabilities, "expected": case.expected.to_string(),
+        "passed": report.blocked_as_expected(), "outcome": keyword.to_lowercase(), "detail": detail,
     })
 }
 

@@ -35,17 +35,20 @@ enum Detector {
 /// The label of [`Detector::Tests`] in the output.
 const TESTS: &str = "the tests of `ca::rotation`";
 /// A scenario in which tasks move between nodes while they receive traffic.
-const SERVICES_CALL: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/scenarios/services-call.yml");
+const SERVICE_TO_SERVICE_SCENARIO: &str =
+    concat!(env!("CARGO_MANIFEST_DIR"), "/scenarios/service-to-service.yml");
 
 fn detector_for(bug: Bug) -> Detector {
     match bug {
-        Bug::SkipsRaftMembershipCheck => Detector::Campaign(&["attack", "--only", "forged-manager-leads"]),
-        Bug::ServesCopiedKeys => Detector::Campaign(&["attack", "--only", "copied-worker"]),
-        Bug::AcceptsForeignLogLines => Detector::Campaign(&["attack", "--only", "foreign-log"]),
-        Bug::SkipsReportRateLimit => Detector::Campaign(&["attack", "--only", "flood-of-reports"]),
-        Bug::SkipsInboundPolicy => Detector::Campaign(&["attack", "--only", "uninvited-task"]),
-        Bug::AcceptsWorkloadCertificateAsTask => Detector::Campaign(&["attack", "--only", "program-calls"]),
-        Bug::KeepsStaleEndpoints => Detector::Campaign(&["run", SERVICES_CALL]),
+        Bug::SkipsRaftMembershipCheck => Detector::Campaign(&["attack", "--only", "forged-manager-takeover"]),
+        Bug::ServesCopiedKeys => Detector::Campaign(&["attack", "--only", "cloned-worker"]),
+        Bug::AcceptsForeignLogLines => Detector::Campaign(&["attack", "--only", "log-spoofing"]),
+        Bug::SkipsReportRateLimit => Detector::Campaign(&["attack", "--only", "status-report-flood"]),
+        Bug::SkipsInboundPolicy => Detector::Campaign(&["attack", "--only", "inbound-policy-bypass"]),
+        Bug::AcceptsWorkloadCertificateAsTask => {
+            Detector::Campaign(&["attack", "--only", "leaked-workload-key"])
+        }
+        Bug::KeepsStaleEndpoints => Detector::Campaign(&["run", SERVICE_TO_SERVICE_SCENARIO]),
         _ => match bug.part() {
             Part::Rotation => Detector::Tests,
             Part::Tasks => Detector::Seeds(Level::Wire),

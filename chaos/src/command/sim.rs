@@ -44,7 +44,7 @@ pub(super) struct Sim {
     clients: Option<u64>,
     /// With --replay: how long faults are injected, in simulated milliseconds.
     #[arg(long, value_name = "MS", requires = "replay", value_parser = clap::value_parser!(u64).range(1..=3_600_000))]
-    trouble: Option<u64>,
+    fault_phase_ms: Option<u64>,
     /// With --replay: also print each message between replicas.
     #[arg(long, requires = "replay")]
     messages: bool,
@@ -108,7 +108,9 @@ impl Sim {
     fn replay(&self, level: Level, seed: u64, out: &mut impl Write) -> anyhow::Result<Document> {
         let mut plan = self.plan(level, seed);
         plan.without = self.without.iter().copied().collect();
-        plan.trouble = self.trouble.map_or(plan.trouble, Duration::from_millis);
+        plan.fault_phase = self
+            .fault_phase_ms
+            .map_or(plan.fault_phase, Duration::from_millis);
         plan.every_message = self.messages;
         let start = now();
         let report = plan.clone().run();
@@ -121,8 +123,8 @@ impl Sim {
         let seeds = Seeds::new((seed, 1), &broken, report.elapsed_us, start.elapsed());
         // A replay is for debugging, so it has no coverage requirements.
         let (counts, covered) = (report.counts.clone(), Vec::new());
-        let shown = RunDetails::new(plan.clone(), report, replay_command(&plan));
-        Ok(Document::new(seeds, counts, covered, &broken, shown)?)
+        let details = RunDetails::new(plan.clone(), report, replay_command(&plan));
+        Ok(Document::new(seeds, counts, covered, &broken, details)?)
     }
 
     fn sweep(&self, level: Level, out: &mut impl Write) -> anyhow::Result<Document> {
@@ -160,21 +162,24 @@ impl Sim {
              kills, {} power losses, {} cluster-wide power losses, {} partitions",
             seeds.failed.len(),
             seeds.simulated_s,
-            seeds.took_s,
-            counts[Counter::Accepted],
+            seeds.wall_clock_s,
+            counts[Counter::AcknowledgedWrites],
             counts[Counter::Kills],
             counts[Counter::PowerLosses],
-            counts[Counter::PowerLossesOfAll],
+            counts[Counter::ClusterPowerLosses],
             counts[Counter::Partitions]
         )?;
         let covered = counts.coverage(level, done);
-        for CoverageItem { what, count, least } in
-            covered.iter().filter(|covered| covered.count < covered.least)
+        for CoverageItem {
+            label,
+            count,
+            required,
+        } in covered.iter().filter(|covered| covered.count < covered.required)
         {
-            writeln!(out, "too few {what}: {count}, expected at least {least}")?;
+            writeln!(out, "too few {label}: {count}, expected at least {required}")?;
         }
-        let shown = RunDetails::new(plan.clone(), report, replay_command(&plan));
-        Ok(Document::new(seeds, counts, covered, &all_violations, shown)?)
+        let details = RunDetails::new(plan.clone(), report, replay_command(&plan));
+        Ok(Document::new(seeds, counts, covered, &all_violations, details)?)
     }
 }
 
@@ -242,8 +247,8 @@ fn replay_command(plan: &Plan) -> String {
     if plan.clients != usual.clients {
         command += &format!(" --clients {}", plan.clients);
     }
-    if plan.trouble != usual.trouble {
-        command += &format!(" --trouble {}", plan.trouble.as_millis());
+    if plan.fault_phase != usual.fault_phase {
+        command += &format!(" --fault-phase-ms {}", plan.fault_phase.as_millis());
     }
     command
 }
@@ -259,14 +264,14 @@ mod tests {
         let plan = Plan {
             without: [1, 4].into(),
             clients: 1,
-            trouble: Duration::from_millis(900),
+            fault_phase: Duration::from_millis(900),
             members: 5,
             workers: 20,
             ..Plan::for_level(Level::Wire, 7)
         };
         assert_eq!(
             replay_command(&plan),
-            "bulkhead-chaos sim --level wire --replay 7 --without 1,4 --nodes 5+20 --clients 1 --trouble 900"
+            "bulkhead-chaos sim --level wire --replay 7 --without 1,4 --nodes 5+20 --clients 1 --fault-phase-ms 900"
         );
     }
 
@@ -281,7 +286,7 @@ mod tests {
             replay: Some(2),
             without: Vec::new(),
             clients: None,
-            trouble: None,
+            fault_phase_ms: None,
             messages: false,
             nodes: None,
             log: None,

@@ -113,7 +113,7 @@ impl Campaign {
         // Docker reports its own removal failures, and existing clusters are not removed.
         if matches!(self.target, ClusterKind::Namespaces { .. }) {
             for evidence in find_leaks(&run_dir, &run.cgroups) {
-                run.record_violation(Rule::NothingIsLeft, evidence);
+                run.record_violation(Rule::NoResourceLeaks, evidence);
             }
         }
         report::write(self, &run).with_context(|| format!("could not write the report to {directory}"))
@@ -184,7 +184,7 @@ impl Campaign {
         let injected = driver.run(&scenario.schedule, scenario.length.0, stop).await;
         let healed = driver.heal().await;
         injected.and(healed).and(stop.check())?;
-        record.event(EventKind::AllIsWell);
+        record.event(EventKind::FaultsReverted);
         println!("all faults are reverted");
         settle(&mut driver, scenario, record).await?;
         clients.shutdown().await;
@@ -212,9 +212,9 @@ impl Campaign {
         leaks.extend(canary::leaks(&canaries, cluster, directory).await?);
         for leak in leaks {
             let evidence = format!("{} at {} of {}", leak.form, leak.at, leak.place);
-            run.record_violation(Rule::SecretsStaySecret, evidence);
+            run.record_violation(Rule::NoSecretLeaks, evidence);
         }
-        run.untested_if(canaries.is_empty(), &[Rule::SecretsStaySecret]);
+        run.untested_if(canaries.is_empty(), &[Rule::NoSecretLeaks]);
         Ok(run)
     }
 }
@@ -263,12 +263,12 @@ async fn settle(driver: &mut Driver<'_>, scenario: &Scenario, record: &Record) -
         Some(took) if took <= micros(WRITE_RECOVERY_TIMEOUT) => {}
         Some(took) => {
             let evidence = format!("the first write took {} ms", took / 1_000);
-            let late = Violation::new(Rule::ServesAgain, healed + took, evidence);
+            let late = Violation::new(Rule::WritesResume, healed + took, evidence);
             history.lock().violations.push(late);
         }
         None => {
             let evidence = format!("no write was served within {} s", CONVERGENCE_TIMEOUT.as_secs());
-            history.record_violation(Rule::ServesAgain, evidence);
+            history.record_violation(Rule::WritesResume, evidence);
         }
     }
     if let Some((rule, evidence)) = violation {

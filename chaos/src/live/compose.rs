@@ -263,7 +263,7 @@ mod tests {
                 { "Source": "/volumes/run", "Destination": "/run" },
                 { "Source": "/volumes/data", "Destination": "/data/manager" },
             ],
-            "NetworkSettings": { "Networks": { "lab": { "IPAddress": "172.18.0.2", "Gateway": "" } } },
+            "NetworkSettings": { "Networks": { "cluster": { "IPAddress": "172.18.0.2", "Gateway": "" } } },
         }))
     }
 
@@ -277,10 +277,12 @@ mod tests {
         );
         assert_eq!(manager.data, Some("/volumes/data".into()));
         assert_eq!(
-            manager.address("lab", "IPAddress").ok(),
+            manager.address("cluster", "IPAddress").ok(),
             Some([172, 18, 0, 2].into())
         );
-        assert!(manager.address("lab", "Gateway").is_err() && manager.address("other", "IPAddress").is_err());
+        assert!(
+            manager.address("cluster", "Gateway").is_err() && manager.address("other", "IPAddress").is_err()
+        );
         assert_eq!(container("bulkhead-manager --data").expect("a node").data, None);
         assert!(
             !container("/bin/bulkhead-launcher --data /d")

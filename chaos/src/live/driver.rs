@@ -82,7 +82,7 @@ impl<'a> Driver<'a> {
         record: &'a Record,
         seed: u64,
     ) -> anyhow::Result<Self> {
-        (0..cluster.nodes.len()).for_each(|node| record.event(EventKind::Runs { node }));
+        (0..cluster.nodes.len()).for_each(|node| record.event(EventKind::Started { node }));
         // Container networks outlive the harness, so journal the removal of the rules up front.
         if let Backend::Compose(compose) = &cluster.backend {
             compose
@@ -152,8 +152,8 @@ impl<'a> Driver<'a> {
         self.active = active;
         set?;
         for node in 0..self.cluster.nodes.len() {
-            if let Some(how) = self.cluster.poll_exit(node)? {
-                self.record.event(EventKind::Ends { node, how });
+            if let Some(reason) = self.cluster.poll_exit(node)? {
+                self.record.event(EventKind::Exited { node, reason });
                 if !self.down.contains(&node) {
                     self.restarts.insert(node, now + RESTART_DELAY);
                 }
@@ -184,7 +184,7 @@ impl<'a> Driver<'a> {
 
     async fn start(&mut self, at: usize) -> anyhow::Result<()> {
         self.cluster.start(at).await?;
-        self.record.event(EventKind::Runs { node: at });
+        self.record.event(EventKind::Started { node: at });
         self.record.observations().addresses[at] = self.cluster.nodes[at].address;
         if self.cluster.is_containerized() {
             self.applied[at] = links::no_rules(); // a restarted container has a new network namespace
@@ -240,9 +240,9 @@ impl<'a> Driver<'a> {
             target: scheduled.target.clone(),
             workers: BTreeSet::new(),
             nodes: self.cluster.names(active.nodes.clone()),
-            beside: self.cluster.names(self.same_side_nodes(&active)),
+            same_side: self.cluster.names(self.same_side_nodes(&active)),
             start_us,
-            struck_us: start_us,
+            injected_us: start_us,
             end_us: start_us,
             skipped: injected.err().map(|error| format!("{error:#}")),
             undo: fault.action.revert_description(),
@@ -255,8 +255,8 @@ impl<'a> Driver<'a> {
         } else {
             done.workers
                 .extend(self.cluster.names(self.affected_workers(&active)));
-            done.struck_us = self.record.now_us();
-            done.end_us = done.struck_us;
+            done.injected_us = self.record.now_us();
+            done.end_us = done.injected_us;
             if !fault.is_instantaneous() {
                 done.end_us = u64::MAX;
                 self.active.push(active);
@@ -374,12 +374,12 @@ impl<'a> Driver<'a> {
     async fn take_down(&mut self, active: &mut ActiveFault, node: usize) -> anyhow::Result<()> {
         self.journal_node(active, node)?;
         self.down.insert(node);
-        let how = match active.fault.action {
+        let reason = match active.fault.action {
             FaultAction::Stop => self.cluster.stop(node).await.map(|()| "stopped")?,
             _ => self.cluster.kill(node).await.map(|()| "killed")?,
         };
-        let how = how.to_owned();
-        self.record.event(EventKind::Ends { node, how });
+        let reason = reason.to_owned();
+        self.record.event(EventKind::Exited { node, reason });
         Ok(())
     }
 

@@ -107,8 +107,16 @@ static FAULTS: &[Fault] = &[
         FaultScope::Node,
         FaultAction::Partition(links::isolate),
     ),
-    fault("deaf", FaultScope::Node, FaultAction::Partition(links::deafen)),
-    fault("mute", FaultScope::Node, FaultAction::Partition(links::mute)),
+    fault(
+        "drop-inbound",
+        FaultScope::Node,
+        FaultAction::Partition(links::drop_inbound),
+    ),
+    fault(
+        "drop-outbound",
+        FaultScope::Node,
+        FaultAction::Partition(links::drop_outbound),
+    ),
     fault("split", FaultScope::Manager, FaultAction::Partition(links::split)),
     fault(
         "bridge",

@@ -36,19 +36,19 @@ pub(super) struct FaultRecord {
     /// The names of the nodes that the target resolved to. Empty for a cluster-wide fault.
     pub(super) nodes: Vec<String>,
     /// The nodes on the target's side of a partition.
-    pub(super) beside: Vec<String>,
+    pub(super) same_side: Vec<String>,
     /// The workers whose tasks the fault may stop.
     pub(super) workers: BTreeSet<String>,
     pub(super) start_us: u64,
     /// The time when injection finished. The fault took effect between `start_us` and this time.
-    pub(super) struck_us: u64,
+    pub(super) injected_us: u64,
     pub(super) end_us: u64,
     /// The reason why the fault was skipped, if it was.
     pub(super) skipped: Option<String>,
     /// Description of how the fault was reverted.
     pub(super) undo: &'static str,
     /// The longest gap between acknowledged writes, from `start_us` to the first acknowledgment after
-    /// `struck_us`. `None` if there was no such acknowledgment.
+    /// `injected_us`. `None` if there was no such acknowledgment.
     pub(super) gap_us: Option<u64>,
 }
 
@@ -56,10 +56,10 @@ impl FaultRecord {
     /// Formats the affected nodes, such as `manager-1, with worker-2`.
     pub(super) fn describe_nodes(&self) -> String {
         let nodes = self.nodes.join(", ");
-        if self.beside.is_empty() {
+        if self.same_side.is_empty() {
             nodes
         } else {
-            format!("{nodes}, with {}", self.beside.join(", "))
+            format!("{nodes}, with {}", self.same_side.join(", "))
         }
     }
 }
@@ -106,7 +106,7 @@ impl RunResult {
         let mut ack_times: Vec<u64> = history.acks.iter().map(|ack| ack.done_us).collect();
         ack_times.sort_unstable();
         for fault in self.faults.iter_mut().filter(|fault| fault.skipped.is_none()) {
-            fault.gap_us = longest_write_gap(&ack_times, fault.start_us, fault.struck_us);
+            fault.gap_us = longest_write_gap(&ack_times, fault.start_us, fault.injected_us);
         }
         self.counts = history.counts.clone();
         let summary = history.contended.check();
@@ -133,7 +133,7 @@ impl RunResult {
         }
         match &secrets {
             Ok(secrets) => at_end.extend(history.check_final_state(secrets)),
-            Err(why) => at_end.push((Rule::ServesAgain, format!("could not list the secrets: {why:#}"))),
+            Err(why) => at_end.push((Rule::WritesResume, format!("could not list the secrets: {why:#}"))),
         }
         for (rule, evidence) in at_end {
             self.record_violation(rule, evidence);
@@ -142,29 +142,32 @@ impl RunResult {
             .extend([self.unexpected_exits(), self.unexpected_task_stops()].concat());
 
         let no_tasks = self.observed.runs.is_empty();
-        let no_rejections = history.counts[Counter::Refused] == 0;
+        let no_rejections = history.counts[Counter::RejectedWrites] == 0;
         let no_node_faults = self.injected().all(|fault| fault.nodes.is_empty());
         let rotated = self
             .injected()
             .any(|record| matches!(record.fault.action, FaultAction::RotateRoot));
-        self.untested_if(summary.checked == 0, &[Rule::Linearizable, Rule::FreshReads]);
+        self.untested_if(summary.checked == 0, &[Rule::Linearizable, Rule::NoStaleReads]);
         self.untested_if(summary.inconclusive > 0, &[Rule::Linearizable]);
-        self.untested_if(secrets.is_err(), &[Rule::AcknowledgedIsKept]);
-        self.untested_if(secrets.is_err() || no_rejections, &[Rule::RefusedNeverAppears]);
-        self.untested_if(no_tasks, &[Rule::TasksRunOn, Rule::WhatIsAskedForRuns]);
-        self.untested_if(no_node_faults, &[Rule::EveryoneComesBack]);
-        self.untested_if(!rotated, &[Rule::RotationEnds]);
+        self.untested_if(secrets.is_err(), &[Rule::NoLostWrites]);
+        self.untested_if(
+            secrets.is_err() || no_rejections,
+            &[Rule::RejectedWritesNotApplied],
+        );
+        self.untested_if(no_tasks, &[Rule::TasksKeepRunning, Rule::DesiredTasksRunning]);
+        self.untested_if(no_node_faults, &[Rule::NodesRejoin]);
+        self.untested_if(!rotated, &[Rule::RotationCompletes]);
     }
 
     /// Checks the run against its scenario's expectations.
     pub(super) fn check_expectations(&mut self, expect: &Expect) {
-        self.untested_if(*expect == Expect::default(), &[Rule::Expected]);
-        if let Some(expected) = expect.answered {
+        self.untested_if(*expect == Expect::default(), &[Rule::ExpectationsMet]);
+        if let Some(expected) = expect.success_rate {
             let all = self.counts[Counter::Requests];
-            let answered = all - self.counts[Counter::Unanswered];
+            let answered = all - self.counts[Counter::FailedRequests];
             if all == 0 || (answered as f64 / all as f64) < expected.share() {
                 let evidence = format!("{answered} of {all} requests were answered, {expected} expected");
-                self.record_violation(Rule::Expected, evidence);
+                self.record_violation(Rule::ExpectationsMet, evidence);
             }
         }
         if let Some(expected) = expect.recovery {
@@ -179,13 +182,13 @@ impl RunResult {
                     record.number, record.fault
                 );
                 self.violations
-                    .push(Violation::new(Rule::Expected, record.start_us, evidence));
+                    .push(Violation::new(Rule::ExpectationsMet, record.start_us, evidence));
             }
         }
         let ended = self.observed.runs.values().filter_map(|run| run.gone_us).count();
         if let Some(expected) = expect.restarts.filter(|expected| ended as u64 > *expected) {
             let evidence = format!("{ended} tasks stopped, expected at most {expected}");
-            self.record_violation(Rule::Expected, evidence);
+            self.record_violation(Rule::ExpectationsMet, evidence);
         }
     }
 
@@ -194,7 +197,7 @@ impl RunResult {
     fn unexpected_exits(&self) -> Vec<Violation> {
         let mut found = Vec::new();
         for event in &self.observed.events {
-            let EventKind::Ends { node, how } = &event.what else {
+            let EventKind::Exited { node, reason } = &event.what else {
                 continue;
             };
             let name = &self.nodes[*node].name;
@@ -206,12 +209,12 @@ impl RunResult {
                 ) && record.nodes.contains(name)
                     && (record.start_us..record.end_us.saturating_add(DISK_FULL_GRACE_US)).contains(&at_us)
             });
-            if PANICKED.contains(&how.as_str()) {
+            if PANICKED.contains(&reason.as_str()) {
                 let evidence = format!("{name} panicked: see its log");
                 found.push(Violation::new(Rule::NoPanic, at_us, evidence));
-            } else if !["killed", "stopped", "exit status: 0"].contains(&how.as_str()) && !cannot_write {
-                let evidence = format!("{name} exited unexpectedly: {how}");
-                found.push(Violation::new(Rule::StartsAgain, at_us, evidence));
+            } else if !["killed", "stopped", "exit status: 0"].contains(&reason.as_str()) && !cannot_write {
+                let evidence = format!("{name} exited unexpectedly: {reason}");
+                found.push(Violation::new(Rule::CrashRecovery, at_us, evidence));
             }
         }
         found
@@ -227,7 +230,7 @@ impl RunResult {
                 .any(|fault| fault.start_us <= gone && run.seen_us <= fault.end_us.saturating_add(GRACE_US))
             {
                 let evidence = format!("a task of {} on {} stopped", run.service, run.node);
-                found.push(Violation::new(Rule::TasksRunOn, gone, evidence));
+                found.push(Violation::new(Rule::TasksKeepRunning, gone, evidence));
             }
         }
         found
@@ -235,13 +238,13 @@ impl RunResult {
 }
 
 /// Returns the longest write gap that a fault may have caused. A process survives briefly after the decision
-/// to kill it, so writes acknowledged before `struck_us` do not count as recovery.
-fn longest_write_gap(ack_times: &[u64], start_us: u64, struck_us: u64) -> Option<u64> {
+/// to kill it, so writes acknowledged before `injected_us` do not count as recovery.
+fn longest_write_gap(ack_times: &[u64], start_us: u64, injected_us: u64) -> Option<u64> {
     let (mut longest, mut last) = (0, start_us);
     for ack_time in &ack_times[ack_times.partition_point(|at| *at < start_us)..] {
         longest = longest.max(ack_time - last);
         last = *ack_time;
-        if last > struck_us {
+        if last > injected_us {
             return Some(longest);
         }
     }
@@ -261,10 +264,10 @@ mod tests {
             fault: Fault::named(fault).expect("the fault exists"),
             target: Target::Leader,
             nodes: Vec::new(),
-            beside: Vec::new(),
+            same_side: Vec::new(),
             workers: workers.iter().map(|name| (*name).to_owned()).collect(),
             start_us,
-            struck_us: start_us,
+            injected_us: start_us,
             end_us,
             skipped: None,
             undo: "a start",
@@ -289,11 +292,11 @@ mod tests {
             gone_us: Some(60),
         };
         run.observed.runs.insert(vec![1], task);
-        assert_eq!(rules(&mut run, &history, &[]), [Rule::TasksRunOn]);
+        assert_eq!(rules(&mut run, &history, &[]), [Rule::TasksKeepRunning]);
         let mut killed =
             |worker, start, end| rules(&mut run, &history, &[done("kill", &[worker], start, end)]);
-        assert_eq!(killed("worker-2", 10, 70), [Rule::TasksRunOn]);
-        assert_eq!(killed("worker-1", 61, 70), [Rule::TasksRunOn]);
+        assert_eq!(killed("worker-2", 10, 70), [Rule::TasksKeepRunning]);
+        assert_eq!(killed("worker-1", 61, 70), [Rule::TasksKeepRunning]);
         assert_eq!(killed("worker-1", 55, 70), []);
         assert_eq!(killed("worker-1", 10, 20), []);
         run.observed.runs.values_mut().for_each(|run| run.gone_us = None);
@@ -304,22 +307,22 @@ mod tests {
     fn unreachable_cluster_is_a_violation() {
         let mut run = RunResult::default();
         run.check_invariants(&HistoryData::default(), Err(anyhow::anyhow!("no response")));
-        assert_eq!(run.violations[0].rule, Rule::ServesAgain);
-        assert!(run.untested.contains(&Rule::AcknowledgedIsKept));
+        assert_eq!(run.violations[0].rule, Rule::WritesResume);
+        assert!(run.untested.contains(&Rule::NoLostWrites));
     }
 
     #[test]
     fn daemon_may_exit_only_when_it_cannot_write() {
         let (mut run, history) = (RunResult::default(), HistoryData::default());
-        for (at_us, how) in [
+        for (at_us, reason) in [
             (10, "killed"),
             (20, "exit status: 0"),
             (30, "exit status: 74"),
             (31, "exit status: 101"),
         ] {
-            let what = EventKind::Ends {
+            let what = EventKind::Exited {
                 node: 0,
-                how: how.into(),
+                reason: reason.into(),
             };
             run.observed.events.push(Event { at_us, what });
         }
@@ -332,7 +335,7 @@ mod tests {
             let mut one = done(fault, &[], 25, 28);
             assert_eq!(
                 rules(&mut run, &history, &[one.clone()]),
-                [Rule::StartsAgain, Rule::NoPanic]
+                [Rule::CrashRecovery, Rule::NoPanic]
             );
             one.nodes = vec!["manager-1".into()];
             assert_eq!(
@@ -362,7 +365,7 @@ mod tests {
         let wanted = [
             Rule::OneLeaderPerTerm,
             Rule::OneStatePerIndex,
-            Rule::FreshReads,
+            Rule::NoStaleReads,
             Rule::Linearizable,
         ];
         assert_eq!(found, BTreeSet::from(wanted));
@@ -372,7 +375,7 @@ mod tests {
     fn expectations_are_checked_against_observations() {
         let mut run = RunResult::default();
         run.counts.count(Counter::Requests, 1_000);
-        run.counts.count(Counter::Unanswered, 11);
+        run.counts.count(Counter::FailedRequests, 11);
         run.faults.push(done("kill", &[], 10, 20));
         run.faults[0].gap_us = Some(2_000_001);
         let mut broken = |expect| {
@@ -380,7 +383,7 @@ mod tests {
             std::mem::take(&mut run.violations).len()
         };
         let answered = |text: &str| Expect {
-            answered: serde_json::from_str(text).ok(),
+            success_rate: serde_json::from_str(text).ok(),
             ..Expect::default()
         };
         let recovery = |seconds| Expect {

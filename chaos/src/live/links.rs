@@ -86,12 +86,12 @@ pub(super) fn isolate(layout: &Layout) -> NetworkFault {
 }
 
 /// Drops packets to the target, but not from it.
-pub(super) fn deafen(layout: &Layout) -> NetworkFault {
+pub(super) fn drop_inbound(layout: &Layout) -> NetworkFault {
     layout.cut(|_, to| to == layout.target)
 }
 
 /// Drops packets from the target, but not to it.
-pub(super) fn mute(layout: &Layout) -> NetworkFault {
+pub(super) fn drop_outbound(layout: &Layout) -> NetworkFault {
     layout.cut(|from, _| from == layout.target)
 }
 
@@ -202,9 +202,9 @@ mod tests {
 
     #[test]
     fn one_way_faults_cut_only_one_direction() {
-        let deaf = at(deafen, 1, 3, 5);
+        let deaf = at(drop_inbound, 1, 3, 5);
         assert!((0..5).all(|other| other == 1 || (!reaches(&deaf, other, 1) && reaches(&deaf, 1, other))));
-        let mute = at(mute, 1, 3, 5);
+        let mute = at(drop_outbound, 1, 3, 5);
         assert!((0..5).all(|other| other == 1 || (reaches(&mute, other, 1) && !reaches(&mute, 1, other))));
         let isolated = at(isolate, 4, 3, 5);
         assert_eq!(isolated.drops.len(), 8);
@@ -258,7 +258,7 @@ mod tests {
     fn script_combines_active_faults_and_clears_reverted_ones() {
         let addresses: Vec<Ipv4Addr> = (1..=3).map(|host| Ipv4Addr::new(10, 77, 0, host)).collect();
         let mut links = Links::default();
-        links.insert(1, at(deafen, 0, 3, 3));
+        links.insert(1, at(drop_inbound, 0, 3, 3));
         links.insert(2, at(reset, 0, 3, 3));
         let through = SocketAddr::from(([10, 77, 0, 254], 4_000));
         links.insert(

@@ -31,7 +31,7 @@ pub(super) async fn send_requests(service: Service, port: u16, record: Arc<Recor
             };
             record.history.count(Counter::Requests);
             if !answered {
-                record.history.count(Counter::Unanswered);
+                record.history.count(Counter::FailedRequests);
             }
             let request = Request {
                 node,

@@ -73,7 +73,7 @@ const LEADER: Target = Target::Leader;
 impl Plan {
     fn fault_schedules(self) -> Vec<FaultSchedule> {
         const PROCESS_FAULTS: &str = "kill stop pause";
-        const NETWORK_FAULTS: &str = "isolate deaf mute split bridge reset delay corrupt";
+        const NETWORK_FAULTS: &str = "isolate drop-inbound drop-outbound split bridge reset delay corrupt";
         // One at a time.
         let managers =
             |choices: &[(&str, &[Target])]| FaultSchedule::new(choices, (2_000, 4_000), (1_000, 6_000));
@@ -88,7 +88,9 @@ impl Plan {
                     ("lose-store", &[MANAGER, LEADER]),
                     ("kill", &[ALL_MANAGERS]),
                 ]),
-                workers("kill kill-agent pause isolate stop deaf mute disconnect reset drain"),
+                workers(
+                    "kill kill-agent pause isolate stop drop-inbound drop-outbound disconnect reset drain",
+                ),
                 root((25_000, 40_000)),
             ],
             Self::Leader => vec![managers(&[(PROCESS_FAULTS, &[LEADER])])],
@@ -101,7 +103,7 @@ impl Plan {
                     (PROCESS_FAULTS, &[LEADER]),
                     ("isolate", &[LEADER, MANAGER]),
                     ("split", &[LEADER]),
-                    ("deaf", &[MANAGER]),
+                    ("drop-inbound", &[MANAGER]),
                 ]),
                 workers("kill isolate pause"),
                 root((8_000, 14_000)),

@@ -37,21 +37,21 @@ pub(super) struct TaskRun {
 #[serde(rename_all = "kebab-case", tag = "kind")]
 pub(super) enum EventKind {
     /// A node's daemon started.
-    Runs { node: usize },
+    Started { node: usize },
     /// A node's daemon exited or was killed.
-    Ends { node: usize, how: String },
+    Exited { node: usize, reason: String },
     /// A manager reports that it is the leader.
-    Leads { node: usize, term: u64 },
+    BecameLeader { node: usize, term: u64 },
     /// A manager is no longer the leader.
-    Follows { node: usize },
+    LostLeadership { node: usize },
     /// A new root is issuing certificates, identified by its key ID.
-    Issuer { root: String },
+    IssuerChanged { root: String },
     /// The number of running tasks on a worker changed.
-    Tasks { node: usize, count: usize },
+    TaskCountChanged { node: usize, count: usize },
     /// A TLS handshake between two nodes failed certificate verification.
     HandshakeFailed { node: usize, with: String },
     /// All faults are reverted.
-    AllIsWell,
+    FaultsReverted,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]

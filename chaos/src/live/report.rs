@@ -36,14 +36,14 @@ const WARM_UP_PERCENT: usize = 40;
 
 /// The counters that this report includes.
 const OPERATIONS: [Counter; 8] = [
-    Counter::Accepted,
-    Counter::Refused,
-    Counter::Unknown,
-    Counter::Repeats,
+    Counter::AcknowledgedWrites,
+    Counter::RejectedWrites,
+    Counter::IndeterminateWrites,
+    Counter::RetriedWrites,
     Counter::Reads,
-    Counter::Unread,
+    Counter::FailedReads,
     Counter::Requests,
-    Counter::Unanswered,
+    Counter::FailedRequests,
 ];
 
 /// A node's resource usage over time.
@@ -52,9 +52,9 @@ struct ResourceUsage {
     node: String,
     /// The growth of resident memory after the warm-up, or `None` if the run was too short.
     slope_kib_per_hour: Option<f64>,
-    most_kib: u64,
-    most_descriptors: u64,
-    most_threads: u64,
+    max_kib: u64,
+    max_descriptors: u64,
+    max_threads: u64,
     samples: Vec<Sample>,
 }
 
@@ -65,7 +65,7 @@ struct RecoveryTimes {
     count: usize,
     p50_ms: u64,
     p99_ms: u64,
-    most_ms: u64,
+    max_ms: u64,
 }
 
 /// The contents of `report.json`.
@@ -106,12 +106,16 @@ pub(super) fn write(campaign: &Campaign, run: &RunResult) -> io::Result<Verdict>
             violations.map(|violation| format!("{}: {}", millis(violation.at_us), violation.evidence));
         RuleResult::new(rule, !run.untested.contains(&rule), evidence.collect())
     });
-    let covered = |what, count, least| CoverageItem { what, count, least };
+    let covered = |label, count, required| CoverageItem {
+        label,
+        count,
+        required,
+    };
     // Some faults find no target, for example the leader during an election.
     let least_faults = (scenario.schedule.len() as u64 * 7).div_ceil(10);
     let mut coverage = vec![
         covered("faults", run.injected().count() as u64, least_faults),
-        covered("writes acknowledged", run.counts[Counter::Accepted], 20),
+        covered("writes acknowledged", run.counts[Counter::AcknowledgedWrites], 20),
     ];
     if let Some(CaptureSummary { frames, .. }) = run.captured {
         coverage.push(covered("captured frames between nodes", frames, 1_000));
@@ -148,16 +152,16 @@ impl Document<'_> {
             "{}: {injected} faults in {} s; {} writes acknowledged, {} of unknown outcome, {} reads; {} of {} requests answered; {} leader changes",
             self.head.verdict.description(),
             self.elapsed_us / 1_000_000,
-            counts[Counter::Accepted],
-            counts[Counter::Unknown],
+            counts[Counter::AcknowledgedWrites],
+            counts[Counter::IndeterminateWrites],
             counts[Counter::Reads],
-            counts[Counter::Requests] - counts[Counter::Unanswered],
+            counts[Counter::Requests] - counts[Counter::FailedRequests],
             counts[Counter::Requests],
             self.leader_changes,
         );
         for rule in &self.rules {
             for evidence in rule.evidence.iter().take(MAX_PRINTED_VIOLATIONS) {
-                println!("violated: {}: {evidence}", rule.says);
+                println!("violated: {}: {evidence}", rule.description);
             }
             if rule.evidence.len() > MAX_PRINTED_VIOLATIONS {
                 println!(
@@ -180,20 +184,20 @@ impl Document<'_> {
                 self.topology.len() - managers,
                 self.elapsed_us / 1_000_000,
                 self.seed,
-                head.program.description()
+                head.build.description()
             ),
             markdown::rules(&self.rules),
             format!(
                 "Operations: {} writes acknowledged, {} rejected, {} of unknown outcome, {} retried; {} \
                  reads, {} failed. Requests to services: {}, {} failed. Leader changes: {}.",
-                counts[Counter::Accepted],
-                counts[Counter::Refused],
-                counts[Counter::Unknown],
-                counts[Counter::Repeats],
+                counts[Counter::AcknowledgedWrites],
+                counts[Counter::RejectedWrites],
+                counts[Counter::IndeterminateWrites],
+                counts[Counter::RetriedWrites],
                 counts[Counter::Reads],
-                counts[Counter::Unread],
+                counts[Counter::FailedReads],
                 counts[Counter::Requests],
-                counts[Counter::Unanswered],
+                counts[Counter::FailedRequests],
                 self.leader_changes
             ),
             markdown::covered(&self.coverage),
@@ -205,17 +209,17 @@ impl Document<'_> {
             format!("Searched {frames} frames ({mib} MiB) between the nodes for secrets; the capture missed {missed}.")
         }));
         let gaps = self.gaps.iter().map(|gap| {
-            let times = format!("{} ms | {} ms | {} ms", gap.p50_ms, gap.p99_ms, gap.most_ms);
+            let times = format!("{} ms | {} ms | {} ms", gap.p50_ms, gap.p99_ms, gap.max_ms);
             format!("{} | {} | {times}", gap.fault, gap.count)
         });
         let resources = self.resources.iter().map(|usage| {
             let slope = usage
                 .slope_kib_per_hour
                 .map_or("-".into(), |slope| format!("{slope:.0} KiB"));
-            let memory = format!("{} KiB | {slope}", usage.most_kib);
+            let memory = format!("{} KiB | {slope}", usage.max_kib);
             format!(
                 "{} | {memory} | {} | {}",
-                usage.node, usage.most_descriptors, usage.most_threads
+                usage.node, usage.max_descriptors, usage.max_threads
             )
         });
         let faults = self.faults.iter().map(|record| {
@@ -267,7 +271,7 @@ fn gaps(run: &RunResult) -> Vec<RecoveryTimes> {
             count: all.len(),
             p50_ms: at(50),
             p99_ms: at(99),
-            most_ms: at(100),
+            max_ms: at(100),
         }
     };
     by_fault.into_iter().map(summarize).collect()
@@ -280,9 +284,9 @@ fn resource_usage(run: &RunResult, node: usize) -> ResourceUsage {
     ResourceUsage {
         node: run.nodes[node].name.clone(),
         slope_kib_per_hour: slope(samples),
-        most_kib: most(|sample| sample.resident_kib),
-        most_descriptors: most(|sample| sample.descriptors),
-        most_threads: most(|sample| sample.threads),
+        max_kib: most(|sample| sample.resident_kib),
+        max_descriptors: most(|sample| sample.descriptors),
+        max_threads: most(|sample| sample.threads),
         samples: samples.iter().step_by(every).copied().collect(),
     }
 }
@@ -312,14 +316,16 @@ fn timeline(run: &RunResult) -> Timeline {
     let running_color = |node: usize| if run.nodes[node].manager { RUNS } else { TASKS };
     for &Event { at_us, ref what } in &run.observed.events {
         match *what {
-            EventKind::Runs { node } => lanes[node].begin(at_us, running_color(node)),
-            EventKind::Leads { node, .. } => lanes[node].begin(at_us, LEADS),
-            EventKind::Follows { node } => lanes[node].recolor(at_us, running_color(node)),
-            EventKind::Ends { node, .. } => lanes[node].end(at_us),
-            EventKind::Tasks { node, count } => lanes[node].labels.push((at_us, count.to_string())),
+            EventKind::Started { node } => lanes[node].begin(at_us, running_color(node)),
+            EventKind::BecameLeader { node, .. } => lanes[node].begin(at_us, LEADS),
+            EventKind::LostLeadership { node } => lanes[node].recolor(at_us, running_color(node)),
+            EventKind::Exited { node, .. } => lanes[node].end(at_us),
+            EventKind::TaskCountChanged { node, count } => {
+                lanes[node].labels.push((at_us, count.to_string()))
+            }
             EventKind::HandshakeFailed { node, .. } => lanes[node].marks.push((at_us, HANDSHAKE)),
-            EventKind::Issuer { .. } => root.begin(at_us, ROOTS[root.bars.len() % ROOTS.len()]),
-            EventKind::AllIsWell => lines.push((at_us, HEALED)),
+            EventKind::IssuerChanged { .. } => root.begin(at_us, ROOTS[root.bars.len() % ROOTS.len()]),
+            EventKind::FaultsReverted => lines.push((at_us, HEALED)),
         }
     }
     for (node, lane) in lanes.iter_mut().enumerate() {
@@ -392,8 +398,8 @@ mod tests {
             });
         }
         run.observed.events = vec![
-            event(0, EventKind::Runs { node: 1 }),
-            event(6, EventKind::Tasks { node: 1, count: 2 }),
+            event(0, EventKind::Started { node: 1 }),
+            event(6, EventKind::TaskCountChanged { node: 1, count: 2 }),
         ];
         let lanes = timeline(&run).lanes;
         let bars: Vec<_> = lanes[1].bars.iter().map(|bar| (bar.from_us, bar.color)).collect();

@@ -166,7 +166,7 @@ pub(crate) struct Service {
     pub(super) path: String,
     /// The upstream services that this service connects to.
     #[serde(default)]
-    pub(super) calls: Vec<String>,
+    pub(super) upstreams: Vec<String>,
     /// The services that may connect to this service.
     #[serde(default)]
     pub(super) allow_from: Vec<String>,
@@ -208,7 +208,7 @@ impl Service {
             replicas: 4,
             publish: Some(Port(8080)),
             path: default_path(),
-            calls: Vec::new(),
+            upstreams: Vec::new(),
             allow_from: Vec::new(),
             port: default_port(),
             environment: Vec::new(),
@@ -245,7 +245,7 @@ impl TryFrom<ImageSyntax> for Image {
     type Error = String;
 
     fn try_from(syntax: ImageSyntax) -> Result<Self, Self::Error> {
-        const FORMS: &str = "use {stored: NAME} for an image in the cluster, {archive: FILE} for an OCI layout, or {program: FILE} for a static binary";
+        const FORMS: &str = "use {stored: NAME} for an image in the cluster, {archive: FILE} for an OCI layout, or {binary: FILE} for a static binary";
         match syntax {
             ImageSyntax::Name(name) if name == "probe" => Ok(Self::Probe),
             ImageSyntax::Name(name) => {
@@ -254,7 +254,7 @@ impl TryFrom<ImageSyntax> for Image {
             ImageSyntax::From(from) => match from.into_iter().collect::<Vec<_>>().as_slice() {
                 [(kind, what)] if kind == "stored" => Ok(Self::Stored(what.clone())),
                 [(kind, what)] if kind == "archive" => Ok(Self::Archive(what.into())),
-                [(kind, what)] if kind == "program" => Ok(Self::Binary(what.into())),
+                [(kind, what)] if kind == "binary" => Ok(Self::Binary(what.into())),
                 _ => Err(format!(
                     "an image must be probe or have exactly one source: {FORMS}"
                 )),
@@ -282,7 +282,7 @@ struct FaultEntry {
 #[serde(deny_unknown_fields)]
 pub(crate) struct Expect {
     /// The minimum share of successful requests to the services.
-    pub(super) answered: Option<Percent>,
+    pub(super) success_rate: Option<Percent>,
     /// The maximum time for which a fault may block writes.
     pub(super) recovery: Option<Time>,
     /// The maximum number of tasks that may stop during the run.
@@ -385,9 +385,10 @@ fn validate(file: &Scenario) -> Vec<String> {
         all.push(format!("faults: at most {}", MAX_FAULT_ENTRIES));
     }
     all.extend(validate_services(&file.services));
-    if file.expect.answered.is_some() && file.services.iter().all(|service| service.publish.is_none()) {
+    if file.expect.success_rate.is_some() && file.services.iter().all(|service| service.publish.is_none()) {
         all.push(
-            "expect: answered counts requests to published ports, and no service publishes one".to_owned(),
+            "expect: success_rate counts requests to published ports, and no service publishes one"
+                .to_owned(),
         );
     }
     for (number, entry) in (1..).zip(&file.faults) {
@@ -526,7 +527,7 @@ faults:
   - {at: 5s, fault: kill, target: leader, for: 3s}
   - {every: 10s, from: 2s, probability: 50%, fault: pause, target: worker-1, for: 500ms}
   - {at: 20s, fault: rotate-root}
-expect: {answered: 99.5%, recovery: 2s, restarts: 0}
+expect: {success_rate: 99.5%, recovery: 2s, restarts: 0}
 ";
 
     #[test]
@@ -538,7 +539,7 @@ expect: {answered: 99.5%, recovery: 2s, restarts: 0}
             scenario.services[1].image,
             Image::Archive("directory/own.tar".into())
         );
-        assert_eq!(scenario.expect.answered.map(Percent::share), Some(0.995));
+        assert_eq!(scenario.expect.success_rate.map(Percent::share), Some(0.995));
         let kinds = |name| {
             let schedule = scenario.schedule.iter();
             schedule
@@ -599,11 +600,11 @@ faults:
     fn answered_expectation_requires_published_port() {
         let wanted = |services| {
             parse(&format!(
-                "{{name: x, length: 5s, services: [{services}], expect: {{answered: 99%}}}}"
+                "{{name: x, length: 5s, services: [{services}], expect: {{success_rate: 99%}}}}"
             ))
         };
         let error = wanted("{name: a, image: probe}").expect_err("no port is published");
-        assert!(error.to_string().contains("expect: answered"), "{error}");
+        assert!(error.to_string().contains("expect: success_rate"), "{error}");
         wanted("{name: a, image: probe, publish: 80}").expect("the scenario is valid");
     }
 
@@ -617,7 +618,7 @@ faults:
                 "explode",
             ),
             (
-                "name: x\nlength: 5s\nexpect: {answered: 101%}\n",
+                "name: x\nlength: 5s\nexpect: {success_rate: 101%}\n",
                 "not a valid percentage",
             ),
             ("name: x\nname: y\nlength: 5s\n", "name"),

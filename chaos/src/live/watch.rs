@@ -39,8 +39,8 @@ pub(super) async fn manager(at: usize, mut managers: ManagerClients, record: Arc
         }
         if leader_term != previous_term {
             record.event(match leader_term {
-                Some(term) => EventKind::Leads { node: at, term },
-                None => EventKind::Follows { node: at },
+                Some(term) => EventKind::BecameLeader { node: at, term },
+                None => EventKind::LostLeadership { node: at },
             });
             let leader = &mut record.observations().leader;
             match leader_term {
@@ -71,7 +71,7 @@ fn record_status(status: &ClusterStatus, at: usize, record: &Record) -> Option<u
         return None;
     }
     let root = HEXLOWER.encode(&status.issuer[..status.issuer.len().min(6)]);
-    let what = EventKind::Issuer { root };
+    let what = EventKind::IssuerChanged { root };
     // Record each root only once: a manager that was offline may briefly report the previous root.
     if !status.issuer.is_empty() && observed.events.iter().all(|event| event.what != what) {
         observed.events.push(Event { at_us, what });
@@ -103,7 +103,7 @@ pub(super) async fn tasks(mut managers: ManagerClients, services: Vec<String>, r
             for (node, before) in counts.iter_mut().enumerate() {
                 let count = tasks.iter().filter(|task| node_of(task) == Some(node)).count();
                 if std::mem::replace(before, count) != count {
-                    record.event(EventKind::Tasks { node, count });
+                    record.event(EventKind::TaskCountChanged { node, count });
                 }
             }
         }

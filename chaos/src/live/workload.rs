@@ -109,7 +109,7 @@ fn spec(service: &Service, image_name: String, first_worker: Option<NodeId>) -> 
         ..PublishedPort::default()
     });
     // Allow all ports of each upstream.
-    let calls = service.calls.iter().map(|upstream| Upstream {
+    let upstreams = service.upstreams.iter().map(|upstream| Upstream {
         service: upstream.clone(),
         ..Upstream::default()
     });
@@ -122,7 +122,7 @@ fn spec(service: &Service, image_name: String, first_worker: Option<NodeId>) -> 
         secrets: secret.into_iter().collect(),
         constraints: constraint.into_iter().collect(),
         ports: port.into_iter().collect(),
-        upstreams: calls.collect(),
+        upstreams: upstreams.collect(),
         allow_from: service.allow_from.clone(),
         limit: Some(Resources {
             memory_bytes: 64 << 20,

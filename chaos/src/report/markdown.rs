@@ -11,12 +11,12 @@ pub(super) fn page(document: &Document) -> Vec<String> {
     let head = &document.head;
     let seeds = &document.seeds;
     let counts = &document.counts;
-    let shown = &document.shown;
-    let faults = shown.faults.iter().map(|span| {
+    let details = &document.run_details;
+    let faults = details.faults.iter().map(|span| {
         let member = span.member.map_or("-".to_owned(), |member| format!("m{member}"));
         let from = millis(span.start_us);
         let to = millis(span.end_us);
-        let end = span.undone_by;
+        let end = span.reverted_by;
         format!(
             "{} | {:?} | {member} | {from} | {to} | {end}",
             span.number, span.fault
@@ -30,32 +30,32 @@ pub(super) fn page(document: &Document) -> Vec<String> {
             (seeds.from + seeds.count).saturating_sub(1),
             seeds.failed.len(),
             seeds.simulated_s,
-            seeds.took_s,
-            seeds.simulated_s / seeds.took_s.max(0.001)
+            seeds.wall_clock_s,
+            seeds.simulated_s / seeds.wall_clock_s.max(0.001)
         ),
-        head.program.description(),
+        head.build.description(),
         rules(&document.rules),
         format!(
             "Operations: {} writes acknowledged, {} rejected, {} of unknown outcome; {} successful \
              conditional writes; {} reads.",
-            counts[Counter::Accepted],
-            counts[Counter::Refused],
-            counts[Counter::Unknown],
-            counts[Counter::Swaps],
+            counts[Counter::AcknowledgedWrites],
+            counts[Counter::RejectedWrites],
+            counts[Counter::IndeterminateWrites],
+            counts[Counter::ConditionalWrites],
             counts[Counter::Reads]
         ),
     ];
     page.extend((!document.coverage.is_empty()).then(|| covered(&document.coverage)));
     page.extend([
-        format!("## Seed {}", shown.plan.seed),
-        format!("Trace digest {}. To reproduce:", shown.digest),
-        quoted([&shown.replay]),
+        format!("## Seed {}", details.plan.seed),
+        format!("Trace digest {}. To reproduce:", details.digest),
+        quoted([&details.replay]),
         "![a lane for each member, with its faults](timeline.svg)".to_owned(),
         table("# | fault | member | from | to | ended by", faults),
     ]);
-    if !shown.violations.is_empty() {
-        page.extend(["Violations:".to_owned(), quoted(&shown.violations)]);
-        page.extend(["The last lines:".to_owned(), quoted(&shown.last_lines)]);
+    if !details.violations.is_empty() {
+        page.extend(["Violations:".to_owned(), quoted(&details.violations)]);
+        page.extend(["The last lines:".to_owned(), quoted(&details.last_lines)]);
     }
     page
 }
@@ -63,7 +63,7 @@ pub(super) fn page(document: &Document) -> Vec<String> {
 /// Formats the table of invariants.
 pub(crate) fn rules(rules: &[RuleResult]) -> String {
     let row = |rule: &RuleResult| {
-        let held = match rule.held {
+        let held = match rule.status {
             RuleStatus::Pass => "yes",
             RuleStatus::Fail => "**no**",
             RuleStatus::Unknown => "not exercised",
@@ -72,14 +72,14 @@ pub(crate) fn rules(rules: &[RuleResult]) -> String {
         if rule.evidence.len() > MAX_EVIDENCE_LINES {
             evidence += &format!("<br>and {} more", rule.evidence.len() - MAX_EVIDENCE_LINES);
         }
-        format!("{} | {held} | {}", rule.says, evidence.replace('|', "\\|"))
+        format!("{} | {held} | {}", rule.description, evidence.replace('|', "\\|"))
     };
     table("rule | held | evidence", rules.iter().map(row))
 }
 
 /// Formats the coverage table.
 pub(crate) fn covered(coverage: &[CoverageItem]) -> String {
-    let row = |item: &CoverageItem| format!("{} | {} | {}", item.what, item.count, item.least);
+    let row = |item: &CoverageItem| format!("{} | {} | {}", item.label, item.count, item.required);
     table("event | count | minimum", coverage.iter().map(row))
 }
 

@@ -18,14 +18,14 @@ pub(super) struct Span {
     /// The end time.
     pub(super) end_us: u64,
     /// A description of what ended the fault.
-    pub(super) undone_by: &'static str,
+    pub(super) reverted_by: &'static str,
 }
 
 /// Returns the span of each fault in a run that lasted `elapsed_us`.
 pub(super) fn spans(events: &[Event], elapsed_us: u64) -> Vec<Span> {
     let mut spans = Vec::new();
     for (at, event) in events.iter().enumerate() {
-        let EventKind::Strike {
+        let EventKind::FaultInjected {
             number,
             fault,
             member,
@@ -40,7 +40,7 @@ pub(super) fn spans(events: &[Event], elapsed_us: u64) -> Vec<Span> {
         let end = events[at + 1..]
             .iter()
             .find_map(|later| Some((later.at_us, ends(lasts, member, &later.what)?)));
-        let (end_us, undone_by) = match lasts {
+        let (end_us, reverted_by) = match lasts {
             FaultDuration::Instantaneous => (event.at_us, "itself"),
             _ => end.unwrap_or((elapsed_us, "the end of the run")),
         };
@@ -50,7 +50,7 @@ pub(super) fn spans(events: &[Event], elapsed_us: u64) -> Vec<Span> {
             member,
             start_us: event.at_us,
             end_us,
-            undone_by,
+            reverted_by,
         });
     }
     spans
@@ -60,17 +60,21 @@ pub(super) fn spans(events: &[Event], elapsed_us: u64) -> Vec<Span> {
 fn ends(lasts: FaultDuration, member: Option<u64>, event: &EventKind) -> Option<&'static str> {
     let ends_on_restart = lasts == FaultDuration::UntilRestart;
     match event {
-        EventKind::Runs { member: again } if ends_on_restart && Some(*again) == member => Some("a restart"),
-        EventKind::AllIsWell if !ends_on_restart => Some("the final heal"),
-        EventKind::Strike {
+        EventKind::Started { member: again } if ends_on_restart && Some(*again) == member => {
+            Some("a restart")
+        }
+        EventKind::FaultsReverted if !ends_on_restart => Some("the final heal"),
+        EventKind::FaultInjected {
             fault: Fault::Heal, ..
         } if !ends_on_restart => Some("a heal"),
-        EventKind::Strike { fault: next, .. }
+        EventKind::FaultInjected { fault: next, .. }
             if lasts == FaultDuration::UntilNextPartition && next.kind().duration == lasts =>
         {
             Some("the next partition")
         }
-        EventKind::Ends { member: ended } if lasts == FaultDuration::UntilExit && Some(*ended) == member => {
+        EventKind::Exited { member: ended }
+            if lasts == FaultDuration::UntilExit && Some(*ended) == member =>
+        {
             Some("its end")
         }
         _ => None,
@@ -85,7 +89,7 @@ mod tests {
     fn each_kind_of_fault_ends_at_the_right_event() {
         let strike = |at_us, number, fault, member| Event {
             at_us,
-            what: EventKind::Strike {
+            what: EventKind::FaultInjected {
                 number,
                 fault,
                 member,
@@ -94,23 +98,23 @@ mod tests {
         let events = [
             strike(1, 1, Fault::Split, None),
             strike(2, 2, Fault::Kill, Some(3)),
-            strike(3, 3, Fault::Storm, None),
+            strike(3, 3, Fault::DegradeNetwork, None),
             strike(4, 4, Fault::OneWay, Some(1)),
             Event {
                 at_us: 5,
-                what: EventKind::Runs { member: 2 },
+                what: EventKind::Started { member: 2 },
             },
             strike(6, 5, Fault::Heal, None),
             Event {
                 at_us: 7,
-                what: EventKind::Runs { member: 3 },
+                what: EventKind::Started { member: 3 },
             },
             strike(8, 6, Fault::KillLeader, Some(1)),
-            strike(9, 7, Fault::HandOver, Some(2)),
+            strike(9, 7, Fault::TransferLeadership, Some(2)),
         ];
         let found: Vec<_> = spans(&events, 10)
             .into_iter()
-            .map(|span| (span.number, span.start_us, span.end_us, span.undone_by))
+            .map(|span| (span.number, span.start_us, span.end_us, span.reverted_by))
             .collect();
         assert_eq!(
             found,

@@ -205,10 +205,10 @@ pub(super) fn of_simulation(run: &RunDetails) -> Timeline {
         let mut lane = Lane::named(format!("m{member}"));
         for event in &run.events {
             match event.what {
-                EventKind::Runs { member: id } if id == member => lane.begin(event.at_us, RUNS),
-                EventKind::Follows { member: id } if id == member => lane.recolor(event.at_us, RUNS),
-                EventKind::Leads { member: id, .. } if id == member => lane.begin(event.at_us, LEADS),
-                EventKind::Ends { member: id } if id == member => lane.end(event.at_us),
+                EventKind::Started { member: id } if id == member => lane.begin(event.at_us, RUNS),
+                EventKind::LostLeadership { member: id } if id == member => lane.recolor(event.at_us, RUNS),
+                EventKind::BecameLeader { member: id, .. } if id == member => lane.begin(event.at_us, LEADS),
+                EventKind::Exited { member: id } if id == member => lane.end(event.at_us),
                 _ => {}
             }
         }
@@ -225,7 +225,7 @@ pub(super) fn of_simulation(run: &RunDetails) -> Timeline {
     let healed = run
         .events
         .iter()
-        .filter(|event| event.what == EventKind::AllIsWell);
+        .filter(|event| event.what == EventKind::FaultsReverted);
     let healed = healed.map(|event| (event.at_us, HEALED));
     let broken = run.violations.iter().map(|violation| (violation.at_us, BROKEN));
     Timeline {

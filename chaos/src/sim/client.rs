@@ -126,7 +126,7 @@ impl Client {
         // Simulate a lost response by retrying the request, which must not be applied twice.
         if self.rng.percent(5) && matches!(result, Ok(_) | Err(ProposeError::Unknown)) {
             sleep(self.rng.micros(1_000, 50_000)).await;
-            record.count(Counter::Repeats);
+            record.count(Counter::RetriedWrites);
             // Keep the first result if the retry fails.
             result = propose(at, bytes).await.or(result);
         }
@@ -140,10 +140,11 @@ impl Client {
                 return true;
             }
             // No other client creates this object, so a rejection is a violation.
-            Ok(outcome) => {
-                record.violation(Rule::OneSuccessor, format!("write {write_id:?} got {outcome:?}"))
-            }
-            Err(ProposeError::Unknown | ProposeError::Stopped) => record.count(Counter::Unknown),
+            Ok(outcome) => record.violation(
+                Rule::OneSuccessorPerVersion,
+                format!("write {write_id:?} got {outcome:?}"),
+            ),
+            Err(ProposeError::Unknown | ProposeError::Stopped) => record.count(Counter::IndeterminateWrites),
             Err(_) => record.history.record_rejection(&name),
         }
         false
@@ -214,7 +215,7 @@ impl Client {
             let member = at.incarnation.member;
             let why =
                 format!("a read at m{member} with index {index} missed the write acknowledged at {newest}");
-            record.violation(Rule::FreshReads, why);
+            record.violation(Rule::NoStaleReads, why);
         }
         let times = (called, history.now_us());
         let mut data = history.lock();

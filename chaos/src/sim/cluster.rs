@@ -110,7 +110,7 @@ impl Cluster {
         if let Some(first) = cluster.process(1)
             && let Err(why) = cluster.make_voters(&first.replica).await
         {
-            cluster.record.violation(Rule::ServesAgain, why);
+            cluster.record.violation(Rule::WritesResume, why);
         }
         cluster
     }
@@ -236,7 +236,7 @@ impl Cluster {
             Ok(replica) => replica,
             Err(error) => {
                 let why = format!("m{id} failed to start: {}", error_chain(&error));
-                return self.record.violation(Rule::StartsAgain, why);
+                return self.record.violation(Rule::CrashRecovery, why);
             }
         };
         let process = Arc::new(SimProcess {
@@ -252,7 +252,7 @@ impl Cluster {
         });
         self.machines().entry(id).or_default().process = Some(process.clone());
         self.record.note(format_args!("m{id} started"));
-        self.record.event(EventKind::Runs { member: id });
+        self.record.event(EventKind::Started { member: id });
         tokio::spawn(self.clone().observe(process));
     }
 
@@ -304,7 +304,7 @@ impl Cluster {
         }
         machine.stall.open();
         if let Some(process) = machine.process {
-            self.record.event(EventKind::Ends { member: id });
+            self.record.event(EventKind::Exited { member: id });
             // Unpause the process so that its remaining tasks fail on their dead files and network.
             process.gate.open();
             process.replica.shutdown().await;
@@ -364,7 +364,7 @@ impl Cluster {
             let wanted = BTreeSet::from_iter(self.ids());
             if known.voters.len() < wanted.len() {
                 let why = format!("the voters are only {:?}, expected {wanted:?}", known.voters);
-                self.record.violation(Rule::VotersStay, why);
+                self.record.violation(Rule::EnoughVoters, why);
             }
             // A failure is retried in the next iteration, under whichever leader there is.
             let _retried = match wanted.iter().find(|id| !known.nodes.contains_key(*id)) {
@@ -384,7 +384,7 @@ impl Cluster {
         let deadline = Instant::now() + super::REPLICA_CONVERGENCE_TIMEOUT;
         while let Err(why) = self.record.check_converged(&replicas, replicas.len()) {
             if Instant::now() > deadline {
-                return self.record.violation(Rule::Converges, why);
+                return self.record.violation(Rule::ReplicasConverge, why);
             }
             sleep(Duration::from_millis(20)).await;
         }

@@ -26,13 +26,13 @@ pub(crate) enum Fault {
     /// A ring with one link removed.
     Chain,
     /// The leader can send but not receive.
-    LeaderDeaf,
+    DropLeaderInbound,
     /// The leader can receive but not send.
-    LeaderMute,
+    DropLeaderOutbound,
     /// Blocks links one by one, and then unblocks them in another order.
     Swizzle,
     /// Holds back the messages between two sides and delivers them later.
-    Hold,
+    DelayMessages,
     /// Repairs the network and disks, and resumes paused processes.
     Heal,
     /// Kills a process.
@@ -42,11 +42,11 @@ pub(crate) enum Fault {
     /// A machine loses power, and with it any part of its unflushed data.
     PowerLoss,
     /// All machines lose power simultaneously.
-    PowerLossOfAll,
+    ClusterPowerLoss,
     /// Kills a worker's process.
     KillWorker,
     /// A worker's machine loses power.
-    PowerLossOfWorker,
+    WorkerPowerLoss,
     /// Restarts all stopped processes.
     Restart,
     /// Pauses a process for a while, like SIGSTOP.
@@ -54,7 +54,7 @@ pub(crate) enum Fault {
     /// Pauses the leader's process.
     PauseLeader,
     /// The network is slow and lossy.
-    Storm,
+    DegradeNetwork,
     /// A disk fails each write.
     DiskError,
     /// A disk is full.
@@ -64,9 +64,9 @@ pub(crate) enum Fault {
     /// A machine is lost with its disk; another one joins in its place.
     DiskLost,
     /// Requests a leadership transfer.
-    HandOver,
+    TransferLeadership,
     /// A task exits on its own.
-    TaskEnds,
+    TaskExit,
     /// A member sends arbitrary Raft messages.
     Hostile,
 }
@@ -161,13 +161,13 @@ const KINDS: &[FaultKind] = &[
         FaultDuration::UntilNextPartition,
     ),
     kind(
-        Fault::LeaderDeaf,
+        Fault::DropLeaderInbound,
         (1, 1),
         FaultScope::Leader,
         FaultDuration::UntilNextPartition,
     ),
     kind(
-        Fault::LeaderMute,
+        Fault::DropLeaderOutbound,
         (1, 1),
         FaultScope::Leader,
         FaultDuration::UntilNextPartition,
@@ -179,7 +179,7 @@ const KINDS: &[FaultKind] = &[
         FaultDuration::UntilHealed,
     ),
     kind(
-        Fault::Hold,
+        Fault::DelayMessages,
         (0, 1),
         FaultScope::All,
         FaultDuration::UntilNextPartition,
@@ -204,7 +204,7 @@ const KINDS: &[FaultKind] = &[
         FaultDuration::UntilRestart,
     ),
     kind(
-        Fault::PowerLossOfAll,
+        Fault::ClusterPowerLoss,
         (3, 1),
         FaultScope::All,
         FaultDuration::Instantaneous,
@@ -216,7 +216,7 @@ const KINDS: &[FaultKind] = &[
         FaultDuration::UntilRestart,
     ),
     kind(
-        Fault::PowerLossOfWorker,
+        Fault::WorkerPowerLoss,
         (0, 1),
         FaultScope::Worker,
         FaultDuration::UntilRestart,
@@ -234,7 +234,12 @@ const KINDS: &[FaultKind] = &[
         FaultScope::Leader,
         FaultDuration::UntilExit,
     ),
-    kind(Fault::Storm, (1, 1), FaultScope::All, FaultDuration::UntilHealed),
+    kind(
+        Fault::DegradeNetwork,
+        (1, 1),
+        FaultScope::All,
+        FaultDuration::UntilHealed,
+    ),
     kind(
         Fault::DiskError,
         (1, 1),
@@ -260,13 +265,13 @@ const KINDS: &[FaultKind] = &[
         FaultDuration::Instantaneous,
     ),
     kind(
-        Fault::HandOver,
+        Fault::TransferLeadership,
         (2, 0),
         FaultScope::Leader,
         FaultDuration::Instantaneous,
     ),
     kind(
-        Fault::TaskEnds,
+        Fault::TaskExit,
         (0, 1),
         FaultScope::Worker,
         FaultDuration::Instantaneous,
@@ -296,8 +301,8 @@ impl Fault {
             Fault::Ring => Some(Shape::Ring),
             Fault::Chain => Some(Shape::Chain),
             Fault::IsolateLeader => Some(Shape::FirstAlone),
-            Fault::OneWay | Fault::LeaderDeaf => Some(Shape::FirstDeaf),
-            Fault::LeaderMute => Some(Shape::FirstMute),
+            Fault::OneWay | Fault::DropLeaderInbound => Some(Shape::FirstDeaf),
+            Fault::DropLeaderOutbound => Some(Shape::FirstMute),
             _ => None,
         }
     }
@@ -359,7 +364,7 @@ impl InjectedFault {
         record.note(format_args!("fault {number}: {fault:?} {target:?}"));
         // The timeline has lanes only for managers.
         if fault.kind().scope != FaultScope::Worker {
-            record.event(EventKind::Strike {
+            record.event(EventKind::FaultInjected {
                 number,
                 fault,
                 member: target,

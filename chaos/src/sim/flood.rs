@@ -93,7 +93,7 @@ async fn flood(cluster: Arc<Cluster>, enough: impl Fn(Duration, usize) -> bool) 
         }
     }
     if cluster.processes().len() < cluster.ids().len() {
-        record.violation(Rule::StartsAgain, "a replica stopped unexpectedly");
+        record.violation(Rule::CrashRecovery, "a replica stopped unexpectedly");
     }
     cluster.wait_for_convergence().await;
     for process in cluster.processes() {
@@ -106,7 +106,7 @@ async fn flood(cluster: Arc<Cluster>, enough: impl Fn(Duration, usize) -> bool) 
             let stored = value_of(&state, id(number, 0)).unwrap_or(0);
             if !(u64::from(acknowledged)..=u64::from(writer.sent)).contains(&stored) {
                 let why = format!("m{member} has value {stored} of client {number}, not {acknowledged}");
-                record.violation(Rule::AcknowledgedIsKept, why);
+                record.violation(Rule::NoLostWrites, why);
             }
         }
     }

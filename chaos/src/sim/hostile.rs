@@ -155,7 +155,7 @@ impl HostileMember {
                 .cluster
                 .record
                 .trace(|| format!("m{from} sends a forged message to m{to}: {result:?}"));
-            transport.cluster.record.count(Counter::Lies);
+            transport.cluster.record.count(Counter::HostileMessages);
         }
     }
 

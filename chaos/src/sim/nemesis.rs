@@ -55,12 +55,12 @@ impl Nemesis {
                 cluster.links().cut = split(&cluster.ids(), &rng);
             }
             (Fault::Swizzle, _) => drop(self.ongoing.spawn(swizzle(cluster.clone(), rng))),
-            (Fault::Storm, _) => cluster.links().storm = true,
+            (Fault::DegradeNetwork, _) => cluster.links().storm = true,
             (Fault::Heal, _) => self.heal(),
             (Fault::Kill | Fault::KillLeader, Some(id)) => self.stop_process(id, StopMode::Killed).await,
             (Fault::PowerLoss, Some(id)) => self.stop_process(id, StopMode::PowerLost).await,
-            (Fault::PowerLossOfAll, _) => {
-                record.count(Counter::PowerLossesOfAll);
+            (Fault::ClusterPowerLoss, _) => {
+                record.count(Counter::ClusterPowerLosses);
                 // Include machines whose process is down, because their unsynced data is lost too.
                 for id in cluster.ids() {
                     self.stop_process(id, StopMode::PowerLost).await;
@@ -78,7 +78,7 @@ impl Nemesis {
             (Fault::DiskStall, Some(id)) => {
                 let length = rng.micros(1_000_000, 10_000_000);
                 record.note(format_args!("m{id}: no flush for {} ms", length.as_millis()));
-                record.count(Counter::Stalls);
+                record.count(Counter::DiskStalls);
                 self.close_gate_for(cluster.machines()[&id].stall.clone(), length);
             }
             (Fault::DiskError, Some(id)) => self.break_disk(id, DiskFault::WriteError, &rng),
@@ -99,9 +99,9 @@ impl Nemesis {
                     .clone();
                 self.ongoing.spawn(hostile.run(cluster.clone()));
             }
-            (Fault::HandOver, _) => {
+            (Fault::TransferLeadership, _) => {
                 if let Some(leader) = leader {
-                    record.count(Counter::HandOvers);
+                    record.count(Counter::LeadershipTransfers);
                     leader.replica.transfer_leadership(None).await;
                 }
             }

@@ -126,7 +126,7 @@ impl SimTransport {
                     .process(to.member)
                     .filter(|process| process.incarnation == to)
                 {
-                    self.cluster.record.count(Counter::Late);
+                    self.cluster.record.count(Counter::DelayedMessages);
                     process.gate.clone().wait_until_open().await;
                     let _ignored = process.deliver(Method::RaftAppend, append).await; // the caller has given up
                 }
@@ -146,7 +146,7 @@ impl SimTransport {
             // A hostile member's replica is itself honest, so its messages must be accepted too.
             self.cluster
                 .record
-                .violation(Rule::HonestAreHeard, status.message());
+                .violation(Rule::HonestMessagesAccepted, status.message());
         }
         self.wait_until_resumed(from.member).await;
         if !self.transmit(from, self.me.member).await {
@@ -197,7 +197,7 @@ impl RaftTransport for SimTransport {
         let me = self.me.member;
         record.note(format_args!("between m{me} and m{from}: {error}"));
         if error.is_misbehavior() && self.hostile_member(from).is_none() {
-            record.violation(Rule::HonestAreHeard, error);
+            record.violation(Rule::HonestMessagesAccepted, error);
         }
     }
 }

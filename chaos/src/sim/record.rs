@@ -53,15 +53,15 @@ pub(crate) struct Event {
 #[serde(tag = "kind", rename_all = "kebab-case")]
 pub(crate) enum EventKind {
     /// A member's process started.
-    Runs { member: u64 },
+    Started { member: u64 },
     /// A member's process stopped.
-    Ends { member: u64 },
+    Exited { member: u64 },
     /// A member became the leader.
-    Leads { member: u64, term: u64 },
+    BecameLeader { member: u64, term: u64 },
     /// A member is no longer the leader.
-    Follows { member: u64 },
+    LostLeadership { member: u64 },
     /// A fault was injected.
-    Strike {
+    FaultInjected {
         /// The fault's sequence number, starting at 1.
         number: u32,
         fault: Fault,
@@ -69,7 +69,7 @@ pub(crate) enum EventKind {
         member: Option<u64>,
     },
     /// All faults were reverted.
-    AllIsWell,
+    FaultsReverted,
 }
 
 impl Report {
@@ -77,7 +77,7 @@ impl Report {
     pub(super) fn leaders_after(&self, time_us: u64) -> usize {
         let later = self.events.iter().filter(|event| event.at_us > time_us);
         later
-            .filter(|event| matches!(event.what, EventKind::Leads { .. }))
+            .filter(|event| matches!(event.what, EventKind::BecameLeader { .. }))
             .count()
     }
 
@@ -195,7 +195,7 @@ impl Record {
     /// Records that all faults were reverted.
     pub(crate) fn record_healed(&self) {
         self.note("all faults are reverted");
-        self.event(EventKind::AllIsWell);
+        self.event(EventKind::FaultsReverted);
     }
 
     /// Checks whatever has changed in a replica since the last call. Returns the term if the replica has just
@@ -211,7 +211,7 @@ impl Record {
         }
         match leading {
             Some(term) => self.record_leader(member, term),
-            None => self.event(EventKind::Follows { member }),
+            None => self.event(EventKind::LostLeadership { member }),
         }
         leading
     }
@@ -273,7 +273,7 @@ impl Record {
     /// Records that a member leads a term, and checks that no other member does.
     fn record_leader(&self, member: u64, term: u64) {
         self.note(format_args!("m{member} leads term {term}"));
-        self.event(EventKind::Leads { member, term });
+        self.event(EventKind::BecameLeader { member, term });
         let first = self.inner().leaders.insert(term, member);
         match first {
             None => self.count(Counter::Terms),
@@ -291,7 +291,7 @@ impl Record {
         if index < newest {
             let why =
                 format!("m{member} leads term {term} at index {index}, but index {newest} was acknowledged");
-            self.violation(Rule::LeadersAreComplete, why);
+            self.violation(Rule::LeaderCompleteness, why);
         }
     }
 
@@ -301,7 +301,7 @@ impl Record {
         self.history
             .lock()
             .counts
-            .count(Counter::Told, changes.len() as u64);
+            .count(Counter::WatchEvents, changes.len() as u64);
         let mut by_index: BTreeMap<u64, Vec<(Id, u64)>> = BTreeMap::new();
         for (index, id, version) in changes {
             by_index.entry(*index).or_default().push((*id, *version));
@@ -314,17 +314,17 @@ impl Record {
         drop(inner);
         if let Some(index) = missed {
             let why = format!("two watches received different events for index {index}");
-            self.violation(Rule::WatchesTellAll, why);
+            self.violation(Rule::NoMissedWatchEvents, why);
         }
     }
 
     /// Records a successful conditional write on this object version, and checks that it is the only one.
     pub(super) fn record_swap(&self, object: usize, version: u64) {
-        self.count(Counter::Swaps);
+        self.count(Counter::ConditionalWrites);
         let first = self.inner().swaps.insert((object, version));
         if !first {
             let why = format!("two conditional writes on version {version} succeeded");
-            self.violation(Rule::OneSuccessor, why);
+            self.violation(Rule::OneSuccessorPerVersion, why);
         }
     }
 
@@ -332,8 +332,9 @@ impl Record {
     pub(crate) fn check_contended(&self) {
         let mut data = self.history.lock();
         let summary = data.contended.check();
-        data.counts.count(Counter::Checked, summary.checked);
-        data.counts.count(Counter::Unclear, summary.inconclusive);
+        data.counts.count(Counter::LinearizedOperations, summary.checked);
+        data.counts
+            .count(Counter::InconclusiveChecks, summary.inconclusive);
         drop(data);
         for violation in summary.violations {
             self.violation(violation.rule, violation.evidence);

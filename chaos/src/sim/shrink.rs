@@ -40,8 +40,8 @@ pub(crate) fn shrink(
             break;
         }
     }
-    let shorter = |plan: &mut Plan| plan.trouble = plan.trouble * 2 / 3;
-    while best.trouble > Duration::from_millis(500) && accepts(&mut best, &shorter) {}
+    let shorter = |plan: &mut Plan| plan.fault_phase = plan.fault_phase * 2 / 3;
+    while best.fault_phase > Duration::from_millis(500) && accepts(&mut best, &shorter) {}
     (best, runs)
 }
 

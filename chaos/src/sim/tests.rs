@@ -35,8 +35,16 @@ pub(crate) fn assert_seeds_pass(level: Level, seeds: u64, variable: &str, plan: 
     );
     assert!(failures.is_empty(), "seeds failed: {failures:?}");
     println!("{total:?}");
-    for CoverageItem { what, count, least } in total.coverage(level, runs) {
-        assert!(count >= least, "{what}: {count}, expected at least {least}");
+    for CoverageItem {
+        label,
+        count,
+        required,
+    } in total.coverage(level, runs)
+    {
+        assert!(
+            count >= required,
+            "{label}: {count}, expected at least {required}"
+        );
     }
 }
 
@@ -94,7 +102,11 @@ fn purging_under_load_never_overtakes_applying() {
         let report = plan.run();
         assert!(report.violations.is_empty(), "{}", report.explain());
         // Several snapshots, each with a purge.
-        assert!(report.counts[Counter::Accepted] > 300, "{:?}", report.counts);
+        assert!(
+            report.counts[Counter::AcknowledgedWrites] > 300,
+            "{:?}",
+            report.counts
+        );
     }
 }
 

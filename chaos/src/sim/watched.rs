@@ -42,7 +42,7 @@ pub(super) async fn watch(cluster: Arc<Cluster>, rng: SimRng) {
             && let Err(why) = check_events(&process.replica, &before, &state, &cluster.record)
         {
             let why = format!("m{}: {why}", process.incarnation.member);
-            cluster.record.violation(Rule::WatchesTellAll, why);
+            cluster.record.violation(Rule::NoMissedWatchEvents, why);
         }
     }
 }
@@ -52,7 +52,7 @@ fn check_events(replica: &Replica, before: &State, state: &State, record: &Recor
     let from = before.index();
     let to = state.index();
     let Ok(events) = replica.events_since(from) else {
-        record.count(Counter::Compacted);
+        record.count(Counter::WatchRelists);
         return Ok(());
     };
     let mut last = from + 1;

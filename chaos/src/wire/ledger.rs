@@ -17,13 +17,13 @@ pub(super) fn check(older: &State, state: &State, record: &Record) {
             && old.is_none_or(|old| old.node_id.is_empty())
             && let Some(node) = Key::parse(Kind::Node, &task.node_id).and_then(|key| state.one::<Node>(key))
         {
-            record.count(Counter::Placed);
+            record.count(Counter::AssignedTasks);
             // If the node has changed since, its state at assignment time is unknown.
             if node.version() <= older.index()
                 && let Some(why) = ineligibility_reason(state, task, node)
             {
                 let why = format!("slot {} was assigned to {}, which {why}", task.slot, node.name);
-                record.violation(Rule::PlacedWhereItMay, why);
+                record.violation(Rule::ValidPlacement, why);
             }
         }
         if let Some((old, Some(node))) = change.of::<Node>()
@@ -33,7 +33,7 @@ pub(super) fn check(older: &State, state: &State, record: &Record) {
                 "a certificate from a retired root was committed for {}",
                 node.name
             );
-            record.violation(Rule::NothingOfADroppedRoot, why);
+            record.violation(Rule::NoRetiredRootCertificates, why);
         }
     }
 }

@@ -101,7 +101,7 @@ impl Machine {
         record.note(format_args!("{} started", self.name));
         let ended = match self.role {
             Role::Manager => {
-                record.event(EventKind::Runs { member: self.id });
+                record.event(EventKind::Started { member: self.id });
                 Box::pin(self.run_manager(&record.plan, seed, &managers)).await
             }
             _ => Box::pin(self.run_worker(seed, &managers)).await,

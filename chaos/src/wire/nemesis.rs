@@ -40,25 +40,25 @@ impl Run<'_> {
             return self.cut(fault, shape.cuts(&all));
         }
         match (fault, victim) {
-            (Fault::Split | Fault::Hold, _) => self.cut(fault, split(&all, &rng)),
+            (Fault::Split | Fault::DelayMessages, _) => self.cut(fault, split(&all, &rng)),
             (Fault::Heal, _) => self.heal(),
             (Fault::Kill | Fault::KillLeader | Fault::KillWorker, Some(victim)) => {
                 self.stop(victim, StopMode::Killed)
             }
-            (Fault::PowerLoss | Fault::PowerLossOfWorker, Some(victim)) => {
+            (Fault::PowerLoss | Fault::WorkerPowerLoss, Some(victim)) => {
                 self.stop(victim, StopMode::PowerLost)
             }
-            (Fault::PowerLossOfAll, _) => {
+            (Fault::ClusterPowerLoss, _) => {
                 for manager in machines.iter().filter(|machine| machine.is_manager()) {
                     self.stop(manager, StopMode::PowerLost);
                 }
                 self.restart(|_| true); // all together, as after a site-wide outage
             }
             (Fault::Restart, _) => self.restart(|_| true),
-            (Fault::Storm, _) => self.sim.set_max_message_latency(STORM_LATENCY),
+            (Fault::DegradeNetwork, _) => self.sim.set_max_message_latency(STORM_LATENCY),
             (Fault::DiskError, Some(victim)) => break_disk(victim, DiskFault::WriteError),
             (Fault::DiskFull, Some(victim)) => break_disk(victim, DiskFault::Full),
-            (Fault::TaskEnds, Some(victim)) => {
+            (Fault::TaskExit, Some(victim)) => {
                 if let Some(task) = rng.pick(&victim.sandbox.running()) {
                     record.count(Counter::WorkerFaults);
                     victim.sandbox.end(&task, ExitCause::Code(1));
@@ -74,7 +74,7 @@ impl Run<'_> {
         self.context.record.count(Counter::Partitions);
         for (from, to) in links {
             match fault {
-                Fault::Hold => self.sim.hold(from, to),
+                Fault::DelayMessages => self.sim.hold(from, to),
                 _ => self.sim.partition_oneway(from, to),
             }
         }

@@ -85,8 +85,8 @@ impl RunContext {
 
     /// Sleeps for a random time of up to half the fault phase.
     async fn random_delay(&self, client: &Client) {
-        let trouble = u64::try_from(self.record.plan.trouble.as_micros()).unwrap_or(u64::MAX);
-        sleep(client.rng.micros(0, trouble / 2)).await;
+        let fault_phase = u64::try_from(self.record.plan.fault_phase.as_micros()).unwrap_or(u64::MAX);
+        sleep(client.rng.micros(0, fault_phase / 2)).await;
     }
 
     fn workers(&self) -> impl Iterator<Item = &Rc<Machine>> + Clone {
@@ -104,7 +104,7 @@ pub(super) async fn run(context: Rc<RunContext>) -> turmoil::Result {
         Ok((operator, guest)) => operate(&context, &operator, &guest).await,
         Err(why) => {
             let why = format!("the cluster did not start: {why:#}");
-            context.record.violation(Rule::ServesAgain, why);
+            context.record.violation(Rule::WritesResume, why);
         }
     }
     context.phase.set(Phase::Finished);
@@ -423,7 +423,7 @@ async fn probe_as_guest(context: Rc<RunContext>, mut client: Client) {
         let served = timeout(RPC_TIMEOUT, control.list_objects(ListRequest::of(Kind::Secret))).await;
         match (is_revoked, served) {
             (true, Ok(Ok(_))) => context.record.violation(
-                Rule::NobodyRevokedIsServed,
+                Rule::RevokedClientsDenied,
                 format_args!("m{} served a revoked operator", at + 1),
             ),
             (true, Ok(Err(_))) if !denied => {
@@ -445,7 +445,7 @@ async fn check_write_recovery(context: &RunContext, client: &mut Client) {
     match served.await {
         Ok(()) => context.record.note("a write succeeded"),
         Err(_) => context.record.violation(
-            Rule::ServesAgain,
+            Rule::WritesResume,
             "no write succeeded after all faults were reverted",
         ),
     }
@@ -454,7 +454,7 @@ async fn check_write_recovery(context: &RunContext, client: &mut Client) {
 /// Checks that the running tasks reach the desired state, every task has its secret, all nodes have rejoined
 /// and one root is left.
 async fn check_convergence(context: &RunContext, client: &mut Client) {
-    let mut last = Err((Rule::ServesAgain, "no manager responds".to_owned()));
+    let mut last = Err((Rule::WritesResume, "no manager responds".to_owned()));
     let settled = timeout(CONVERGENCE_TIMEOUT, async {
         sleep(Duration::from_secs(1)).await; // let in-flight requests finish first
         for worker in context.workers() {
@@ -470,7 +470,7 @@ async fn check_convergence(context: &RunContext, client: &mut Client) {
     match last {
         Ok(()) => {
             context.record.note("the desired tasks are running");
-            context.record.count(Counter::Settled);
+            context.record.count(Counter::ConvergenceChecks);
         }
         Err((rule, why)) => context
             .record
@@ -480,7 +480,7 @@ async fn check_convergence(context: &RunContext, client: &mut Client) {
 
 /// Returns the first difference between the actual and the desired state as an error.
 async fn check_desired_state(context: &RunContext, client: &mut Client) -> Result<(), (Rule, String)> {
-    let differs = |why: String| Err((Rule::WhatIsAskedForRuns, why));
+    let differs = |why: String| Err((Rule::DesiredTasksRunning, why));
     let Some((spec, ..)) = client.read_service(SERVICE).await else {
         return differs("could not read the service".into());
     };
@@ -493,7 +493,10 @@ async fn check_desired_state(context: &RunContext, client: &mut Client) -> Resul
         && rotated
         && *context.first_root.borrow() == status.issuer
     {
-        return Err((Rule::RotationEnds, "the previous root is still the issuer".into()));
+        return Err((
+            Rule::RotationCompletes,
+            "the previous root is still the issuer".into(),
+        ));
     }
     let tasks = tasks.iter().filter_map(ListItem::of::<Task>);
     let ids = tasks.filter_map(|task| Some(TaskId::try_from(task.id.as_slice()).ok()?.to_string()));
@@ -515,7 +518,7 @@ async fn check_desired_state(context: &RunContext, client: &mut Client) -> Resul
     for at in 0..client.managers.count() {
         check_can_sign(client, at).await.map_err(|error| {
             let why = format!("m{} cannot issue certificates: {error:#}", at + 1);
-            (Rule::RootKeyOpens, why)
+            (Rule::RootKeyDecryptable, why)
         })?;
     }
     Ok(())

@@ -154,8 +154,8 @@ pub(crate) fn scenario(bytes: &[u8]) {
 
 pub(crate) fn scenarios() -> Vec<Vec<u8>> {
     seeds(&[
-        include_str!("../../../chaos/scenarios/leader-dies.yml"),
-        include_str!("../../../chaos/scenarios/worker-cut-off.yml"),
+        include_str!("../../../chaos/scenarios/leader-crash.yml"),
+        include_str!("../../../chaos/scenarios/worker-disconnect.yml"),
         include_str!("../../../chaos/scenarios/rotation-under-partition.yml"),
     ])
 }

@@ -36,23 +36,23 @@ fn short_mixed_campaign_passes_and_leaks_nothing() {
     let report: serde_json::Value = serde_json::from_str(&text).expect("JSON");
     assert_eq!(
         (&report["schema"], &report["verdict"]),
-        (&1.into(), &"pass".into())
+        (&2.into(), &"pass".into())
     );
-    let held = |rule: &str| {
+    let status = |rule: &str| {
         let rules = report["rules"].as_array().expect("a list");
         rules
             .iter()
             .find(|entry| entry["rule"] == rule)
-            .map(|entry| entry["held"].clone())
+            .map(|entry| entry["status"].clone())
     };
     for rule in [
         "linearizable",
-        "acknowledged-is-kept",
-        "tasks-run-on",
-        "nothing-is-left",
-        "secrets-stay-secret",
+        "no-lost-writes",
+        "tasks-keep-running",
+        "no-resource-leaks",
+        "no-secret-leaks",
     ] {
-        assert_eq!(held(rule), Some("pass".into()), "{rule}: {text}");
+        assert_eq!(status(rule), Some("pass".into()), "{rule}: {text}");
     }
     let left: Vec<_> = std::fs::read_dir(directory.path())
         .expect("ours")
@@ -172,7 +172,7 @@ fn scenario_runs_against_existing_test_cluster() {
         &scenario,
         "name: own\nlength: 4s\nservices: [{name: web, image: probe, replicas: 2, publish: 8080}]\n\
          faults: [{at: 1s, fault: pause, target: worker, for: 1s}, {at: 2s, fault: rotate-root}]\n\
-         expect: {answered: 10%, restarts: 0}\n",
+         expect: {success_rate: 10%, restarts: 0}\n",
     )
     .expect("written");
     let context = cluster.ok("context ls -q");
@@ -303,7 +303,7 @@ fn invalid_scenario_reports_all_errors() {
             ],
         ),
         (
-            "services: [{name: a, image: {archive: none.tar}}, {name: b, image: {program: nothing}}]",
+            "services: [{name: a, image: {archive: none.tar}}, {name: b, image: {binary: nothing}}]",
             &[
                 "the image of a was not found",
                 "none.tar",

@@ -1,8 +1,8 @@
 # The leader is killed every ten seconds. Services must be unaffected, and a write must be acknowledged within two seconds.
 #
-#   sudo bulkhead-chaos run chaos/scenarios/leader-dies.yml
+#   sudo bulkhead-chaos run chaos/scenarios/leader-crash.yml
 
-name: the leader dies
+name: leader crash
 cluster: {managers: 3, workers: 2}
 length: 45s
 services:
@@ -13,6 +13,6 @@ services:
 faults:
   - {every: 10s, from: 5s, fault: kill, target: leader, for: 3s}
 expect:
-  answered: 99.9%         # of all requests to the service
+  success_rate: 99.9%     # of all requests to the service
   recovery: 2s            # maximum time for which a fault may block writes
   restarts: 0             # number of tasks that exited

@@ -1,9 +1,9 @@
 # One worker is disconnected for eight seconds, and later another worker node is killed. Their tasks are rescheduled on other
 # nodes; until then, requests to the affected worker fail.
 #
-#   sudo bulkhead-chaos run chaos/scenarios/worker-cut-off.yml
+#   sudo bulkhead-chaos run chaos/scenarios/worker-disconnect.yml
 
-name: a worker is cut off
+name: worker disconnect
 cluster: {managers: 3, workers: 3}
 length: 60s
 services:
@@ -13,5 +13,5 @@ faults:
   - {at: 30s, fault: kill, target: worker-2, for: 5s}
   - {every: 15s, from: 10s, probability: 0.5, fault: pause, target: follower, for: 2s}
 expect:
-  answered: 70%
+  success_rate: 70%
   restarts: 6             # the tasks of two of the three workers

@@ -1,8 +1,8 @@
 # A web service sends requests to another while workers are partitioned from each other and the managers, and their daemons crash.
 #
-#   sudo bulkhead-chaos run chaos/scenarios/services-call.yml
+#   sudo bulkhead-chaos run chaos/scenarios/service-to-service.yml
 
-name: services call each other
+name: service-to-service traffic
 cluster: {managers: 3, workers: 3}
 length: 60s
 services:
@@ -14,11 +14,11 @@ services:
     image: probe
     replicas: 3
     publish: 8080
-    calls: [back]
+    upstreams: [back]
     path: /relay/back:80/health   # succeeds only if `back` responded
 faults:
   - {every: 15s, from: 5s, fault: isolate, target: worker, for: 4s}
   - {every: 15s, from: 12s, fault: kill-agent, target: worker}
   - {at: 30s, fault: kill, target: leader, for: 3s}
 expect:
-  answered: 99.5%
+  success_rate: 99.5%

@@ -2,9 +2,9 @@
 # rotation must rejoin before it becomes leader, or immediately after. A majority that loses its leader must elect a new one.
 # At the end, every manager must have a certificate issued by the only remaining root.
 #
-#   sudo bulkhead-chaos run chaos/scenarios/rotations-while-managers-are-away.yml
+#   sudo bulkhead-chaos run chaos/scenarios/rotation-with-manager-faults.yml
 
-name: the root is rotated while managers are away
+name: root rotation with manager faults
 cluster: {managers: 3, workers: 1}
 length: 180s
 services:
@@ -16,5 +16,5 @@ faults:
   - {every: 18s, from: 11800ms, fault: pause, target: leader, for: 2750ms}
   - {every: 18s, from: 17s, fault: split, target: leader, for: 4s}
 expect:
-  answered: 99%
+  success_rate: 99%
   restarts: 0
