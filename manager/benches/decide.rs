@@ -38,7 +38,7 @@ const NOW_MS: i64 = 1_000_000;
 #[derive(Default)]
 struct Cluster {
     state: State,
-    agenda: WorkQueue,
+    queue: WorkQueue,
     services: u64,
     /// Time spent placing tasks.
     placing: Duration,
@@ -54,7 +54,7 @@ impl Cluster {
     fn settled(nodes: u32, tasks: u32) -> Self {
         let mut cluster = Self::new(nodes);
         for _ in 0..tasks.div_ceil(REPLICAS) {
-            cluster.service(REPLICAS.min(tasks), 64 << 20);
+            cluster.add_service(REPLICAS.min(tasks), 64 << 20);
         }
         (cluster.applying, cluster.deciding) = Default::default();
         cluster.settle();
@@ -91,7 +91,7 @@ impl Cluster {
         self.applying += start.elapsed();
     }
 
-    fn service(&mut self, replicas: u32, memory_bytes: u64) {
+    fn add_service(&mut self, replicas: u32, memory_bytes: u64) {
         self.services += 1;
         let constraint = |key: &str, equal, value: &str| wire::Constraint {
             key: key.into(),
@@ -123,36 +123,36 @@ impl Cluster {
 
     fn decide(&mut self, decide: impl FnOnce(&mut WorkQueue) -> Plan) -> Plan {
         let start = Instant::now();
-        self.agenda.follow(&self.state);
-        let plan = decide(&mut self.agenda);
+        self.queue.follow(&self.state);
+        let plan = decide(&mut self.queue);
         self.deciding += start.elapsed();
         plan
     }
 
     /// Runs one pass of the leader, and returns whether it changed anything.
     fn pass(&mut self) -> bool {
-        let plan = self.decide(|agenda| agenda.plan(NOW_MS));
+        let plan = self.decide(|queue| queue.plan(NOW_MS));
         let planned = plan.steps.len();
         self.commit(plan.steps);
         let mut placing = Duration::ZERO;
-        let plan = self.decide(|agenda| {
+        let plan = self.decide(|queue| {
             let start = Instant::now();
-            let plan = agenda.schedule(NOW_MS);
+            let plan = queue.schedule(NOW_MS);
             placing = start.elapsed();
             plan
         });
         self.placing += placing;
         self.placed += plan.steps.len();
-        let any = planned + plan.steps.len() > 0;
+        let has_changes = planned + plan.steps.len() > 0;
         self.commit(plan.steps);
-        any
+        has_changes
     }
 
     /// Runs passes until no work is left, and returns the leader's planning time.
     fn settle(&mut self) -> Duration {
         let before = self.deciding;
         // A pass covers only some services, so an empty pass does not mean that all work is done.
-        while self.pass() || !self.agenda.is_done() {}
+        while self.pass() || !self.queue.is_done() {}
         self.deciding - before
     }
 }
@@ -195,9 +195,9 @@ fn rates(sizes: &[u32]) -> Vec<f64> {
     };
     let rounds: Vec<Vec<Duration>> = (0..ROUNDS).map(round).collect();
     let median = |size: usize| {
-        let mut took: Vec<_> = rounds.iter().map(|round| round[size]).collect();
-        took.sort();
-        f64::from(RATE_TASKS) / took[took.len() / 2].as_secs_f64()
+        let mut times: Vec<_> = rounds.iter().map(|round| round[size]).collect();
+        times.sort();
+        f64::from(RATE_TASKS) / times[times.len() / 2].as_secs_f64()
     };
     (0..sizes.len()).map(median).collect()
 }
@@ -208,13 +208,13 @@ fn measure(nodes: u32, per_second: f64) -> Value {
     let (deciding, applying) = (cluster.deciding, cluster.applying);
 
     let idle = cluster.settle();
-    let mut more: Vec<Duration> = (0..200)
+    let mut one_more_times: Vec<Duration> = (0..200)
         .map(|_| {
-            cluster.service(1, 64 << 20);
+            cluster.add_service(1, 64 << 20);
             cluster.settle()
         })
         .collect();
-    more.sort();
+    one_more_times.sort();
 
     let mut lost = node(nodes / 2);
     lost.set_status(wire::NodeStatus::Down);
@@ -225,16 +225,16 @@ fn measure(nodes: u32, per_second: f64) -> Value {
     cluster.settle();
     let lost = start.elapsed();
 
-    cluster.agenda = WorkQueue::default();
+    cluster.queue = WorkQueue::default();
     let before = cluster.deciding;
     cluster.pass();
-    let begins = cluster.deciding - before;
+    let new_leader_time = cluster.deciding - before;
     cluster.settle();
 
-    cluster.service(10_000, 512 << 30);
+    cluster.add_service(10_000, 512 << 30);
     cluster.settle();
     let (placing, placed) = (cluster.placing, cluster.placed);
-    cluster.agenda.requeue();
+    cluster.queue.requeue();
     cluster.pass();
     assert_eq!(
         cluster.placed, placed,
@@ -247,10 +247,10 @@ fn measure(nodes: u32, per_second: f64) -> Value {
         "deciding_ms": millis(deciding),
         "applying_ms": millis(applying),
         "idle_pass_ms": millis(idle),
-        "one_more_p50_ms": millis(more[more.len() / 2]),
-        "one_more_p99_ms": millis(more[more.len() * 99 / 100]),
+        "one_more_p50_ms": millis(one_more_times[one_more_times.len() / 2]),
+        "one_more_p99_ms": millis(one_more_times[one_more_times.len() * 99 / 100]),
         "lost_node_ms": millis(lost),
-        "new_leader_ms": millis(begins),
+        "new_leader_ms": millis(new_leader_time),
         "fits_nowhere_ms": millis(cluster.placing - placing),
     })
 }

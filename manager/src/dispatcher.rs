@@ -58,7 +58,7 @@ const FIRST_MESSAGE_TIMEOUT: Duration = Duration::from_secs(5);
 /// intervals.
 const LIVENESS_REPORT_INTERVAL: Duration = Duration::from_millis(250);
 
-/// The gRPC service.
+/// The `Dispatcher` gRPC service, which workers and standbys call.
 #[derive(Debug, Clone)]
 pub(crate) struct DispatcherService {
     context: Arc<Context>,
@@ -230,17 +230,17 @@ impl Dispatcher for DispatcherService {
         let context = &self.context;
         let requested = context.sessions.requested_log(subject.node, stream);
         let (task, reader) = requested.ok_or_else(unrequested_stream)?;
-        let mut refused = None;
+        let mut violation = None;
         while let Some(part) = next.filter(|part| part.stream == stream) {
             let mut part =
-                ownership::validate_log(part, task, context.now_ms()).unwrap_or_else(|foreign| LogUp {
+                ownership::validate_log(part, task, context.now_ms()).unwrap_or_else(|not_owner| LogUp {
                     stream,
-                    error: refused.insert(foreign.to_string()).clone(),
+                    error: violation.insert(not_owner.to_string()).clone(),
                     ..Default::default()
                 });
             ownership::retain_own_traffic(&context.replica.state(), subject.node, &mut part.stats);
             // The reader may have disconnected.
-            if reader.send(part).await.is_err() || refused.is_some() {
+            if reader.send(part).await.is_err() || violation.is_some() {
                 break;
             }
             next = tokio::select! {
@@ -250,12 +250,12 @@ impl Dispatcher for DispatcherService {
             };
         }
         context.sessions.close_log(stream);
-        let Some(refused) = refused else {
+        let Some(violation) = violation else {
             return Ok(Response::new(PushLogsResponse {}));
         };
         context.record_denial(&caller, "log: lines of another task");
         Err(Code::Denied.to_status(
-            refused,
+            violation,
             "a worker may send only the log lines of the requested task",
         ))
     }

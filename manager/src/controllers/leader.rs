@@ -2,8 +2,7 @@
 //!
 //! A wake-up carries no data, so restart, failover and normal operation share one code path. A plan is
 //! committed only in the term in which it was made. If it is rejected or its outcome is unknown, the loop
-//! plans again from the current state. All decisions are made in [`crate::controllers::orchestrator`] and
-//! [`crate::controllers::scheduler`].
+//! plans again from the current state. All decisions are made in the `orchestrator` and `scheduler` modules.
 
 mod batch;
 mod heartbeats;
@@ -50,7 +49,7 @@ const RETRY_BACKOFF: BackoffPolicy = BackoffPolicy {
     max: Duration::from_secs(1),
 };
 
-/// Runs until `stop` is canceled. Acts only while this manager is the leader.
+/// Runs the leader loop until `stop` is canceled. Acts only while this manager is the leader.
 pub async fn run(context: Arc<Context>, stop: CancellationToken) {
     let mut leadership = context.replica.leadership();
     loop {
@@ -90,15 +89,16 @@ struct Leader<'a> {
 struct RetryLater;
 
 impl Leader<'_> {
-    /// Periodically commits which workers are ready or down.
+    /// Periodically checks worker heartbeats, and commits status changes (ready or down).
     async fn run_liveness_loop(&self) {
         let context = self.context;
         // A stale manager closes its streams after this grace period, so after a longer outage no worker has
         // a session.
-        let served = context.fresh.stale_duration() <= limits::STREAM_GRACE;
+        let sessions_survived = context.fresh.stale_duration() <= limits::STREAM_GRACE;
         let ready = ready_workers(&context.replica.state());
         let timeout = queries::timeouts(&context.replica.state()).node;
-        let mut liveness = FailureDetector::for_new_leader(ready, context.clock.monotonic(), served, timeout);
+        let mut liveness =
+            FailureDetector::for_new_leader(ready, context.clock.monotonic(), sessions_survived, timeout);
         let mut was_frozen = false;
         let mut ticks = interval(LIVENESS_CHECK_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -127,7 +127,7 @@ impl Leader<'_> {
             let plan = orchestrator::plan_node_status(&state, &alive, &verdict, context.now_ms());
             drop(state);
             // The next tick retries anything that was not committed.
-            let _again = self.propose(plan).await;
+            let _retried_next_tick = self.propose(plan).await;
         }
     }
 
@@ -222,7 +222,8 @@ fn ready_workers(state: &State) -> Vec<NodeId> {
     ready.filter_map(|node| node.id[..].try_into().ok()).collect()
 }
 
-/// Returns the workers that have announced a restart. A host that shuts down is not ready, and has stopped its tasks.
+/// Returns the workers that have announced a restart. Skips workers whose host is shutting down: they
+/// are not ready, and have stopped their tasks.
 fn restarting_workers(state: &State) -> impl Iterator<Item = NodeId> {
     state
         .nodes()

@@ -25,4 +25,4 @@ pub(crate) use cleanup::{delete_expired, delete_unused_networks};
 pub(crate) use dirty_slots::DirtySlots;
 pub(crate) use liveness::plan_node_status;
 pub(crate) use replicated::{can_overlap_when_moved, plan};
-pub(crate) use secret_rotation::{is_replaced, plan as succession};
+pub(crate) use secret_rotation::{is_replaced, plan as plan_secret_rotation};

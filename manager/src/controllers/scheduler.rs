@@ -2,7 +2,7 @@
 //!
 //! Every filter that rejects a node returns a reason. The reasons are stored in the task, so a pending task
 //! can always be explained. The scheduler reads no clock and uses no randomness. Each pass works on a
-//! [`SchedulerCache`], a cache that the caller maintains.
+//! [`SchedulerCache`] that the caller maintains.
 
 mod cache;
 mod explain;

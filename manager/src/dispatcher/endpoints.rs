@@ -43,37 +43,37 @@ pub(super) fn services_for_node(state: &State, node: NodeId) -> UpstreamServices
     }
     let mut services: BTreeMap<&str, ServiceEndpoints> = BTreeMap::new();
     for task in specs.into_values() {
-        let (Some(spec), Some(own)) = (
+        let (Some(spec), Some(local)) = (
             queries::spec_of(state, task),
             queries::newest_spec_of(state, task),
         ) else {
             continue;
         };
-        if has_inbound_rules(own) {
-            let entry = services.entry(&own.name).or_insert_with(|| empty_entry(own));
-            let members = network_peers(state, own).map(|(_, spec)| &spec.name);
-            let members = members.filter(|name| !own.allow_from.contains(name));
-            entry.allow_from = own.allow_from.iter().chain(members).cloned().collect();
-            entry.policy.clone_from(&own.policy);
+        if has_inbound_rules(local) {
+            let entry = services.entry(&local.name).or_insert_with(|| empty_entry(local));
+            let members = network_peers(state, local).map(|(_, spec)| &spec.name);
+            let members = members.filter(|name| !local.allow_from.contains(name));
+            entry.allow_from = local.allow_from.iter().chain(members).cloned().collect();
+            entry.policy.clone_from(&local.policy);
         }
         let declared = spec
             .upstreams
             .iter()
-            .filter_map(|call| service_by_name(state, &call.service));
-        let declared = declared.filter(|(_, upstream_spec)| may_connect(own, upstream_spec));
+            .filter_map(|upstream| service_by_name(state, &upstream.service));
+        let declared = declared.filter(|(_, upstream_spec)| may_connect(local, upstream_spec));
         let declared = declared.map(|(upstream, upstream_spec)| (upstream, upstream_spec, Vec::new()));
-        for (upstream, upstream_spec, aliases) in declared.chain(peers_with_aliases(state, own)) {
+        for (upstream, upstream_spec, aliases) in declared.chain(peers_with_aliases(state, local)) {
             let entry = services
                 .entry(&upstream_spec.name)
                 .or_insert_with(|| empty_entry(upstream_spec));
-            if !aliases.is_empty() && entry.aliases.iter().all(|entry| entry.service != own.name) {
+            if !aliases.is_empty() && entry.aliases.iter().all(|entry| entry.service != local.name) {
                 entry.aliases.push(ServiceAliases {
-                    service: own.name.clone(),
+                    service: local.name.clone(),
                     names: aliases,
                 });
             }
-            if !entry.local_sources.contains(&own.name) {
-                entry.local_sources.push(own.name.clone());
+            if !entry.local_sources.contains(&local.name) {
+                entry.local_sources.push(local.name.clone());
             }
             if entry.tasks.is_empty() {
                 let mut tasks: Vec<_> = serving_tasks(state, upstream, node.as_bytes())
@@ -179,8 +179,8 @@ fn has_inbound_rules(spec: &ServiceSpec) -> bool {
     !allow_from.is_empty() || policy.is_some() || !networks.is_empty()
 }
 
-fn may_connect(caller: &ServiceSpec, upstream: &ServiceSpec) -> bool {
-    policy::callers(upstream).any(|name| name == caller.name) || share_network(caller, upstream)
+fn may_connect(client: &ServiceSpec, upstream: &ServiceSpec) -> bool {
+    policy::callers(upstream).any(|name| name == client.name) || share_network(client, upstream)
 }
 
 /// Returns the other services on the networks of `spec`, without duplicates.
@@ -198,8 +198,8 @@ fn network_peers<'a>(
 
 /// Returns whether two services share a network.
 fn share_network(one: &ServiceSpec, other: &ServiceSpec) -> bool {
-    let mut own = one.networks.iter();
-    own.any(|ours| {
+    let mut networks = one.networks.iter();
+    networks.any(|ours| {
         other
             .networks
             .iter()
@@ -207,30 +207,30 @@ fn share_network(one: &ServiceSpec, other: &ServiceSpec) -> bool {
     })
 }
 
-/// Returns the network peers of `own`, each with its additional DNS names, or its full name if it has no
+/// Returns the network peers of `local`, each with its additional DNS names, or its full name if it has no
 /// others.
 ///
 /// Each name resolves to one service. An alias cannot shadow the name of another service, of the client
 /// itself, of an egress destination, or of an upstream that the client declares.
 fn peers_with_aliases<'a>(
     state: &'a State,
-    own: &'a ServiceSpec,
+    local: &'a ServiceSpec,
 ) -> impl Iterator<Item = (&'a Service, &'a ServiceSpec, Vec<String>)> {
-    let members: Vec<_> = network_peers(state, own).collect();
-    let hosts = own.egress.iter().filter_map(|egress| egress.host.parse().ok());
+    let members: Vec<_> = network_peers(state, local).collect();
+    let hosts = local.egress.iter().filter_map(|egress| egress.host.parse().ok());
     let hosts: Vec<Host> = hosts.filter(|host| *host != Host::Any).collect();
-    let mut names = dns_names(own, own);
+    let mut names = dns_names(local, local);
     names.retain(|(rank, _)| *rank != NameRank::Alias);
     let is_reserved = |name: &str| {
-        let mut calls = own.upstreams.iter();
+        let mut upstreams = local.upstreams.iter();
         let is_egress = hosts.iter().any(|host| host.matches_name(name));
         is_egress
-            || names.iter().any(|(_, own)| own == name)
-            || calls.any(|upstream| upstream.service == name || upstream.alias == name)
+            || names.iter().any(|(_, reserved)| reserved == name)
+            || upstreams.any(|upstream| upstream.service == name || upstream.alias == name)
     };
     let mut owners: BTreeMap<String, (NameRank, usize)> = BTreeMap::new();
     for (number, (_, peer)) in members.iter().enumerate() {
-        for (rank, name) in dns_names(own, peer) {
+        for (rank, name) in dns_names(local, peer) {
             let owner = owners.entry(name).or_insert((rank, number));
             *owner = (rank, number).min(*owner);
         }
@@ -242,9 +242,12 @@ fn peers_with_aliases<'a>(
         }
     }
     let both = members.into_iter().zip(known);
-    both.map(|((service, spec), names)| match names.is_empty() {
-        true => (service, spec, vec![spec.name.clone()]),
-        false => (service, spec, names),
+    both.map(|((service, spec), names)| {
+        if names.is_empty() {
+            (service, spec, vec![spec.name.clone()])
+        } else {
+            (service, spec, names)
+        }
     })
 }
 
@@ -259,21 +262,21 @@ enum NameRank {
     Alias,
 }
 
-/// Returns the DNS names under which `caller` can reach a service on a shared network.
-fn dns_names(caller: &ServiceSpec, upstream: &ServiceSpec) -> Vec<(NameRank, String)> {
+/// Returns the DNS names under which `client` can reach a service on a shared network.
+fn dns_names(client: &ServiceSpec, upstream: &ServiceSpec) -> Vec<(NameRank, String)> {
     let is_common = |network: &&NetworkMember| {
-        caller
+        client
             .networks
             .iter()
-            .any(|own| own.network_id == network.network_id)
+            .any(|member| member.network_id == network.network_id)
     };
     let common = upstream.networks.iter().filter(is_common);
     let aliases = common.flat_map(|network| network.aliases.iter().cloned());
     let stack = &upstream.stack;
-    let own = upstream.name.strip_prefix(&**stack);
-    let own = own.and_then(|rest| rest.strip_prefix('_'));
-    let short = own.filter(|_| caller.stack == *stack).map(str::to_owned);
-    let with_stack = own.map(|own| format!("{own}.{stack}"));
+    let unprefixed = upstream.name.strip_prefix(&**stack);
+    let unprefixed = unprefixed.and_then(|rest| rest.strip_prefix('_'));
+    let short = unprefixed.filter(|_| client.stack == *stack).map(str::to_owned);
+    let with_stack = unprefixed.map(|name| format!("{name}.{stack}"));
     let names = [
         (NameRank::Full, Some(upstream.name.clone())),
         (NameRank::Short, short),
@@ -352,8 +355,8 @@ pub fn check_upstreams(state: &State, spec: &ServiceSpec) -> Vec<UpstreamCheck> 
         };
         let enforced = upstream.policy.iter().filter(|policy| !policy.audit);
         let permissions = enforced.flat_map(|policy| &policy.permissions);
-        let own = permissions.filter(|permission| permission.allow.contains(&spec.name));
-        verdict.permissions = own.cloned().collect();
+        let granted = permissions.filter(|permission| permission.allow.contains(&spec.name));
+        verdict.permissions = granted.cloned().collect();
         if !may_connect(spec, upstream) {
             verdict.denial_reason = "it does not allow connections from this service".into();
             verdict.fix = format!("bulkhead service update {name} --allow-from-add {}", spec.name);
@@ -371,7 +374,7 @@ pub fn check_upstreams(state: &State, spec: &ServiceSpec) -> Vec<UpstreamCheck> 
         .iter()
         .map(|upstream| verdict(&upstream.service, upstream.port));
     let members = network_peers(state, spec).map(|(_, peer)| &peer.name);
-    let members = members.filter(|name| spec.upstreams.iter().all(|call| call.service != **name));
+    let members = members.filter(|name| spec.upstreams.iter().all(|upstream| upstream.service != **name));
     declared.chain(members.map(|name| verdict(name, 0))).collect()
 }
 
@@ -426,9 +429,10 @@ fn authorized_identity(state: &State, node: NodeId, task_key: &TaskKey) -> Optio
     let task = ownership::assigned_task(state, node, id).ok()??;
     let spec = queries::spec_of(state, task).filter(|_| task.is_live())?;
     let service = queries::newest_spec_of(state, task)?.name.clone();
-    match task_key.for_application {
-        true => spec.workload_api.then_some(WorkloadPath::Application { service }),
-        false => Some(WorkloadPath::Task { service, task: id }),
+    if task_key.for_application {
+        spec.workload_api.then_some(WorkloadPath::Application { service })
+    } else {
+        Some(WorkloadPath::Task { service, task: id })
     }
 }
 
@@ -439,9 +443,9 @@ pub(super) fn certify(
     request: &CertifyTasksRequest,
 ) -> Result<CertifyTasksResponse, Status> {
     let keys = request.tasks.len();
-    let most = limits::MAX_TASK_KEYS;
-    if keys > most {
-        let why = format!("too many task keys in one request: {keys} (the limit is {most})");
+    let limit = limits::MAX_TASK_KEYS;
+    if keys > limit {
+        let why = format!("too many task keys in one request: {keys} (the limit is {limit})");
         return Err(Code::Invalid.to_status(why, "send the remaining keys in another request"));
     }
     let state = context.replica.state();
@@ -487,16 +491,16 @@ pub(super) mod testing {
         }
     }
 
-    pub(in crate::dispatcher) fn service(n: u8, name: &str, calls: &[&str], callers: &[&str]) -> Service {
-        let calls = calls.iter().map(|name| Upstream {
+    pub(in crate::dispatcher) fn service(n: u8, name: &str, upstreams: &[&str], callers: &[&str]) -> Service {
+        let upstreams = upstreams.iter().map(|name| Upstream {
             service: (*name).into(),
             port: 0,
             alias: String::new(),
         });
         let spec = ServiceSpec {
             name: name.into(),
-            upstreams: calls.collect(),
-            allow_from: callers.iter().map(|caller| (*caller).into()).collect(),
+            upstreams: upstreams.collect(),
+            allow_from: callers.iter().map(|client| (*client).into()).collect(),
             ..Default::default()
         };
         Service {
@@ -572,9 +576,9 @@ mod tests {
             describe_services(&state, 1),
             ["api from  here web at 10.0.0.2:7444"]
         );
-        let own = "api from web,admin here  at ";
-        assert_eq!(describe_services(&state, 2), [own]);
-        assert_eq!(describe_services(&state, 3), [own, "db from api here  at "]);
+        let api = "api from web,admin here  at ";
+        assert_eq!(describe_services(&state, 2), [api]);
+        assert_eq!(describe_services(&state, 3), [api, "db from api here  at "]);
     }
 
     #[test]
@@ -585,8 +589,8 @@ mod tests {
             name: format!("n{n}"),
             ..Default::default()
         };
-        let member = |n: u8, stack: &str, own: &str, networks: &[u8]| {
-            let mut service = service(n, &format!("{stack}_{own}"), &[], &[]);
+        let member = |n: u8, stack: &str, name: &str, networks: &[u8]| {
+            let mut service = service(n, &format!("{stack}_{name}"), &[], &[]);
             let spec = service.versions[0].spec.as_mut().expect("one");
             spec.stack = stack.into();
             spec.egress = vec![bulkhead_proto::wire::Egress {
@@ -598,7 +602,7 @@ mod tests {
                 .map(|network| NetworkMember {
                     network_id: vec![*network; 16],
                     // These aliases must not shadow another service or an egress destination.
-                    aliases: match own {
+                    aliases: match name {
                         "db" => vec!["tables".into()],
                         "proxy" => vec![
                             "web".into(),
@@ -628,10 +632,13 @@ mod tests {
         commit(&mut state, changes);
         let known = |node: u8| {
             let sent = services_for_node(&state, NodeId::from_bytes([node; 16]));
-            let all = sent.services.iter().flat_map(|called| {
-                called.aliases.iter().map(|aliases| {
-                    let (names, tasks) = (aliases.names.join(","), called.tasks.len());
-                    format!("{} knows {} as {names} at {tasks}", aliases.service, called.name)
+            let all = sent.services.iter().flat_map(|upstream| {
+                upstream.aliases.iter().map(|aliases| {
+                    let (names, tasks) = (aliases.names.join(","), upstream.tasks.len());
+                    format!(
+                        "{} knows {} as {names} at {tasks}",
+                        aliases.service, upstream.name
+                    )
                 })
             });
             all.collect::<Vec<_>>()
@@ -650,7 +657,7 @@ mod tests {
             expected,
             "the proxy and the database have no network in common"
         );
-        let (_, db) = service_by_name(&state, "shop_db").expect("it is there");
+        let (_, db) = service_by_name(&state, "shop_db").expect("the service exists");
         let checks: Vec<_> = check_upstreams(&state, db)
             .into_iter()
             .map(|check| (check.service, check.ready_tasks))
@@ -661,7 +668,7 @@ mod tests {
     #[test]
     fn denied_upstream_reports_reason_and_fix() {
         let state = fixture();
-        let (_, web) = service_by_name(&state, "web").expect("it is there");
+        let (_, web) = service_by_name(&state, "web").expect("the service exists");
         let checks: Vec<_> = check_upstreams(&state, web)
             .into_iter()
             .map(|check| {
@@ -726,10 +733,10 @@ mod tests {
     #[test]
     fn node_is_certified_only_for_own_tasks_and_ingress() {
         let (state, node) = (fixture(), NodeId::from_bytes([2; 16]));
-        let identity = |task_id: &[u8], program| {
+        let identity = |task_id: &[u8], for_application| {
             let task_key = TaskKey {
                 task_id: task_id.into(),
-                for_application: program,
+                for_application,
                 ..Default::default()
             };
             authorized_identity(&state, node, &task_key)

@@ -108,7 +108,7 @@ impl Sessions {
         let request = build_request(state, ring, target, command).ok_or_else(worker_unreachable)?;
         let (input, input_guard) = guarded_input(input);
         let (output, opened) = oneshot::channel();
-        let (stream, _asking) = self.allocate_stream();
+        let (stream, _stream_guard) = self.allocate_stream();
         self.pending_execs()
             .insert(stream, PendingExec { node, input, output });
         if !self.try_send(node, Down::Exec(ExecRequest { stream, ..request })) {
@@ -130,10 +130,10 @@ impl Sessions {
     ) -> Option<Inputs> {
         let mut all = self.pending_execs();
         all.get(&stream).filter(|pending| pending.node == node)?;
-        let waiting = all.remove(&stream)?;
+        let pending = all.remove(&stream)?;
         let output = output.map(|part| part.map_err(|_| connection_lost()));
-        waiting.output.send(output.boxed()).ok()?; // the operator has disconnected
-        Some(waiting.input)
+        pending.output.send(output.boxed()).ok()?; // the operator has disconnected
+        Some(pending.input)
     }
 }
 

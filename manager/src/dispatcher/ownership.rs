@@ -56,12 +56,14 @@ pub(super) fn validate_log(mut part: LogUp, requested: TaskId, now_ms: i64) -> R
 }
 
 /// Keeps only the traffic statistics that involve a service with tasks on this node, up to the limit.
-pub(super) fn retain_own_traffic(state: &State, node: NodeId, counted: &mut Vec<TrafficStats>) {
+pub(super) fn retain_own_traffic(state: &State, node: NodeId, traffic: &mut Vec<TrafficStats>) {
     let tasks = queries::tasks_of(state, node).filter(|task| queries::spec_of(state, task).is_some());
     let specs = tasks.filter_map(|task| queries::newest_spec_of(state, task));
-    let own: BTreeSet<&str> = specs.map(|spec| &*spec.name).collect();
-    counted.retain(|stats| own.contains(&*stats.source) || own.contains(&*stats.destination));
-    counted.truncate(limits::MAX_TRAFFIC_ENTRIES_PER_NODE);
+    let local_services: BTreeSet<&str> = specs.map(|spec| &*spec.name).collect();
+    traffic.retain(|stats| {
+        local_services.contains(&*stats.source) || local_services.contains(&*stats.destination)
+    });
+    traffic.truncate(limits::MAX_TRAFFIC_ENTRIES_PER_NODE);
 }
 
 /// Truncates a worker's message to the stored length.

@@ -145,9 +145,10 @@ fn build_list(state: &State) -> Published {
     let share = (MAX_ENDPOINTS / services.len().max(1)).clamp(1, MAX_UPSTREAM_ENDPOINTS);
     let mut specs = state.services().filter_map(current_spec);
     let has_egress = specs.any(|spec| ListedFields::from_spec(spec).has_egress);
-    let nodes: BTreeSet<IpAddr> = match has_egress {
-        true => state.nodes().flat_map(hosts).collect(),
-        false => BTreeSet::new(),
+    let nodes: BTreeSet<IpAddr> = if has_egress {
+        state.nodes().flat_map(hosts).collect()
+    } else {
+        BTreeSet::new()
     };
     Published {
         services: services

@@ -17,7 +17,7 @@ use prost::Message as _;
 
 /// Burst size per worker. A report has about 200 bytes, or up to 17 KiB when a task starts.
 const BURST_BYTES: u64 = 16 << 20;
-/// Sustained rate per worker. Doubling it fills a disk twice as fast.
+/// Sustained write rate per worker. Bounds how fast one worker can fill the managers' disks.
 const BYTES_PER_SECOND: u32 = 128 << 10;
 /// Overhead charged per report, in addition to its encoded size.
 const REPORT_OVERHEAD_BYTES: usize = 256;
@@ -121,13 +121,13 @@ mod tests {
     }
 
     /// Returns the bytes that a worker commits in one minute if it reports continuously.
-    fn bytes_per_minute(each: usize) -> usize {
-        let (mut allowances, mut now, mut bytes) = (ReportRateLimiter::default(), SECOND, 0);
+    fn bytes_per_minute(report_bytes: usize) -> usize {
+        let (mut limiter, mut now, mut bytes) = (ReportRateLimiter::default(), SECOND, 0);
         while now < SECOND * 61 {
-            match allowances.wait(WORKER, now) {
+            match limiter.wait(WORKER, now) {
                 Duration::ZERO => {
-                    allowances.spend(WORKER, each, now);
-                    bytes += each;
+                    limiter.spend(WORKER, report_bytes, now);
+                    bytes += report_bytes;
                     now += Duration::from_millis(1);
                 }
                 wait => now += wait,
@@ -138,52 +138,55 @@ mod tests {
 
     #[test]
     fn flooding_worker_is_limited_without_delaying_others() {
-        let most = usize::try_from(BURST_BYTES + 60 * u64::from(BYTES_PER_SECOND)).expect("it fits");
-        for each in [1_000, 100_000, 4 << 20] {
-            let bytes = bytes_per_minute(each);
-            assert!((most - each..=most + each).contains(&bytes), "{each}: {bytes}");
+        let limit = usize::try_from(BURST_BYTES + 60 * u64::from(BYTES_PER_SECOND)).expect("it fits");
+        for report_bytes in [1_000, 100_000, 4 << 20] {
+            let bytes = bytes_per_minute(report_bytes);
+            assert!(
+                (limit - report_bytes..=limit + report_bytes).contains(&bytes),
+                "{report_bytes}: {bytes}"
+            );
         }
-        let mut allowances = ReportRateLimiter::default();
-        allowances.spend(WORKER, 1 << 30, SECOND);
-        assert!(!allowances.wait(WORKER, SECOND).is_zero());
-        assert!(allowances.wait(OTHER, SECOND).is_zero());
+        let mut limiter = ReportRateLimiter::default();
+        limiter.spend(WORKER, 1 << 30, SECOND);
+        assert!(!limiter.wait(WORKER, SECOND).is_zero());
+        assert!(limiter.wait(OTHER, SECOND).is_zero());
         // Workers whose budget has refilled are removed from the map.
-        allowances.spend(OTHER, 1, SECOND);
-        allowances.spend(WORKER, 1, SECOND * 10);
-        assert_eq!(allowances.0.bucket_count(), 1);
+        limiter.spend(OTHER, 1, SECOND);
+        limiter.spend(WORKER, 1, SECOND * 10);
+        assert_eq!(limiter.0.bucket_count(), 1);
     }
 
     #[test]
     fn thousand_failing_tasks_are_not_throttled() {
-        let (mut allowances, profile) = (ReportRateLimiter::default(), "p".repeat(2_000));
+        let (mut limiter, profile) = (ReportRateLimiter::default(), "p".repeat(2_000));
         for state in [
             TaskState::Preparing,
             TaskState::Starting,
             TaskState::Running,
             TaskState::Failed,
         ] {
-            let mut intake = PendingReports::default();
+            let mut pending = PendingReports::default();
             let all = (0..1_000).map(|task| report(task, state, &profile));
-            intake.add(all.collect(), 1);
-            assert!(allowances.wait(WORKER, SECOND).is_zero(), "{state:?}");
-            allowances.spend(WORKER, intake.bytes(), SECOND);
+            pending.add(all.collect(), 1);
+            assert!(limiter.wait(WORKER, SECOND).is_zero(), "{state:?}");
+            limiter.spend(WORKER, pending.bytes(), SECOND);
         }
     }
 
     #[test]
     fn pending_reports_keep_latest_per_task_and_count_batches() {
-        let mut intake = PendingReports::default();
+        let mut pending = PendingReports::default();
         for (sequence, message) in (1..).zip(["one", "two", "three"]) {
             let other = report(2, TaskState::Running, message);
-            intake.add(vec![report(1, TaskState::Running, message), other], sequence);
+            pending.add(vec![report(1, TaskState::Running, message), other], sequence);
         }
-        intake.add(vec![report(2, TaskState::Failed, "the end")], 4);
-        intake.add(vec![report(2, TaskState::Running, "late")], 5);
-        assert_eq!((intake.sequence, intake.batches), (5, 5));
+        pending.add(vec![report(2, TaskState::Failed, "the end")], 4);
+        pending.add(vec![report(2, TaskState::Running, "late")], 5);
+        assert_eq!((pending.sequence, pending.batches), (5, 5));
         let expected = [
             report(1, TaskState::Running, "three"),
             report(2, TaskState::Failed, "the end"),
         ];
-        assert_eq!(Vec::from_iter(intake.by_task.into_values()), expected);
+        assert_eq!(Vec::from_iter(pending.by_task.into_values()), expected);
     }
 }

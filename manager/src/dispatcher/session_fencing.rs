@@ -31,16 +31,16 @@ pub(super) enum SessionState {
     Replaced(String),
 }
 
-/// Returns the state of the session `own`. `was_current` specifies whether it was committed earlier.
+/// Returns the state of `session`. `was_current` specifies whether it was committed earlier.
 pub(super) fn session_state(
     state: &State,
     worker: NodeId,
-    own: &WorkerSession,
+    session: &WorkerSession,
     was_current: bool,
 ) -> SessionState {
     let committed = state.node(worker).and_then(|node| node.session.as_ref());
     match committed {
-        Some(committed) if committed.id == own.id || is_injected(Bug::ServesCopiedKeys) => {
+        Some(committed) if committed.id == session.id || is_injected(Bug::ServesCopiedKeys) => {
             SessionState::Current
         }
         Some(committed) if was_current => SessionState::Replaced(committed.address.clone()),
@@ -99,7 +99,7 @@ mod tests {
             };
             testing::state([create(node)])
         };
-        for (recorded, was_sole, expected) in [
+        for (recorded, was_current, expected) in [
             (None, false, SessionState::Uncommitted),
             (Some(session(2)), false, SessionState::Uncommitted),
             (Some(session(7)), false, SessionState::Current),
@@ -107,7 +107,7 @@ mod tests {
             (Some(session(2)), true, SessionState::Replaced("10.0.0.2".into())),
         ] {
             let state = committed(recorded);
-            assert_eq!(session_state(&state, WORKER, &session(7), was_sole), expected);
+            assert_eq!(session_state(&state, WORKER, &session(7), was_current), expected);
         }
     }
 
@@ -118,9 +118,10 @@ mod tests {
                 sleep(Duration::from_millis(millis)).await;
                 Ok(SessionUp::default())
             });
-            let end = match ends {
-                true => stream::empty().boxed(),
-                false => stream::pending().boxed(),
+            let end = if ends {
+                stream::empty().boxed()
+            } else {
+                stream::pending().boxed()
             };
             Box::pin(messages.chain(end))
         };

@@ -1,4 +1,5 @@
-//! The table of the workers that have a session with this manager, and of the log and exec streams that were requested from them.
+//! The table of the workers that have a session with this manager, and of the log and exec streams that were
+//! requested from them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -112,7 +113,7 @@ impl Drop for SessionEntry {
 impl Sessions {
     /// Registers a worker's session. A worker has only one session, so the previous one is closed.
     pub(super) fn register(&self, node: NodeId) -> SessionEntry {
-        let (sender, aside) = mpsc::channel(REQUEST_QUEUE_CAPACITY);
+        let (sender, requests) = mpsc::channel(REQUEST_QUEUE_CAPACITY);
         let link = Arc::new(SessionLink {
             wake: Notify::new(),
             replaced: CancellationToken::new(),
@@ -126,7 +127,7 @@ impl Sessions {
             sessions: self.clone(),
             node,
             link,
-            requests: aside,
+            requests,
         }
     }
 
@@ -244,13 +245,14 @@ impl Sessions {
         let open = self.open();
         let wake = |node: &NodeId| open.get(node).into_iter().for_each(|link| link.wake.notify_one());
         let mut affected = BTreeSet::new();
-        let mut publishing = lock(&self.0.published_cache);
+        let mut published_cache = lock(&self.0.published_cache);
         for difference in state.since(seen) {
-            let own = affected_workers(&difference).into_iter();
-            own.filter_map(|node| NodeId::try_from(node).ok())
+            let workers = affected_workers(&difference).into_iter();
+            workers
+                .filter_map(|node| NodeId::try_from(node).ok())
                 .for_each(|node| wake(&node));
             affected.extend(endpoints::affected_services(state, &difference));
-            publishing.observe(state, &difference);
+            published_cache.observe(state, &difference);
         }
         endpoints::nodes_of(state, &affected).iter().for_each(wake);
     }

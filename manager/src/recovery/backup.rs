@@ -1,4 +1,5 @@
-//! Backups: a state of the cluster and the keys that decrypt its secrets, encrypted to the recovery key.
+//! Backups: a snapshot of the cluster state and the keys that decrypt its secrets, encrypted to the recovery
+//! key.
 //!
 //! A backup is written from an immutable clone of the state, so it is consistent however long it takes and
 //! blocks no writers. The first encrypted chunk is the manifest with the key ring's keys; the state follows
@@ -86,7 +87,7 @@ fn encode(state: &State, keys: &[(u32, EpochKey)]) -> Zeroizing<Vec<u8>> {
 pub(crate) struct Backup {
     /// The authenticated header.
     pub(crate) header: BackupHeader,
-    /// The state.
+    /// The cluster state at the time of the backup.
     pub(crate) state: State,
     /// The keys of the key ring, by epoch.
     pub(crate) keys: Vec<(u32, EpochKey)>,
@@ -183,17 +184,17 @@ mod tests {
     use crate::testing::{self, InitialCluster, apply};
 
     /// Returns a cluster with a recovery key and four secrets of 400 KiB.
-    fn founded(recovery: Option<&RecoveryKey>) -> (State, KeyRing) {
-        let founded = InitialCluster::new(1_700_000_000_000);
-        let mut state = founded.state;
-        let mut cluster = state.cluster().expect("founded").clone();
+    fn cluster_with_secrets(recovery: Option<&RecoveryKey>) -> (State, KeyRing) {
+        let initial = InitialCluster::new(1_700_000_000_000);
+        let mut state = initial.state;
+        let mut cluster = state.cluster().expect("the cluster is initialized").clone();
         cluster.recovery_key = recovery.map(|key| Public {
             public: key.public().to_vec(),
             since: 1,
         });
         let secrets = (1..=4_u8).map(|n| {
             let object_key = Key::new(Kind::Secret, [n; 16]);
-            let value = founded.ring.seal(&cluster, object_key, &vec![n; 400 << 10]);
+            let value = initial.ring.seal(&cluster, object_key, &vec![n; 400 << 10]);
             Step::Create(
                 Secret {
                     id: vec![n; 16],
@@ -207,11 +208,11 @@ mod tests {
         let steps = secrets.chain([Step::Replace(cluster.clone().into_object())]);
         let changes = steps.map(|step| Change { change: Some(step) }).collect();
         apply(&mut state, 9, changes);
-        (state, founded.ring)
+        (state, initial.ring)
     }
 
     fn parts(state: &State, ring: &KeyRing) -> Result<Vec<Vec<u8>>, CreateBackupError> {
-        let cluster = state.cluster().expect("founded");
+        let cluster = state.cluster().expect("the cluster is initialized");
         create_backup(state, cluster, ring, &SystemEntropy, 5).map(Iterator::collect)
     }
 
@@ -226,19 +227,19 @@ mod tests {
     #[test]
     fn backup_round_trips_state_and_keys() {
         let key = RecoveryKey::generate(&SystemEntropy).expect("random");
-        let (state, ring) = founded(Some(&key));
-        let parts = parts(&state, &ring).expect("made");
+        let (state, ring) = cluster_with_secrets(Some(&key));
+        let parts = parts(&state, &ring).expect("the backup is created");
         assert!(parts.len() > 3, "{} parts", parts.len());
         let file = parts.concat();
         assert!(!file.windows(8).any(|bytes| bytes == b"secret-1"));
-        let backup = read(&file, &key).expect("whole");
+        let backup = read(&file, &key).expect("the backup is complete");
         assert_eq!(backup.state.digest(), state.digest());
         assert_eq!(backup.state.index(), 9);
         let epochs: Vec<u32> = backup.keys.iter().map(|(epoch, _)| *epoch).collect();
         assert_eq!(epochs, [1]);
         assert_eq!((backup.header.at, backup.header.images), (5, false));
         // Another manager, whose own key cannot decrypt any envelope.
-        let cluster = backup.state.cluster().expect("founded");
+        let cluster = backup.state.cluster().expect("the cluster is initialized");
         let object_key = Key::new(Kind::Secret, [3; 16]);
         let Some(Any::Secret(secret)) = &backup.state.get(object_key).expect("there").object else {
             panic!("a secret");
@@ -254,8 +255,8 @@ mod tests {
     #[test]
     fn truncated_backup_or_wrong_key_is_rejected() {
         let key = RecoveryKey::generate(&SystemEntropy).expect("random");
-        let (state, ring) = founded(Some(&key));
-        let parts = parts(&state, &ring).expect("made");
+        let (state, ring) = cluster_with_secrets(Some(&key));
+        let parts = parts(&state, &ring).expect("the backup is created");
         let cut = parts[..parts.len() - 1].concat();
         assert!(matches!(
             read(&cut, &key),
@@ -266,12 +267,12 @@ mod tests {
             read(&parts.concat(), &other),
             Err(ReadError::File(BackupError::Key { .. }))
         ));
-        let (none, ring) = founded(None);
-        let cluster = none.cluster().expect("founded");
+        let (none, ring) = cluster_with_secrets(None);
+        let cluster = none.cluster().expect("the cluster is initialized");
         let result = create_backup(&none, cluster, &ring, &SystemEntropy, 5).map(drop);
         assert!(matches!(result, Err(CreateBackupError::NoRecoveryKey)));
         let foreign_ring = testing::ring(9);
-        let cluster = state.cluster().expect("founded");
+        let cluster = state.cluster().expect("the cluster is initialized");
         let result = create_backup(&state, cluster, &foreign_ring, &SystemEntropy, 5).map(drop);
         assert!(matches!(result, Err(CreateBackupError::KeyRing(_))));
     }

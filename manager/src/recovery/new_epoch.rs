@@ -49,7 +49,7 @@ pub(crate) struct NewEpoch {
     pub(crate) report: wire::RecoverySummary,
 }
 
-/// The reason why a node cannot be forgotten.
+/// The reason why a node cannot be forgotten, that is, excluded from the recovered cluster.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ForgetNodeError {
     /// No node or operator matches the selector.
@@ -120,12 +120,12 @@ pub(crate) fn start_new_epoch(
         apply(&mut state, index, &transaction(chunk.to_vec()))?;
         index += 1;
     }
-    let return_until = options.now_ms.saturating_add(millis(limits::RECOVERY_GRACE));
+    let reenroll_until = options.now_ms.saturating_add(millis(limits::RECOVERY_GRACE));
     let mut changes: Vec<Change> = vec![replace(Cluster {
         epoch,
         desired_voters: vec![index],
         root_exposed: true,
-        reenroll_until: return_until,
+        reenroll_until,
         ..options.cluster.clone()
     })];
     changes.extend(initial_members(&state)?.into_iter().map(create));
@@ -139,7 +139,7 @@ pub(crate) fn start_new_epoch(
         epoch,
         from_index: from.index(),
         index,
-        reenroll_until: return_until,
+        reenroll_until,
         managers: sorted_names(queries::managers(from).filter(|node| !is_kept(node))),
         workers: sorted_names(from.nodes().filter(may_rejoin)),
         forgotten: forgotten.iter().map(|node| node.name.clone()).collect(),
@@ -210,7 +210,7 @@ mod tests {
     /// two join tokens. Worker 6 has a task.
     fn fixture() -> InitialCluster {
         use bulkhead_proto::Role::{Manager, Standby, Worker};
-        let mut founded = InitialCluster::new(NOW);
+        let mut initial = InitialCluster::new(NOW);
         let join_tokens = [1_u8, 2].map(|n| {
             create(JoinToken {
                 id: vec![n; 16],
@@ -248,14 +248,14 @@ mod tests {
             ..Default::default()
         });
         let all = nodes.into_iter().chain(join_tokens).chain([service, task]);
-        apply(&mut founded.state, 20, all.collect());
-        founded
+        apply(&mut initial.state, 20, all.collect());
+        initial
     }
 
-    fn epoch_options<'a>(founded: &'a InitialCluster, forget: &'a [String]) -> NewEpochOptions<'a> {
-        let cluster = founded.state.cluster().expect("a cluster");
+    fn epoch_options<'a>(initial: &'a InitialCluster, forget: &'a [String]) -> NewEpochOptions<'a> {
+        let cluster = initial.state.cluster().expect("a cluster");
         NewEpochOptions {
-            keep: Some(founded.node),
+            keep: Some(initial.node),
             forget,
             cluster,
             now_ms: NOW,
@@ -263,21 +263,21 @@ mod tests {
         }
     }
 
-    fn own(founded: &InitialCluster) -> Node {
-        founded.state.node(founded.node).expect("listed").clone()
+    fn recovering_manager(initial: &InitialCluster) -> Node {
+        initial.state.node(initial.node).expect("listed").clone()
     }
 
-    fn recovered(founded: &InitialCluster, forget: &[&str]) -> Result<NewEpoch, NewEpochError> {
+    fn recovered(initial: &InitialCluster, forget: &[&str]) -> Result<NewEpoch, NewEpochError> {
         let forget: Vec<String> = forget.iter().map(|name| (*name).to_owned()).collect();
-        start_new_epoch(&founded.state, epoch_options(founded, &forget), |_| {
-            Ok(vec![own(founded)])
+        start_new_epoch(&initial.state, epoch_options(initial, &forget), |_| {
+            Ok(vec![recovering_manager(initial)])
         })
     }
 
     #[test]
     fn recovery_keeps_one_manager_with_new_member_id() {
-        let founded = fixture();
-        let outcome = recovered(&founded, &[]).expect("recovered");
+        let initial = fixture();
+        let outcome = recovered(&initial, &[]).expect("recovered");
         let cluster = outcome.state.cluster().expect("a cluster");
         assert_eq!((cluster.epoch, outcome.report.epoch), (2, 2));
         let managers: Vec<&Node> = queries::managers(&outcome.state).collect();
@@ -289,7 +289,7 @@ mod tests {
         assert_eq!(cluster.desired_voters, [outcome.report.index]);
         assert_eq!(
             manager.keys,
-            own(&founded).keys,
+            recovering_manager(&initial).keys,
             "it keeps its key and certificate"
         );
         assert_eq!(outcome.state.join_tokens().count(), 0);
@@ -302,11 +302,11 @@ mod tests {
 
     #[test]
     fn repeated_recovery_never_reuses_indexes() {
-        let founded = fixture();
-        let first = recovered(&founded, &[]).expect("recovered");
+        let initial = fixture();
+        let first = recovered(&initial, &[]).expect("recovered");
         let again = InitialCluster {
             state: first.state,
-            ..founded
+            ..initial
         };
         let second = recovered(&again, &[]).expect("recovered");
         assert!(second.report.index > first.report.index);
@@ -315,8 +315,8 @@ mod tests {
 
     #[test]
     fn forgotten_nodes_are_removed_and_their_tasks_lost() {
-        let founded = fixture();
-        let outcome = recovered(&founded, &["worker-2", "admin", "manager-2"]).expect("recovered");
+        let initial = fixture();
+        let outcome = recovered(&initial, &["worker-2", "admin", "manager-2"]).expect("recovered");
         let names: Vec<&str> = outcome.state.nodes().map(|node| node.name.as_str()).collect();
         assert_eq!(names, ["manager-1", "worker-1", "standby-1"]);
         let task = outcome
@@ -327,7 +327,7 @@ mod tests {
         assert_eq!(outcome.report.workers, ["standby-1", "worker-1"]);
         let by_id = NodeId::from_bytes([5; 16]).to_string();
         assert_eq!(
-            recovered(&founded, &[&by_id])
+            recovered(&initial, &[&by_id])
                 .expect("recovered")
                 .report
                 .forgotten,
@@ -337,27 +337,31 @@ mod tests {
 
     #[test]
     fn forgetting_unknown_or_recovering_node_fails() {
-        let founded = fixture();
-        let refused = |name| recovered(&founded, &[name]).expect_err("refused");
+        let initial = fixture();
+        let forget_error = |name| recovered(&initial, &[name]).expect_err("the node cannot be forgotten");
         assert!(
-            matches!(refused("worker-9"), NewEpochError::Forget(ForgetNodeError::Unknown(name)) if name == "worker-9")
+            matches!(forget_error("worker-9"), NewEpochError::Forget(ForgetNodeError::Unknown(name)) if name == "worker-9")
         );
         assert!(
-            matches!(refused("manager-1"), NewEpochError::Forget(ForgetNodeError::Kept(name)) if name == "manager-1")
+            matches!(forget_error("manager-1"), NewEpochError::Forget(ForgetNodeError::Kept(name)) if name == "manager-1")
         );
     }
 
     #[test]
     fn restore_replaces_all_managers() {
-        let founded = fixture();
+        let initial = fixture();
         let outcome = start_new_epoch(
-            &founded.state,
+            &initial.state,
             NewEpochOptions {
                 keep: None,
-                ..epoch_options(&founded, &[])
+                ..epoch_options(&initial, &[])
             },
             |state| {
-                assert_eq!(queries::managers(state).count(), 0, "its name is free");
+                assert_eq!(
+                    queries::managers(state).count(),
+                    0,
+                    "the old managers are deleted, so their names are free"
+                );
                 Ok(vec![node(9, bulkhead_proto::Role::Manager, "manager-1")])
             },
         );

@@ -16,11 +16,11 @@ pub(crate) use keep::record_clock_offsets;
 
 use std::{collections::VecDeque, time::Duration};
 
-/// Time for which a gap in freshness is remembered. An election takes less time.
+/// Time for which a past stale period is remembered. An election takes less time.
 const GAP_RETENTION: Duration = Duration::from_secs(5);
 
-/// Maximum number of read indexes waiting to be applied. A window spans 3.3 requests, so at most four can
-/// still matter; the rest is slack.
+/// Maximum number of read indexes waiting to be applied. The freshness window spans 3.3 requests, so at most
+/// four can still matter; the rest is slack.
 const MAX_PENDING_READS: usize = 8;
 
 /// Freshness state of this replica. All times come from one monotonic clock.

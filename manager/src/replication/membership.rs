@@ -2,7 +2,7 @@
 //!
 //! The desired voters are replicated state (`Cluster.desired_voters`), and the leader moves the Raft
 //! configuration toward them one step at a time. A manager becomes a desired voter only after it has
-//! committed that it can open the latest key ring epoch, because a quorum that cannot decrypt secrets would
+//! committed that it can decrypt the latest key ring epoch, because a quorum that cannot decrypt secrets would
 //! be useless.
 
 pub(crate) mod gate;
@@ -43,8 +43,8 @@ fn plan(state: &State, raft: &Members) -> Option<MembershipAction> {
     let all: BTreeSet<u64> = raft.voters.union(&raft.learners).copied().collect();
     let newest = cluster.key_ring.iter().map(|epoch| epoch.epoch).max();
     let ready = managers.iter().filter(|(member, node)| {
-        let holds_ring = Some(node.decrypted_epoch) >= newest && !node.envelope_key.is_empty();
-        all.contains(member) && holds_ring && !is_leaving(node)
+        let can_decrypt = Some(node.decrypted_epoch) >= newest && !node.envelope_key.is_empty();
+        all.contains(member) && can_decrypt && !is_leaving(node)
     });
     let mut next: BTreeSet<u64> = ready.map(|(member, _)| *member).collect();
     // A voter whose record is gone was removed on purpose.
@@ -142,12 +142,12 @@ pub(crate) fn readmit(
     store: &[u8],
     alive: &BTreeSet<u64>,
 ) -> Result<Option<Step>, Status> {
-    let again = "empty its data directory, and join it again with a join token";
+    let rejoin_hint = "empty its data directory, and join it again with a join token";
     let Some(record) = queries::managers(state).find(|manager| manager.id == node) else {
         return Err(failed_precondition(
             Code::Denied,
             "the cluster lists no such manager",
-            again,
+            rejoin_hint,
         ));
     };
     if store.len() != 16 {
@@ -165,7 +165,7 @@ pub(crate) fn readmit(
         return Err(failed_precondition(
             Code::Denied,
             "this manager is leaving the quorum",
-            again,
+            rejoin_hint,
         ));
     }
     if let Some(member) = alive.get(&record.member_id) {
@@ -198,7 +198,7 @@ pub(crate) fn may_leave(state: &State, member: u64) -> Result<(), LeaveError> {
     leave(state, member, &alive.map(|node| node.member_id).collect()).map(drop)
 }
 
-/// Returns whether a manager is leaving. A manager runs no tasks, so draining it has this meaning.
+/// Returns whether a manager is leaving. A manager runs no tasks, so the drain state marks its departure.
 fn is_leaving(node: &Node) -> bool {
     node.availability() == Availability::Drain
 }
@@ -218,7 +218,7 @@ fn remove_or_demote(node: &Node) -> Step {
         status: NodeStatus::Unknown.into(),
         keys,
         skip_key_rotation: false,
-        // While leaving, the manager may have reported again that it can open the key ring.
+        // While leaving, the manager may have reported again that it can decrypt the key ring.
         decrypted_epoch: 0,
         envelope_key: Vec::new(),
         unlock_key_generation: 0,
@@ -245,20 +245,24 @@ mod tests {
     use super::*;
     use crate::status_error::code;
 
-    fn manager(member: u64, opened: u32) -> wire::Change {
+    fn manager(member: u64, decrypted_epoch: u32) -> wire::Change {
         let node = Node {
             id: vec![u8::try_from(member).expect("small"); 16],
             name: format!("manager-{member}"),
             role: Role::Manager.into(),
             member_id: member,
-            envelope_key: if opened > 0 { vec![1; 32] } else { Vec::new() },
-            decrypted_epoch: opened,
+            envelope_key: if decrypted_epoch > 0 {
+                vec![1; 32]
+            } else {
+                Vec::new()
+            },
+            decrypted_epoch,
             ..Default::default()
         };
         create(node)
     }
 
-    /// Returns a cluster at key ring epoch 1 with the given (member id, opened epoch) managers.
+    /// Returns a cluster at key ring epoch 1 with the given (member id, decrypted epoch) managers.
     fn state(wanted: &[u64], managers: &[(u64, u32)]) -> State {
         let cluster = Cluster {
             id: vec![9; 16],
@@ -277,9 +281,11 @@ mod tests {
             ..Default::default()
         };
         // A manager's member id is the index of the entry that creates it, so use one entry each, in order.
-        let state = managers.iter().fold(State::default(), |state, (member, opened)| {
-            apply(state, vec![manager(*member, *opened)])
-        });
+        let state = managers
+            .iter()
+            .fold(State::default(), |state, (member, decrypted_epoch)| {
+                apply(state, vec![manager(*member, *decrypted_epoch)])
+            });
         apply(state, vec![create(cluster)])
     }
 
@@ -318,10 +324,10 @@ mod tests {
         panic!("the plan never settles")
     }
 
-    fn reconcile(voters: &[u64], strangers: &[u64]) -> Option<MembershipAction> {
+    fn reconcile(voters: &[u64], to_remove: &[u64]) -> Option<MembershipAction> {
         Some(MembershipAction::Reconcile {
             voters: voters.iter().copied().collect(),
-            to_remove: strangers.iter().copied().collect(),
+            to_remove: to_remove.iter().copied().collect(),
         })
     }
 
@@ -332,13 +338,13 @@ mod tests {
         };
         check("settled", state(&[1], &[(1, 1)]), raft(&[&[1]], &[1]), None);
         check(
-            "a learner that opened the key ring votes",
+            "a learner that decrypted the key ring becomes a voter",
             state(&[1], &[(1, 1), (2, 1)]),
             raft(&[&[1]], &[1, 2]),
             reconcile(&[1, 2], &[]),
         );
         check(
-            "a learner that did not waits",
+            "a learner that has not decrypted the key ring stays a learner",
             state(&[1], &[(1, 1), (2, 0)]),
             raft(&[&[1]], &[1, 2]),
             None,
@@ -376,7 +382,7 @@ mod tests {
             readmit(state, &[node; 16], store, &alive.iter().copied().collect())
         };
         let error_code = |node, store: &[u8], alive: &[u64]| {
-            code(&try_readmit(&three(), node, store, alive).expect_err("refused"))
+            code(&try_readmit(&three(), node, store, alive).expect_err("the request is rejected"))
                 .expect("an error with a code")
         };
         assert_eq!(error_code(4, &[7; 16], &[1, 2]), Code::Denied);
@@ -384,31 +390,33 @@ mod tests {
         assert_eq!(error_code(3, &[7; 16], &[1, 2, 3]), Code::NotReady);
 
         let planned = try_readmit(&three(), 3, &[7; 16], &[1, 2]).expect("readmitted");
-        let taken = apply(three(), planned.expect("to be committed").changes);
+        let readmitted = apply(three(), planned.expect("to be committed").changes);
         // A retry changes nothing. A different store id counts as another loss.
         assert_eq!(
-            try_readmit(&taken, 3, &[7; 16], &[1, 2]).expect("readmitted"),
+            try_readmit(&readmitted, 3, &[7; 16], &[1, 2]).expect("readmitted"),
             None
         );
-        let again = try_readmit(&taken, 3, &[8; 16], &[1, 2]).expect("readmitted");
+        let again = try_readmit(&readmitted, 3, &[8; 16], &[1, 2]).expect("readmitted");
         assert!(again.is_some());
-        let record = managers(&taken).into_values().find(|node| node.id == [3; 16]);
+        let record = managers(&readmitted)
+            .into_values()
+            .find(|node| node.id == [3; 16]);
         let record = record.expect("its record").clone();
         assert!(record.member_id > 3 && record.decrypted_epoch == 0);
 
-        let (left, step) = settle(taken, &raft(&[&[1, 2, 3]], &[1, 2, 3]));
+        let (left, step) = settle(readmitted, &raft(&[&[1, 2, 3]], &[1, 2, 3]));
         assert_eq!(step, reconcile(&[1, 2], &[3]), "the former member leaves");
         let fresh = record.member_id;
-        let learns = raft(&[&[1, 2]], &[1, 2, fresh]);
-        let (left, step) = settle(left, &learns);
-        assert_eq!(step, None, "the new member has not opened the key ring yet");
+        let with_learner = raft(&[&[1, 2]], &[1, 2, fresh]);
+        let (left, step) = settle(left, &with_learner);
+        assert_eq!(step, None, "the new member has not decrypted the key ring yet");
         let proved = managers(&left)[&fresh].clone();
         let proved = Node {
             decrypted_epoch: 1,
             ..proved
         };
         let left = apply(left, vec![replace(proved)]);
-        assert_eq!(settle(left, &learns).1, reconcile(&[1, 2, fresh], &[]));
+        assert_eq!(settle(left, &with_learner).1, reconcile(&[1, 2, fresh], &[]));
     }
 
     #[test]

@@ -76,9 +76,9 @@ impl Peers {
 
     /// Returns a channel to each of the other members.
     pub(crate) fn other_members(&self) -> Vec<(MemberId, Channel)> {
-        let own = self.replica.member();
+        let this_member = self.replica.member();
         let members = self.replica.members();
-        let others = members.nodes.iter().filter(|(id, _)| **id != own);
+        let others = members.nodes.iter().filter(|(id, _)| **id != this_member);
         others
             .filter_map(|(id, member)| Some((MemberId(*id), self.dialer.channel(*id, member).ok()?)))
             .collect()

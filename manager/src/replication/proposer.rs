@@ -1,7 +1,7 @@
 //! Submits transactions to the Raft log. Any manager forwards a client's transaction to the current leader. A
 //! controller's transaction is accepted only from the leader of the term in which it was planned.
 //!
-//! A `Proposer` can only write, just as a view can only read.
+//! A `Proposer` can only write; it cannot read the cluster state.
 
 use std::error::Error as _;
 use std::sync::Arc;
@@ -189,9 +189,10 @@ impl Proposer {
         loop {
             let leader = hint.take().or(self.replica.leadership().borrow().leader);
             if let Some(leader) = leader {
-                let response = match leader == self.replica.member() {
-                    true => self.propose_here(transaction.clone()).await?,
-                    false => self.forward(leader, transaction.clone()).await?,
+                let response = if leader == self.replica.member() {
+                    self.propose_here(transaction.clone()).await?
+                } else {
+                    self.forward(leader, transaction.clone()).await?
                 };
                 if let Some(outcome) = response.outcome {
                     return Ok(outcome);

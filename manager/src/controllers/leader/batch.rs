@@ -7,8 +7,8 @@ use prost::Message as _;
 
 use crate::plan::Step;
 
-/// Maximum number of changes per transaction. Applying one blocks consensus. This many take about 20 ms, and
-/// the heartbeat interval is 50 ms.
+/// Maximum number of changes per transaction. Applying a transaction blocks consensus. This many changes
+/// take about 20 ms, and the Raft heartbeat interval is 50 ms.
 const MAX_CHANGES: usize = 512;
 /// Space reserved for the fields of a transaction other than changes and preconditions.
 const ENVELOPE_BYTES: usize = 4 << 10;
@@ -37,7 +37,7 @@ pub fn pack(steps: Vec<Step>) -> Vec<Step> {
         open.bytes += bytes;
         open.batch.changes.extend(step.changes);
         for (condition, encoded) in step.preconditions.into_iter().zip(conditions) {
-            if open.known.insert(encoded) {
+            if open.seen_preconditions.insert(encoded) {
                 open.batch.preconditions.push(condition);
             }
         }
@@ -50,7 +50,7 @@ pub fn pack(steps: Vec<Step>) -> Vec<Step> {
 #[derive(Default)]
 struct OpenBatch {
     batch: Step,
-    known: BTreeSet<Vec<u8>>,
+    seen_preconditions: BTreeSet<Vec<u8>>,
     bytes: usize,
 }
 

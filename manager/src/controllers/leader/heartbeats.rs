@@ -69,7 +69,7 @@ impl WorkerHeartbeats {
             .collect()
     }
 
-    /// Passes all known heartbeats and lost reporters to the leader's failure detector.
+    /// Passes all known heartbeats, and the loss of any reporting manager, to the leader's failure detector.
     pub(crate) fn feed(&self, liveness: &mut FailureDetector, now: Duration) {
         let mut inner = self.inner();
         inner

@@ -16,7 +16,7 @@ use crate::ticker::Ticker;
 /// Poll interval while idle. Steps that are due run back to back.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Runs until `stop` is canceled. Acts only while this manager is the leader.
+/// Runs the maintenance loop until `stop` is canceled. Acts only while this manager is the leader.
 pub(crate) async fn run_maintenance(context: Arc<Context>, ca: Ca, stop: CancellationToken) {
     let mut ticker = Ticker::new(POLL_INTERVAL, &stop);
     while ticker.next().await {
@@ -36,7 +36,7 @@ async fn step(context: &Context, ca: &Ca) -> bool {
         Some(planned) => Ok(Some(planned)),
         None => key_ring::next_step(&context.key_ring, &state, now),
     };
-    let (step, what) = match planned {
+    let (step, audit_message) = match planned {
         Ok(Some(planned)) => planned,
         Ok(None) => return false,
         Err(error) => {
@@ -49,7 +49,7 @@ async fn step(context: &Context, ca: &Ca) -> bool {
     };
     match context.proposer.propose_in_term(term, step).await {
         Ok(outcome) if outcome.rejection.is_none() => {
-            tracing::info!(target: "audit", index = outcome.index, "{what}");
+            tracing::info!(target: "audit", index = outcome.index, "{audit_message}");
             context.replica.wait_applied(outcome.index).await;
             true
         }

@@ -168,16 +168,16 @@ impl TestLeader {
             .replica
             .state()
             .node(node)
-            .expect("it is there")
+            .expect("the node exists")
             .status()
     }
 
-    /// Waits until the loop's commits make `holds` true.
-    async fn until(&self, what: &str, holds: impl Fn(&Self) -> bool) {
+    /// Waits until the loop's commits make `condition` true.
+    async fn wait_until(&self, what: &str, condition: impl Fn(&Self) -> bool) {
         let mut applied = self.context.replica.applied();
         let waited = tokio::time::timeout(Duration::from_secs(20), async {
-            while !holds(self) {
-                applied.changed().await.expect("it runs");
+            while !condition(self) {
+                applied.changed().await.expect("the replica is running");
             }
         });
         assert!(waited.await.is_ok(), "{what}: {:?}", self.tasks());
@@ -201,14 +201,14 @@ async fn hundred_tasks_are_assigned_in_few_commits() {
     let worker = harness.worker(1).await;
     harness.send_heartbeats(&[worker]);
     harness
-        .until("the worker is ready", |harness| {
+        .wait_until("the worker is ready", |harness| {
             harness.status(worker) == NodeStatus::Ready
         })
         .await;
     let before = harness.context.replica.index();
     harness.service(100).await;
     harness
-        .until("all are assigned", |harness| assigned(harness, 100))
+        .wait_until("all are assigned", |harness| assigned(harness, 100))
         .await;
     let commits = harness.context.replica.index() - before;
     assert!(
@@ -224,7 +224,7 @@ async fn tasks_move_from_down_worker_and_heartbeat_restores_it() {
     let (one, two) = (harness.worker(1).await, harness.worker(2).await);
     harness.send_heartbeats(&[one, two]);
     harness
-        .until("both are ready", |harness| {
+        .wait_until("both are ready", |harness| {
             [one, two]
                 .iter()
                 .all(|node| harness.status(*node) == NodeStatus::Ready)
@@ -232,12 +232,12 @@ async fn tasks_move_from_down_worker_and_heartbeat_restores_it() {
         .await;
     harness.service(2).await;
     harness
-        .until("both are assigned", |harness| assigned(harness, 2))
+        .wait_until("both are assigned", |harness| assigned(harness, 2))
         .await;
     harness.advance_clock(2_600);
     harness.send_heartbeats(&[one]);
     harness
-        .until("the second is down and its task moved", |harness| {
+        .wait_until("the second is down and its task moved", |harness| {
             let live = |task: &&Task| {
                 let state = task.status.as_ref().map(TaskStatus::state);
                 state.is_some_and(|state| state < TaskState::Complete)
@@ -254,7 +254,9 @@ async fn tasks_move_from_down_worker_and_heartbeat_restores_it() {
     assert_eq!(harness.status(one), NodeStatus::Ready);
     harness.send_heartbeats(&[two]);
     harness
-        .until("it is back", |harness| harness.status(two) == NodeStatus::Ready)
+        .wait_until("the second worker is ready again", |harness| {
+            harness.status(two) == NodeStatus::Ready
+        })
         .await;
     harness.shutdown().await;
 }
@@ -266,7 +268,7 @@ async fn failed_task_report_triggers_replacement() {
     harness.send_heartbeats(&[worker]);
     harness.service(1).await;
     harness
-        .until("it is assigned", |harness| assigned(harness, 1))
+        .wait_until("the task is assigned", |harness| assigned(harness, 1))
         .await;
     let task = harness.tasks().remove(0);
     let report = TaskObserved {
@@ -282,7 +284,9 @@ async fn failed_task_report_triggers_replacement() {
             change: Some(Any::TaskObserved(report)),
         })
         .await;
-    harness.until("a successor", |harness| assigned(harness, 2)).await;
+    harness
+        .wait_until("a replacement task is assigned", |harness| assigned(harness, 2))
+        .await;
     let next = harness
         .tasks()
         .into_iter()

@@ -16,8 +16,8 @@ use crate::controllers::orchestrator::{self, DirtySlots};
 use crate::controllers::scheduler::{self, SchedulerCache, is_equivalent_for_scheduling, needs_node};
 use crate::plan::Plan;
 
-/// A pass starts no further service once its plan has this many steps. Bounds the memory of a plan and the
-/// time for which it blocks the loop.
+/// Plan size, in steps, at which a pass stops reconciling further services. Bounds the memory of a plan and
+/// the time for which it blocks the loop.
 const MAX_STEPS_PER_PASS: usize = 4_096;
 /// Maximum number of services per pass. Needed when a new leader checks all services, most of which yield no
 /// step.
@@ -40,7 +40,7 @@ pub struct WorkQueue {
     next_sweep_ms: i64,
 }
 
-/// Changes that have not been processed yet.
+/// State changes that the leader has not planned for yet.
 #[derive(Debug, Default)]
 struct PendingChanges {
     /// The services to reconcile, with their dirty slots.
@@ -82,8 +82,9 @@ impl WorkQueue {
         let state = self.cache.state();
         let mut plan = Plan::default();
         // Also sweep if the next sweep is too far in the future, which means that the clock was set back.
-        let is_later = (now_ms + 1..=now_ms + EXPIRY_SWEEP_INTERVAL_MS).contains(&self.next_sweep_ms);
-        if std::mem::take(&mut self.changes.grants_changed) || !is_later {
+        let is_sweep_scheduled =
+            (now_ms + 1..=now_ms + EXPIRY_SWEEP_INTERVAL_MS).contains(&self.next_sweep_ms);
+        if std::mem::take(&mut self.changes.grants_changed) || !is_sweep_scheduled {
             plan = orchestrator::delete_expired(state, now_ms);
             let latest = now_ms + EXPIRY_SWEEP_INTERVAL_MS;
             self.next_sweep_ms = plan.wake_at_ms.take().map_or(latest, |at| at.min(latest));
@@ -93,9 +94,9 @@ impl WorkQueue {
         }
         if std::mem::take(&mut self.changes.rotation_due) {
             let old = self.changes.replaced_values.iter().copied();
-            plan.append(orchestrator::succession(state, old, now_ms));
+            plan.append(orchestrator::plan_secret_rotation(state, old, now_ms));
         }
-        let mut rest = Vec::new();
+        let mut unfinished = Vec::new();
         while plan.steps.len() < MAX_STEPS_PER_PASS
             && self.planned.len() < MAX_SERVICES_PER_PASS
             && let Some((key, mut dirty)) = self.changes.next_service(self.last)
@@ -106,7 +107,7 @@ impl WorkQueue {
             let service_plan = orchestrator::plan(&self.cache, service, &mut dirty, now_ms);
             plan.steps.extend(service_plan.steps);
             if !dirty.is_empty() {
-                rest.push((key, dirty));
+                unfinished.push((key, dirty));
             }
             // A partial pass does not see the deadlines of the other slots, so keep the earlier time.
             if let Some(at) = service_plan.wake_at_ms {
@@ -116,7 +117,7 @@ impl WorkQueue {
             self.planned.insert(key);
             self.last = Some(key);
         }
-        self.changes.services.extend(rest);
+        self.changes.services.extend(unfinished);
         plan
     }
 
@@ -178,9 +179,10 @@ impl PendingChanges {
         let newest = state
             .one::<Service>(key)
             .and_then(|service| service.versions.last());
-        match newest.is_some_and(|newest| newest.number == task.spec_version) {
-            true => self.services.entry(key).or_default().add(task.slot),
-            false => self.mark_services_dirty(Some(key)),
+        if newest.is_some_and(|newest| newest.number == task.spec_version) {
+            self.services.entry(key).or_default().add(task.slot)
+        } else {
+            self.mark_services_dirty(Some(key))
         }
     }
 
@@ -189,15 +191,16 @@ impl PendingChanges {
         let object = difference.new.or(difference.old);
         let key = object.and_then(|stored| stored.object.as_ref()?.key());
         if let Some(key) = key.filter(|key| matches!(key.kind(), Kind::Secret | Kind::Config)) {
-            self.rotation_due |= match orchestrator::is_replaced(state, key) {
-                true => self.replaced_values.insert(key),
-                false => self.replaced_values.remove(&key),
+            self.rotation_due |= if orchestrator::is_replaced(state, key) {
+                self.replaced_values.insert(key)
+            } else {
+                self.replaced_values.remove(&key)
             };
         } else if !self.replaced_values.is_empty() {
             let task = difference.of::<Task>();
-            let ended = task
+            let terminated = task
                 .is_some_and(|(old, new)| old.is_some_and(Task::is_live) && !new.is_some_and(Task::is_live));
-            self.rotation_due |= ended || difference.of::<Service>().is_some();
+            self.rotation_due |= terminated || difference.of::<Service>().is_some();
         }
     }
 
@@ -219,10 +222,10 @@ impl PendingChanges {
     fn record<'a>(&mut self, state: &State, difference: &Difference<'a>) {
         self.track_replaced_values(state, difference);
         if let Some((old, new)) = difference.of::<Task>() {
-            let quiet = old
+            let is_routine = old
                 .zip(new)
                 .is_some_and(|(old, new)| is_routine_progress(state, old, new));
-            if let Some(task) = new.or(old).filter(|_| !quiet) {
+            if let Some(task) = new.or(old).filter(|_| !is_routine) {
                 self.mark_slot_dirty(state, task);
             }
             self.has_new_pending |= new.is_some_and(needs_node) && !old.is_some_and(needs_node);
@@ -269,9 +272,9 @@ fn is_routine_progress(state: &State, old: &Task, new: &Task) -> bool {
     let service = state.by_id::<Service>(&new.service_id);
     let starts_first =
         |candidate: &Service| current_spec(candidate).is_some_and(|spec| policy(candidate, spec).start_first);
-    let follows = new.attempt > 1 && service.is_some_and(starts_first);
+    let may_have_predecessor = new.attempt > 1 && service.is_some_and(starts_first);
     let is_same = (old.desired, &old.eviction_reason) == (new.desired, &new.eviction_reason);
-    old.is_live() && new.is_live() && is_same && !follows && !service.is_some_and(is_in_progress)
+    old.is_live() && new.is_live() && is_same && !may_have_predecessor && !service.is_some_and(is_in_progress)
 }
 
 #[cfg(test)]
@@ -408,7 +411,7 @@ mod tests {
             name: "s".into(),
             ..Default::default()
         };
-        for (what, changes, services, places) in [
+        for (what, changes, services, runs_scheduler) in [
             (
                 "a task runs",
                 vec![observed(1, TaskState::Running)],
@@ -435,7 +438,7 @@ mod tests {
             ("a node is new", vec![create(node(4))], &[], true),
             ("a secret is new", vec![create(secret)], &[], false),
         ] {
-            assert_eq!(work_after(changes), (services.to_vec(), places), "{what}");
+            assert_eq!(work_after(changes), (services.to_vec(), runs_scheduler), "{what}");
         }
     }
 }

@@ -10,21 +10,22 @@ use crate::plan::{Plan, Step};
 /// Deletes expired grants, which revokes their permissions, and join tokens whose retention period has
 /// passed. Nodes that a token admitted no longer need it. Wakes when the next grant expires.
 pub(crate) fn delete_expired(state: &State, now_ms: i64) -> Plan {
-    let kept = millis(limits::JOIN_TOKEN_RETENTION);
+    let retention_ms = millis(limits::JOIN_TOKEN_RETENTION);
     let join_tokens = state.join_tokens();
-    let join_tokens = join_tokens.filter(|join_token| join_token.expires_at.saturating_add(kept) <= now_ms);
+    let join_tokens =
+        join_tokens.filter(|join_token| join_token.expires_at.saturating_add(retention_ms) <= now_ms);
     let grants = state.all::<Grant>().filter(|grant| grant.expires_at > 0);
-    let (ended, live): (Vec<&Grant>, Vec<&Grant>) = grants.partition(|grant| grant.expires_at <= now_ms);
+    let (expired, live): (Vec<&Grant>, Vec<&Grant>) = grants.partition(|grant| grant.expires_at <= now_ms);
     let mut plan: Plan = join_tokens.map(Step::deleting).collect();
-    plan.steps.extend(ended.into_iter().map(Step::deleting));
+    plan.steps.extend(expired.into_iter().map(Step::deleting));
     plan.wake_at_ms = live.iter().map(|grant| grant.expires_at).min();
     plan
 }
 
 /// Deletes stack networks that no service uses anymore. Networks that an operator created are kept.
 pub(crate) fn delete_unused_networks(state: &State) -> Plan {
-    let of_stacks = state.all::<Network>().filter(|network| !network.stack.is_empty());
-    let unused = of_stacks.filter(|network| state.users_of::<Service>(*network).next().is_none());
+    let stack_networks = state.all::<Network>().filter(|network| !network.stack.is_empty());
+    let unused = stack_networks.filter(|network| state.users_of::<Service>(*network).next().is_none());
     unused.map(Step::deleting).collect()
 }
 
@@ -44,9 +45,9 @@ mod tests {
             expires_at,
             ..Default::default()
         };
-        let grant = |n: u8, ends_at: i64| Grant {
+        let grant = |n: u8, expires_at: i64| Grant {
             id: vec![n; 16],
-            expires_at: ends_at,
+            expires_at,
             ..Default::default()
         };
         let join_tokens = [

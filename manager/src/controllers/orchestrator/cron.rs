@@ -9,8 +9,7 @@ use cronexpr::{Crontab, FallbackTimezoneOption, MakeTimestamp, ParseOptions};
 
 use super::task;
 
-/// A slot without any task, in a new or scaled-up service, starts a run only if the run became due within
-/// this time.
+/// Maximum age of a due run that an empty slot (of a new or scaled-up service) still starts.
 const START_WINDOW_MS: i64 = 60_000;
 /// Windows in which to search backward for the latest run: a minute, an hour, a day, a month, and four years
 /// for February 29.
@@ -37,23 +36,24 @@ pub(crate) fn parse(text: &str) -> Result<CronSchedule, String> {
 }
 
 /// Returns the first scheduled time after `after_ms`, in Unix milliseconds.
-pub(crate) fn next(times: &CronSchedule, after_ms: i64) -> Option<i64> {
+pub(crate) fn next(cron_schedule: &CronSchedule, after_ms: i64) -> Option<i64> {
     let after = MakeTimestamp::from_millisecond(after_ms).ok()?;
-    let found = times.crontab.find_next(after).ok()?;
+    let found = cron_schedule.crontab.find_next(after).ok()?;
     let at_ms = found.timestamp().as_millisecond();
-    let by_clock = found.time_zone().to_ambiguous_zoned(found.datetime());
-    let was_before = by_clock
+    let wall_time = found.time_zone().to_ambiguous_zoned(found.datetime());
+    let is_repeated_time = wall_time
         .earlier()
         .is_ok_and(|first| first.timestamp() < found.timestamp());
-    match was_before && !times.is_hourly {
-        true => next(times, at_ms),
-        false => Some(at_ms),
+    if is_repeated_time && !cron_schedule.is_hourly {
+        next(cron_schedule, at_ms)
+    } else {
+        Some(at_ms)
     }
 }
 
 /// Returns the latest scheduled time at or before `now_ms`.
-fn latest(times: &CronSchedule, now_ms: i64) -> Option<i64> {
-    let in_window = |after| next(times, after).filter(|at| *at <= now_ms);
+fn latest(cron_schedule: &CronSchedule, now_ms: i64) -> Option<i64> {
+    let in_window = |after| next(cron_schedule, after).filter(|at| *at <= now_ms);
     let window = WINDOWS_MS
         .iter()
         .find(|window| in_window(now_ms - *window).is_some())?;
@@ -85,45 +85,49 @@ pub(super) struct DueRuns {
 
 impl DueRuns {
     pub(super) fn of(schedule: &Schedule, service: &wire::Service, now_ms: i64) -> Self {
-        let times = parse(&schedule.cron).ok(); // validated when the spec was accepted
+        let cron_schedule = parse(&schedule.cron).ok(); // validated when the spec was accepted
         let in_time = |at: &i64| {
             let deadline = i64::try_from(schedule.deadline_ms).unwrap_or(i64::MAX);
             deadline == 0 || now_ms - at <= deadline
         };
-        let run_at = times.as_ref().and_then(|times| latest(times, now_ms));
+        let run_at = cron_schedule
+            .as_ref()
+            .and_then(|cron_schedule| latest(cron_schedule, now_ms));
         let run_at = run_at.filter(|at| in_time(at) && *at >= schedule.since);
         Self {
             run_at,
             manual_run: requested_run(service),
             overlap: schedule.overlap(),
             now_ms,
-            next_at: times.and_then(|times| next(&times, now_ms)),
+            next_at: cron_schedule.and_then(|cron_schedule| next(&cron_schedule, now_ms)),
         }
     }
 
     /// Returns whether a slot should start a run now, given its latest task.
-    pub(super) fn should_start(&self, head: Option<&wire::Task>) -> bool {
+    pub(super) fn should_start(&self, latest_task: Option<&wire::Task>) -> bool {
         if let Some((number, at)) = self.manual_run {
             let is_recent = self.now_ms - at < START_WINDOW_MS;
-            match head {
+            match latest_task {
                 None if is_recent => return true,
-                Some(head) if head.spec_version != number => {
-                    return task::is_over(head) || self.overlap == Overlap::Replace;
+                Some(latest_task) if latest_task.spec_version != number => {
+                    return task::is_over(latest_task) || self.overlap == Overlap::Replace;
                 }
                 _ => {}
             }
         }
         let Some(run_at) = self.run_at else { return false };
-        let Some((head, meta)) = head.and_then(|head| Some((head, head.meta.as_ref()?))) else {
+        let Some((latest_task, meta)) =
+            latest_task.and_then(|latest_task| Some((latest_task, latest_task.meta.as_ref()?)))
+        else {
             return self.now_ms - run_at < START_WINDOW_MS;
         };
-        let is_done = meta.created_at >= run_at;
-        let is_free = match self.overlap {
-            Overlap::Unspecified => task::is_over(head) && meta.updated_at <= run_at,
-            Overlap::Wait => task::is_over(head),
+        let has_started = meta.created_at >= run_at;
+        let may_start = match self.overlap {
+            Overlap::Unspecified => task::is_over(latest_task) && meta.updated_at <= run_at,
+            Overlap::Wait => task::is_over(latest_task),
             Overlap::Replace => true,
         };
-        !is_done && is_free
+        !has_started && may_start
     }
 }
 
@@ -201,8 +205,8 @@ mod tests {
                 "2026-10-25T01:30:00Z",
             ),
         ] {
-            let times = parse(cron).expect(cron);
-            let actual = (latest(&times, at(now)), next(&times, at(now)));
+            let cron_schedule = parse(cron).expect(cron);
+            let actual = (latest(&cron_schedule, at(now)), next(&cron_schedule, at(now)));
             assert_eq!(
                 actual,
                 (Some(at(latest_at)), Some(at(next_at))),
@@ -238,17 +242,18 @@ mod tests {
             }),
             ..Default::default()
         };
-        let ended = task(10_000, 20_000, TaskState::Complete);
+        let completed = task(10_000, 20_000, TaskState::Complete);
         let late = task(10_000, 105_000, TaskState::Complete);
-        let runs = task(10_000, 20_000, TaskState::Running);
-        let begun = task(100_500, 101_000, TaskState::Complete);
+        let running = task(10_000, 20_000, TaskState::Running);
+        let already_started = task(100_500, 101_000, TaskState::Complete);
         for (overlap, expected) in [
             (Overlap::Unspecified, [true, false, false, false]),
             (Overlap::Wait, [true, true, false, false]),
             (Overlap::Replace, [true, true, true, false]),
         ] {
-            let begins = [&ended, &late, &runs, &begun].map(|head| due(overlap).should_start(Some(head)));
-            assert_eq!(begins, expected, "{overlap:?}");
+            let starts = [&completed, &late, &running, &already_started]
+                .map(|latest_task| due(overlap).should_start(Some(latest_task)));
+            assert_eq!(starts, expected, "{overlap:?}");
         }
         let manual = DueRuns {
             manual_run: Some((2, 0)),
@@ -257,11 +262,11 @@ mod tests {
         };
         let newer = wire::Task {
             spec_version: 2,
-            ..begun.clone()
+            ..already_started.clone()
         };
-        let begins = [&ended, &runs, &newer].map(|head| manual.should_start(Some(head)));
+        let starts = [&completed, &running, &newer].map(|latest_task| manual.should_start(Some(latest_task)));
         assert_eq!(
-            begins,
+            starts,
             [true, false, false],
             "a manual run starts once, regardless of the clocks"
         );
@@ -271,6 +276,6 @@ mod tests {
             now_ms: 900_000,
             ..due(Overlap::Wait)
         };
-        assert!(!long_ago.should_start(None) && long_ago.should_start(Some(&ended)));
+        assert!(!long_ago.should_start(None) && long_ago.should_start(Some(&completed)));
     }
 }

@@ -76,9 +76,9 @@ fn global_slots(state: &State, service: &Service, spec: &ServiceSpec, slots: &Sl
         return BTreeSet::new();
     };
     let workers = state.nodes().filter(|node| node.role().runs_tasks());
-    let up = workers.filter(|node| node.status() == NodeStatus::Ready && request.suits(node));
+    let ready_workers = workers.filter(|node| node.status() == NodeStatus::Ready && request.suits(node));
     let (mut free, mut paused) = (BTreeSet::new(), BTreeSet::new());
-    for node in up {
+    for node in ready_workers {
         match node.availability() {
             Availability::Active => drop(free.insert(&*node.id)),
             Availability::Pause => drop(paused.insert(&*node.id)),
@@ -88,11 +88,14 @@ fn global_slots(state: &State, service: &Service, spec: &ServiceSpec, slots: &Sl
     let mut desired = BTreeSet::new();
     let mut waiting = Vec::new();
     for (slot, tasks) in slots {
-        let Some(head) = tasks.last() else { continue };
-        let is_placed = !head.node_id.is_empty();
-        if is_placed && (free.remove(&*head.node_id) || (head.is_live() && paused.remove(&*head.node_id))) {
+        let Some(latest_task) = tasks.last() else { continue };
+        let is_placed = !latest_task.node_id.is_empty();
+        if is_placed
+            && (free.remove(&*latest_task.node_id)
+                || (latest_task.is_live() && paused.remove(&*latest_task.node_id)))
+        {
             desired.insert(*slot);
-        } else if !is_placed && head.is_live() {
+        } else if !is_placed && latest_task.is_live() {
             waiting.push(*slot);
         }
     }
@@ -109,8 +112,8 @@ pub(super) fn next_dependency_check(
     now_ms: i64,
 ) -> Option<i64> {
     let created = service.meta.as_ref().map_or(now_ms, |meta| meta.created_at);
-    let longest = millis(limits::DEPENDENCY_TIMEOUT);
-    let end = created.saturating_add(longest);
+    let timeout_ms = millis(limits::DEPENDENCY_TIMEOUT);
+    let deadline = created.saturating_add(timeout_ms);
     let is_satisfied = |task: &Task, condition| {
         task.state() == TaskState::Complete || condition == DependencyState::Unspecified && task.is_serving()
     };
@@ -123,10 +126,11 @@ pub(super) fn next_dependency_check(
                 .any(|task| is_satisfied(task, condition))
         })
     };
-    let mut others = spec.depends_on.iter();
-    let waits = now_ms < end && others.any(|dependency| is_missing(&dependency.service, dependency.state()));
+    let mut dependencies = spec.depends_on.iter();
+    let waits = now_ms < deadline
+        && dependencies.any(|dependency| is_missing(&dependency.service, dependency.state()));
     let poll_interval = millis(limits::DEPENDENCY_POLL_INTERVAL);
-    waits.then(|| end.min(now_ms.saturating_add(poll_interval)))
+    waits.then(|| deadline.min(now_ms.saturating_add(poll_interval)))
 }
 
 #[cfg(test)]

@@ -33,7 +33,7 @@ impl DirtySlots {
     }
 
     /// Returns the individually marked slots.
-    pub(super) fn single(&self) -> impl Iterator<Item = u32> {
+    pub(super) fn individual(&self) -> impl Iterator<Item = u32> {
         self.slots.iter().copied()
     }
 

@@ -37,14 +37,15 @@ impl<'a> PlacementRules<'a> {
             return Eviction::No;
         };
         let rule = self.0.iter().find(|(number, _)| *number == task.spec_version);
-        match rule.is_none_or(|(_, rule)| rule.allows(node)) {
-            false => Eviction::Immediate,
+        if rule.is_some_and(|(_, rule)| !rule.allows(node)) {
+            Eviction::Immediate
+        } else if task.desired() >= DesiredState::Shutdown {
             // The task is already shutting down.
-            true if task.desired() >= DesiredState::Shutdown => Eviction::No,
-            true if node.availability() == Availability::Drain || !task.eviction_reason.is_empty() => {
-                Eviction::Graceful
-            }
-            true => Eviction::No,
+            Eviction::No
+        } else if node.availability() == Availability::Drain || !task.eviction_reason.is_empty() {
+            Eviction::Graceful
+        } else {
+            Eviction::No
         }
     }
 }

@@ -16,12 +16,13 @@ use bulkhead_raft::state::State;
 
 use crate::plan::{Plan, Step};
 
-/// Workers whose deadlines fall within this window count as failing together. Half of the default node
-/// timeout: every deadline lies within the full timeout, so a longer window would also count healthy workers.
+/// Window within which worker timeouts count as simultaneous. It is half of the default node timeout: every
+/// deadline lies within the full timeout, so a longer window would also count healthy workers.
 const FREEZE_WINDOW: Duration = Duration::from_millis(1_250);
 /// Number of workers that may always fail together, because one rack is a large share of a small cluster.
 const FREEZE_THRESHOLD_COUNT: usize = 3;
-/// Share of live workers that may fail together, in percent. Evictions freeze above both thresholds.
+/// Share of live workers that may fail together, in percent. Above both thresholds, no worker is marked
+/// as down.
 const FREEZE_THRESHOLD_PERCENT: usize = 20;
 
 /// Number of additional node timeouts that a worker gets after it has announced a restart.
@@ -34,7 +35,7 @@ pub(crate) struct FailureDetector {
     pub(crate) timeout: Duration,
     deadlines: BTreeMap<NodeId, Duration>,
     /// Workers from which this leader has not seen a heartbeat yet.
-    awaited: BTreeSet<NodeId>,
+    awaiting_first_heartbeat: BTreeSet<NodeId>,
     /// When each worker was last seen with an announced restart.
     restarting: BTreeMap<NodeId, Duration>,
     /// End of the period in which other managers may still be reporting to the previous leader.
@@ -44,7 +45,7 @@ pub(crate) struct FailureDetector {
 /// The result of a liveness check.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum LivenessVerdict {
-    /// These workers are down. Usually none.
+    /// The workers to mark as down. Usually empty.
     Down(BTreeSet<NodeId>),
     /// Too many workers are timing out together, so none is marked as down. The caller should report this.
     Frozen {
@@ -59,26 +60,27 @@ pub(crate) enum LivenessVerdict {
 
 impl FailureDetector {
     /// Creates the detector for a newly elected leader. `live` are the workers that are not recorded as down.
-    /// If `served` is false, the cluster was unavailable, so the workers lost their sessions and need time to
-    /// reconnect.
+    /// `sessions_survived` is false if the cluster was unavailable, so that the workers lost their sessions
+    /// and need time to reconnect.
     pub(crate) fn for_new_leader(
         live: impl IntoIterator<Item = NodeId>,
         now: Duration,
-        served: bool,
+        sessions_survived: bool,
         timeout: Duration,
     ) -> Self {
-        let known_by = now + timeout + limits::LIVENESS_EXTENSION;
-        let deadline = match served {
-            true => known_by,
-            false => known_by.max(now + limits::WORKER_RECONNECT_GRACE),
+        let grace_until = now + timeout + limits::LIVENESS_EXTENSION;
+        let deadline = if sessions_survived {
+            grace_until
+        } else {
+            grace_until.max(now + limits::WORKER_RECONNECT_GRACE)
         };
         let deadlines: BTreeMap<NodeId, Duration> = live.into_iter().map(|node| (node, deadline)).collect();
         Self {
             timeout,
-            awaited: deadlines.keys().copied().collect(),
+            awaiting_first_heartbeat: deadlines.keys().copied().collect(),
             deadlines,
             restarting: BTreeMap::new(),
-            grace_until: known_by,
+            grace_until,
         }
     }
 
@@ -91,13 +93,13 @@ impl FailureDetector {
         if deadline <= now {
             return;
         }
-        if self.awaited.remove(&node) {
+        if self.awaiting_first_heartbeat.remove(&node) {
             // The worker has reconnected, so its extra time to find a manager ends.
             self.deadlines.insert(node, deadline.max(self.grace_until));
             return;
         }
-        let known = self.deadlines.entry(node).or_insert(deadline);
-        *known = (*known).max(deadline);
+        let current = self.deadlines.entry(node).or_insert(deadline);
+        *current = (*current).max(deadline);
     }
 
     /// Records that a worker has an announced restart at `now`. Its tasks keep running, so it gets more time.
@@ -115,8 +117,8 @@ impl FailureDetector {
     /// for longer than it flaps.
     pub(crate) fn reporter_lost(&mut self, nodes: impl IntoIterator<Item = NodeId>, now: Duration) {
         for node in nodes {
-            if let Some(known) = self.deadlines.get_mut(&node) {
-                *known = (*known).max(now + limits::LIVENESS_EXTENSION);
+            if let Some(current) = self.deadlines.get_mut(&node) {
+                *current = (*current).max(now + limits::LIVENESS_EXTENSION);
             }
         }
     }
@@ -125,7 +127,8 @@ impl FailureDetector {
     /// silent.
     pub(crate) fn retain(&mut self, mut expected: impl FnMut(NodeId) -> bool) {
         self.deadlines.retain(|node, _| expected(*node));
-        self.awaited.retain(|node| self.deadlines.contains_key(node));
+        self.awaiting_first_heartbeat
+            .retain(|node| self.deadlines.contains_key(node));
         self.restarting
             .retain(|node, _| self.deadlines.contains_key(node));
     }
@@ -192,9 +195,10 @@ pub(crate) fn plan_node_status(
             let new = wire::Node {
                 status: status.into(),
                 status_reason: reason,
-                status_since: match node.status() == status {
-                    true => node.status_since,
-                    false => now_ms,
+                status_since: if node.status() == status {
+                    node.status_since
+                } else {
+                    now_ms
                 },
                 ..node.clone()
             };

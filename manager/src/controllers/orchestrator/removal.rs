@@ -10,14 +10,14 @@ use crate::queries;
 /// Returns the changes that remove a node: mark its tasks as lost and delete its record, which revokes its
 /// keys.
 pub(crate) fn remove_node(state: &State, id: NodeId, now_ms: i64) -> Vec<wire::Change> {
-    let gone = Change::Delete(Key::new(wire::Kind::Node, *id.as_bytes()).to_wire());
-    lost_tasks(state, id, now_ms).chain([gone.into()]).collect()
+    let deletion = Change::Delete(Key::new(wire::Kind::Node, *id.as_bytes()).to_wire());
+    lost_tasks(state, id, now_ms).chain([deletion.into()]).collect()
 }
 
 /// Returns the changes that quarantine a node: revoke its keys, mark its tasks as lost, and drain it. The
 /// node's record is kept, with the time of the quarantine.
 pub(crate) fn quarantine(state: &State, id: NodeId, node: &wire::Node, now_ms: i64) -> Vec<wire::Change> {
-    let kept = wire::Node {
+    let quarantined = wire::Node {
         keys: Vec::new(),
         quarantined_at: now_ms,
         // A quarantined manager receives no new key ring epochs.
@@ -26,7 +26,9 @@ pub(crate) fn quarantine(state: &State, id: NodeId, node: &wire::Node, now_ms: i
         availability: wire::Availability::Drain.into(),
         ..node.clone()
     };
-    lost_tasks(state, id, now_ms).chain([replace(kept)]).collect()
+    lost_tasks(state, id, now_ms)
+        .chain([replace(quarantined)])
+        .collect()
 }
 
 /// Returns the changes that mark the node's live tasks as lost. They must share a transaction with the node's

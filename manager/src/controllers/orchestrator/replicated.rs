@@ -30,8 +30,9 @@ const MAX_SLOTS_PER_PASS: usize = 4_096;
 /// updated with them.
 const MAX_DELETIONS_PER_PASS: usize = 500;
 
-/// Returns the tasks of the dirty and surplus slots. Marks all slots as dirty for a service that is global,
-/// updating or being removed, because each slot then depends on the others.
+/// Returns the tasks of the dirty slots and of the surplus slots (those above the replica count). Marks all
+/// slots as dirty for a service that is global, updating or being removed, because each slot then depends on
+/// the others.
 fn collect_slots<'a>(
     cache: &'a SchedulerCache,
     service: &wire::Service,
@@ -45,9 +46,9 @@ fn collect_slots<'a>(
     let surplus = latest.map_or(0, |spec| spec.replicas).saturating_add(1);
     let from = dirty.from().map_or(surplus, |from| from.min(surplus));
     let mut slots = Slots::new();
-    let single = dirty.single().filter(|slot| *slot < from);
-    let single = single.flat_map(|slot| cache.tasks_of(service, slot..=slot));
-    for task in single.chain(cache.tasks_of(service, from..=u32::MAX)) {
+    let individual = dirty.individual().filter(|slot| *slot < from);
+    let individual = individual.flat_map(|slot| cache.tasks_of(service, slot..=slot));
+    for task in individual.chain(cache.tasks_of(service, from..=u32::MAX)) {
         slots.entry(task.slot).or_default().push(task);
     }
     slots
@@ -79,11 +80,11 @@ fn mark_lost(state: &State, task: &wire::Task, now_ms: i64) -> Option<Step> {
         .is_live()
         .then(|| state.by_id::<wire::Node>(&task.node_id))??;
     (node.status() == wire::NodeStatus::Down).then(|| {
-        let why = format!("node {} is down: {}", node.name, node.status_reason);
+        let reason = format!("node {} is down: {}", node.name, node.status_reason);
         Step {
             // Do not apply if the node has reconnected in the meantime.
             preconditions: vec![unchanged(node)],
-            changes: vec![replace(task::lost(task, &why, now_ms))],
+            changes: vec![replace(task::lost(task, &reason, now_ms))],
         }
     })
 }
@@ -155,16 +156,17 @@ impl<'a> ReconcilePass<'a> {
                 self.now_ms,
             ),
         };
-        let wakes = [update.wake_at_ms, self.takes_over_at(slots)];
+        let wakes = [update.wake_at_ms, self.next_takeover_at(slots)];
         wakes.into_iter().flatten().for_each(|at| plan.wake_at(at));
         // Handle surplus slots first, to free resources for the desired ones.
         let surplus = || {
             let surplus = slots.iter().filter(|(slot, _)| !desired.contains(**slot));
             surplus.map(|(_, tasks)| tasks)
         };
-        let kept = match self.service.removing {
-            true => 0,
-            false => limits::MAX_RETAINED_SLOTS,
+        let kept = if self.service.removing {
+            0
+        } else {
+            limits::MAX_RETAINED_SLOTS
         };
         let to_delete = deletable_tasks(surplus(), kept);
         let retired = surplus().filter_map(|tasks| self.retire_slot(tasks, &to_delete));
@@ -176,14 +178,17 @@ impl<'a> ReconcilePass<'a> {
         // case.
         let replicas = self.spec.global.then(|| desired.count());
         let replicas = replicas.filter(|count| !self.service.removing && *count != self.spec.replicas);
-        let (status, back) = match (update.status, update.roll_back.then(|| self.rollback_spec())) {
+        let (status, rollback) = match (update.status, update.roll_back.then(|| self.rollback_spec())) {
             (status, None) => (status, None),
-            (status, Some(Ok(back))) => (status, Some(back)),
-            (status, Some(Err(why))) => (status.map(|status| update::rollback_failed(status, &why)), None),
+            (status, Some(Ok(rollback))) => (status, Some(rollback)),
+            (status, Some(Err(reason))) => (
+                status.map(|status| update::rollback_failed(status, &reason)),
+                None,
+            ),
         };
-        let rolls_back = back.is_some(); // further planning for this spec would be obsolete
+        let rolls_back = rollback.is_some(); // further planning for this spec would be obsolete
         plan.steps
-            .extend(self.update_service(kept, &to_delete, status, replicas, back));
+            .extend(self.update_service(kept, &to_delete, status, replicas, rollback));
         if rolls_back {
             return plan;
         }
@@ -193,7 +198,7 @@ impl<'a> ReconcilePass<'a> {
             plan.steps.extend(match slots.get(&slot) {
                 Some(tasks) => self.reconcile_slot(tasks, update.renew.contains(&slot)),
                 None if due.as_ref().is_some_and(|due| !due.should_start(None)) => None,
-                None => Some(self.fill(slot)),
+                None => Some(self.fill_slot(slot)),
             });
         }
         plan
@@ -203,11 +208,11 @@ impl<'a> ReconcilePass<'a> {
     /// its ports.
     fn rollback_spec(&self) -> Result<wire::ServiceSpec, String> {
         let older = object::rollback_target(self.service).and_then(|version| version.spec.as_ref());
-        let back = with_task_template(self.spec, older.ok_or("there is no previous spec")?);
+        let rollback = with_task_template(self.spec, older.ok_or("there is no previous spec")?);
         let others = self.state.services().filter_map(current_spec);
         let others = others.filter(|other| other.name != self.spec.name);
-        match find_port_conflict(others, &back, &self.spec.ports) {
-            None => Ok(back),
+        match find_port_conflict(others, &rollback, &self.spec.ports) {
+            None => Ok(rollback),
             Some((other, port)) => Err(format!("its port {port} is now published by {}", other.name)),
         }
     }
@@ -220,7 +225,7 @@ impl<'a> ReconcilePass<'a> {
     }
 
     /// Creates the first attempt for an empty slot.
-    fn fill(&self, slot: u32) -> Step {
+    fn fill_slot(&self, slot: u32) -> Step {
         let mut step = self.step();
         step.create(self.task(slot, self.service.attempt_floor + 1, self.latest_version));
         step
@@ -258,14 +263,14 @@ impl<'a> ReconcilePass<'a> {
 
     /// Reconciles a desired slot: keeps, stops or replaces its latest task, and trims its history.
     fn reconcile_slot(&self, tasks: &[&wire::Task], renew: bool) -> Option<Step> {
-        let (head, older) = tasks.split_last()?;
+        let (latest_task, older) = tasks.split_last()?;
         let mut step = self.step();
-        let eviction = self.rules.eviction(self.state, head);
+        let eviction = self.rules.eviction(self.state, latest_task);
         let moves = renew || (eviction == Eviction::Graceful && can_overlap_when_moved(self.spec));
-        let (before, history): (Vec<&wire::Task>, Vec<&wire::Task>) =
+        let (predecessors, history): (Vec<&wire::Task>, Vec<&wire::Task>) =
             older.iter().rev().partition(|old| !task::is_over(old));
         // Keep the first replacement of an evicted task: it records when the wait began.
-        let first = before
+        let first = predecessors
             .iter()
             .filter_map(|old| first_after(tasks, old))
             .min_by_key(|task| task.attempt);
@@ -274,27 +279,29 @@ impl<'a> ReconcilePass<'a> {
                 step.delete(old);
             }
         }
-        if !before.is_empty() {
-            self.reconcile_overlapping(head, tasks, &before, renew, &mut step);
-        } else if !head.is_live() {
-            let survivor = older.iter().rev().copied().find(|old| outlived(old, head));
+        if !predecessors.is_empty() {
+            self.reconcile_overlapping(latest_task, tasks, &predecessors, renew, &mut step);
+        } else if !latest_task.is_live() {
+            let survivor = older.iter().rev().copied().find(|old| outlived(old, latest_task));
             // If the failed replacement never took over, restart from the task that was serving.
-            let like = survivor.filter(|_| self.is_paused() && !renew && update::has_failed(head, self.spec));
-            self.replace_terminated(head, like.unwrap_or(head), renew, &mut step);
-        } else if moves && head.state() == TaskState::Running && starts_first(self.spec, &self.policy) {
+            let template =
+                survivor.filter(|_| self.is_paused() && !renew && update::has_failed(latest_task, self.spec));
+            self.replace_terminated(latest_task, template.unwrap_or(latest_task), renew, &mut step);
+        } else if moves && latest_task.state() == TaskState::Running && starts_first(self.spec, &self.policy)
+        {
             let number = if renew {
                 self.latest_version
             } else {
-                head.spec_version
+                latest_task.spec_version
             };
-            step.create(self.next(head, number));
-        } else if renew && task::is_over(head) {
+            step.create(self.next_attempt(latest_task, number));
+        } else if renew && task::is_over(latest_task) {
             // The task was unassigned when it was read, but the scheduler may have assigned it since.
-            step.unless_changed(*head);
-            self.shut_down(head, &mut step);
-            step.create(self.next(head, self.latest_version));
+            step.unless_changed(*latest_task);
+            self.shut_down(latest_task, &mut step);
+            step.create(self.next_attempt(latest_task, self.latest_version));
         } else if renew || eviction != Eviction::No {
-            self.shut_down(head, &mut step);
+            self.shut_down(latest_task, &mut step);
         }
         step.if_any()
     }
@@ -302,36 +309,43 @@ impl<'a> ReconcilePass<'a> {
     /// Reconciles a slot whose latest task was started while its predecessors were still running.
     fn reconcile_overlapping(
         &self,
-        head: &wire::Task,
+        latest_task: &wire::Task,
         tasks: &[&wire::Task],
-        before: &[&wire::Task],
+        predecessors: &[&wire::Task],
         renew: bool,
         step: &mut Step,
     ) {
-        let predecessor_runs = before.iter().any(|old| old.desired() < DesiredState::Shutdown);
+        let predecessor_runs = predecessors
+            .iter()
+            .any(|old| old.desired() < DesiredState::Shutdown);
         let starts_first = starts_first(self.spec, &self.policy);
         // A task that is only being moved is restarted normally.
-        let is_update = before.iter().any(|old| old.spec_version != head.spec_version);
-        let failed = update::has_failed(head, self.spec) && !renew && is_update;
-        let is_ready = self.is_ready_at(head).is_some_and(|at| at <= self.now_ms);
+        let is_update = predecessors
+            .iter()
+            .any(|old| old.spec_version != latest_task.spec_version);
+        let failed = update::has_failed(latest_task, self.spec) && !renew && is_update;
+        let is_ready = self.is_ready_at(latest_task).is_some_and(|at| at <= self.now_ms);
         let mut stop_predecessors = is_ready && !renew;
-        if head.is_live() {
+        if latest_task.is_live() {
             // If the latest task is already the only one serving, keep it until its predecessors have
             // stopped. Its own replacement then starts alongside it.
-            let works = starts_first && !predecessor_runs && head.state() == TaskState::Running;
-            let eviction = self.rules.eviction(self.state, head);
-            if ((renew || eviction == Eviction::Graceful) && !works) || eviction == Eviction::Immediate {
-                self.shut_down(head, step);
+            let is_only_serving_task =
+                starts_first && !predecessor_runs && latest_task.state() == TaskState::Running;
+            let eviction = self.rules.eviction(self.state, latest_task);
+            if ((renew || eviction == Eviction::Graceful) && !is_only_serving_task)
+                || eviction == Eviction::Immediate
+            {
+                self.shut_down(latest_task, step);
             }
         } else if failed && (predecessor_runs || self.is_paused()) {
             // The predecessor keeps serving, unless the update policy continues on failure.
             stop_predecessors |= update::continues_on_failure(&self.policy);
         } else if starts_first {
-            self.replace_terminated(head, head, renew, step);
+            self.replace_terminated(latest_task, latest_task, renew, step);
         } else {
             stop_predecessors = true; // they must stop before the next attempt
         }
-        for old in before {
+        for old in predecessors {
             let is_evicted = match self.rules.eviction(self.state, old) {
                 Eviction::No => false,
                 Eviction::Graceful => !starts_first || eviction_deadline(tasks, old) <= self.now_ms,
@@ -357,22 +371,24 @@ impl<'a> ReconcilePass<'a> {
         }
     }
 
-    /// Returns the time at which a serving task has been up long enough to take over.
-    fn is_ready_at(&self, head: &wire::Task) -> Option<i64> {
-        head.is_serving()
-            .then(|| update::monitor_deadline(head, &self.policy))
+    /// Returns the time at which a serving task has been up long enough to take over from its predecessor.
+    fn is_ready_at(&self, latest_task: &wire::Task) -> Option<i64> {
+        latest_task
+            .is_serving()
+            .then(|| update::monitor_deadline(latest_task, &self.policy))
     }
 
     /// Returns the next time at which a replacement takes over from its predecessor, or an evicted task stops
     /// waiting for its replacement.
-    fn takes_over_at(&self, slots: &Slots<'_>) -> Option<i64> {
+    fn next_takeover_at(&self, slots: &Slots<'_>) -> Option<i64> {
         let deadlines = slots.values().flat_map(|tasks| {
-            let (head, older) = tasks.split_last()?;
-            let mut before = older.iter().filter(|old| !task::is_over(old)).peekable();
-            before.peek()?;
-            let mut leaving = before.filter(|old| self.rules.eviction(self.state, old) == Eviction::Graceful);
+            let (latest_task, older) = tasks.split_last()?;
+            let mut predecessors = older.iter().filter(|old| !task::is_over(old)).peekable();
+            predecessors.peek()?;
+            let mut leaving =
+                predecessors.filter(|old| self.rules.eviction(self.state, old) == Eviction::Graceful);
             Some([
-                self.is_ready_at(head),
+                self.is_ready_at(latest_task),
                 leaving.next().map(|old| eviction_deadline(tasks, old)),
             ])
         });
@@ -380,22 +396,28 @@ impl<'a> ReconcilePass<'a> {
         deadlines.filter(|at| *at > self.now_ms).min()
     }
 
-    /// Creates the successor of a terminated task. `like` is the task that determines its spec version and
-    /// restart count.
-    fn replace_terminated(&self, head: &wire::Task, like: &wire::Task, renew: bool, step: &mut Step) {
-        let mut next = self.next(head, self.latest_version);
-        if !renew && head.desired() != DesiredState::Remove {
+    /// Creates the successor of a terminated task. `template` is the task from which the successor takes its
+    /// spec version and restart count.
+    fn replace_terminated(
+        &self,
+        latest_task: &wire::Task,
+        template: &wire::Task,
+        renew: bool,
+        step: &mut Step,
+    ) {
+        let mut next = self.next_attempt(latest_task, self.latest_version);
+        if !renew && latest_task.desired() != DesiredState::Remove {
             // Only the updater moves a slot to another spec, unless the old spec no longer exists.
             if self
                 .service
                 .versions
                 .iter()
-                .any(|version| version.number == like.spec_version)
+                .any(|version| version.number == template.spec_version)
             {
-                next.spec_version = like.spec_version;
+                next.spec_version = template.spec_version;
             }
-            match restart::decide(like, self.spec) {
-                RestartDecision::Refill => next.restarts = like.restarts,
+            match restart::decide(template, self.spec) {
+                RestartDecision::Refill => next.restarts = template.restarts,
                 RestartDecision::Restart { delay_ms, restarts } => {
                     next.start_after = self.now_ms.saturating_add(delay_ms);
                     next.restarts = restarts;
@@ -403,13 +425,13 @@ impl<'a> ReconcilePass<'a> {
                 RestartDecision::Nothing => return,
             }
         }
-        self.shut_down(head, step);
+        self.shut_down(latest_task, step);
         step.create(next);
     }
 
-    /// Builds the attempt that follows `head`.
-    fn next(&self, head: &wire::Task, spec_version: u64) -> wire::Task {
-        self.task(head.slot, head.attempt + 1, spec_version)
+    /// Builds the attempt that follows `latest_task`.
+    fn next_attempt(&self, latest_task: &wire::Task, spec_version: u64) -> wire::Task {
+        self.task(latest_task.slot, latest_task.attempt + 1, spec_version)
     }
 
     /// Returns the step that updates the service itself and deletes the tasks of retired slots. `kept` lists
@@ -417,22 +439,22 @@ impl<'a> ReconcilePass<'a> {
     fn update_service(
         &self,
         kept: Option<BTreeSet<u64>>,
-        gone: &TasksToDelete<'_>,
+        to_delete: &TasksToDelete<'_>,
         status: Option<wire::UpdateStatus>,
         replicas: Option<u32>,
-        back: Option<wire::ServiceSpec>,
+        rollback: Option<wire::ServiceSpec>,
     ) -> Option<Step> {
         // Never reuse an attempt number, because workers remember task ids.
-        let used = gone.values().map(|task| task.attempt).max().unwrap_or(0);
+        let used = to_delete.values().map(|task| task.attempt).max().unwrap_or(0);
         let floor = used.max(self.service.attempt_floor);
         let is_kept =
             |version: &wire::ServiceVersion| kept.as_ref().is_none_or(|kept| kept.contains(&version.number));
         let same = self.service.versions.iter().all(is_kept) && floor == self.service.attempt_floor;
-        if same && status.is_none() && gone.is_empty() && replicas.is_none() {
+        if same && status.is_none() && to_delete.is_empty() && replicas.is_none() {
             return None;
         }
         let mut step = self.step();
-        for task in gone.values() {
+        for task in to_delete.values() {
             if task.is_live() {
                 step.unless_changed(*task); // the task was unassigned when it was read
             }
@@ -449,8 +471,8 @@ impl<'a> ReconcilePass<'a> {
             spec.replicas = replicas;
         }
         service.update = status.or(service.update);
-        let back = back.map(|spec| revision::version(self.latest_version + 1, spec, self.now_ms));
-        service.versions.extend(back);
+        let rollback = rollback.map(|spec| revision::version(self.latest_version + 1, spec, self.now_ms));
+        service.versions.extend(rollback);
         step.replace(service);
         Some(step)
     }
@@ -458,19 +480,19 @@ impl<'a> ReconcilePass<'a> {
 
 /// Returns whether `old`, a task of another spec, was still serving when its replacement failed, or exited on
 /// its own while the replacement existed. Compares log indexes, because the managers' clocks differ.
-fn outlived(old: &wire::Task, head: &wire::Task) -> bool {
-    let (Some(old_meta), Some(meta)) = (&old.meta, &head.meta) else {
+fn outlived(old: &wire::Task, latest_task: &wire::Task) -> bool {
+    let (Some(old_meta), Some(meta)) = (&old.meta, &latest_task.meta) else {
         return false;
     };
-    let by_itself = old.desired() < DesiredState::Shutdown && old_meta.version > meta.created_index;
-    old.spec_version != head.spec_version && (by_itself || old_meta.version > meta.version)
+    let exited_on_its_own = old.desired() < DesiredState::Shutdown && old_meta.version > meta.created_index;
+    old.spec_version != latest_task.spec_version && (exited_on_its_own || old_meta.version > meta.version)
 }
 
 /// Returns the time until which an evicted task waits for a replacement, regardless of how often the
 /// replacement restarts.
 fn eviction_deadline(tasks: &[&wire::Task], old: &wire::Task) -> i64 {
-    let longest = millis(limits::MOVE_TIMEOUT);
-    first_after(tasks, old).map_or(i64::MIN, |next| next.desired_since.saturating_add(longest))
+    let timeout_ms = millis(limits::MOVE_TIMEOUT);
+    first_after(tasks, old).map_or(i64::MIN, |next| next.desired_since.saturating_add(timeout_ms))
 }
 
 /// Returns the first known attempt after `old`.
@@ -482,8 +504,8 @@ fn first_after<'a>(tasks: &[&'a wire::Task], old: &wire::Task) -> Option<&'a wir
 /// twice.
 pub(crate) fn can_overlap_when_moved(spec: &wire::ServiceSpec) -> bool {
     let restart = spec.restart.unwrap_or_default();
-    let ends = bulkhead_proto::restart::condition(&restart) != wire::RestartCondition::Any;
-    !ends && !restart.once && spec.schedule.is_none()
+    let runs_to_completion = bulkhead_proto::restart::condition(&restart) != wire::RestartCondition::Any;
+    !runs_to_completion && !restart.once && spec.schedule.is_none()
 }
 
 /// Returns whether a new task may run alongside the one that it replaces. Two writers would corrupt a volume,
@@ -500,14 +522,19 @@ fn deletable_tasks<'t, 'a: 't>(
     surplus: impl Iterator<Item = &'t Vec<&'a wire::Task>>,
     kept: usize,
 ) -> TasksToDelete<'a> {
-    let over = surplus.filter(|tasks| tasks.iter().all(|task| task::is_over(task)));
-    let over: Vec<_> = over.collect();
-    let heads = over.iter().filter_map(|tasks| tasks.last().copied());
-    let mut heads: Vec<&wire::Task> = heads.filter(|task| !task.node_id.is_empty()).collect();
-    heads.sort_by_key(|task| std::cmp::Reverse((task.status.as_ref().map(|status| status.at), task.slot)));
-    let kept: BTreeSet<&[u8]> = heads.iter().take(kept).map(|task| &task.id[..]).collect();
-    let gone = over.into_iter().flatten().map(|task| (&task.id[..], *task));
-    gone.filter(|(id, _)| !kept.contains(id))
+    let stopped_slots = surplus.filter(|tasks| tasks.iter().all(|task| task::is_over(task)));
+    let stopped_slots: Vec<_> = stopped_slots.collect();
+    let latest_tasks = stopped_slots.iter().filter_map(|tasks| tasks.last().copied());
+    let mut latest_tasks: Vec<&wire::Task> = latest_tasks.filter(|task| !task.node_id.is_empty()).collect();
+    latest_tasks
+        .sort_by_key(|task| std::cmp::Reverse((task.status.as_ref().map(|status| status.at), task.slot)));
+    let kept: BTreeSet<&[u8]> = latest_tasks.iter().take(kept).map(|task| &task.id[..]).collect();
+    let to_delete = stopped_slots
+        .into_iter()
+        .flatten()
+        .map(|task| (&task.id[..], *task));
+    to_delete
+        .filter(|(id, _)| !kept.contains(id))
         .take(MAX_DELETIONS_PER_PASS)
         .collect()
 }
@@ -517,10 +544,10 @@ fn deletable_tasks<'t, 'a: 't>(
 /// retired slot counts as history.
 fn kept_versions(service: &wire::Service, newest: u64, slots: &Slots<'_>) -> BTreeSet<u64> {
     let known: BTreeSet<u64> = service.versions.iter().map(|version| version.number).collect();
-    let heads = slots.values().filter_map(|tasks| tasks.last());
-    let heads = heads.filter(|task| task.is_live() || task.desired() < DesiredState::Remove);
+    let latest_tasks = slots.values().filter_map(|tasks| tasks.last());
+    let latest_tasks = latest_tasks.filter(|task| task.is_live() || task.desired() < DesiredState::Remove);
     let live = slots.values().flatten().filter(|task| task.is_live());
-    let mut kept: BTreeSet<u64> = heads.chain(live).map(|task| task.spec_version).collect();
+    let mut kept: BTreeSet<u64> = latest_tasks.chain(live).map(|task| task.spec_version).collect();
     kept.insert(newest);
     kept.extend(object::rollback_target(service).map(|version| version.number));
     let history: BTreeSet<u64> = slots.values().flatten().map(|task| task.spec_version).collect();

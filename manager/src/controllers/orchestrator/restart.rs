@@ -22,11 +22,11 @@ pub(super) enum RestartDecision {
     Nothing,
 }
 
-/// Decides what follows a task that [cannot be running](super::task::is_over).
-pub(super) fn decide(ended: &wire::Task, spec: &wire::ServiceSpec) -> RestartDecision {
-    let state = ended.state();
+/// Decides whether to replace a task that [cannot be running](super::task::is_over).
+pub(super) fn decide(terminated: &wire::Task, spec: &wire::ServiceSpec) -> RestartDecision {
+    let state = terminated.state();
     let policy = spec.restart.unwrap_or_default();
-    let by_cluster = state == TaskState::Shutdown && ended.desired() >= DesiredState::Shutdown;
+    let by_cluster = state == TaskState::Shutdown && terminated.desired() >= DesiredState::Shutdown;
     if by_cluster || state == TaskState::Lost {
         return if policy.once {
             RestartDecision::Nothing
@@ -38,7 +38,7 @@ pub(super) fn decide(ended: &wire::Task, spec: &wire::ServiceSpec) -> RestartDec
         // Its host stopped it. The delay keeps a worker that reports this repeatedly from filling the log.
         let replacement = RestartDecision::Restart {
             delay_ms: MIN_DELAY_MS,
-            restarts: ended.restarts,
+            restarts: terminated.restarts,
         };
         return if policy.once {
             RestartDecision::Nothing
@@ -46,12 +46,13 @@ pub(super) fn decide(ended: &wire::Task, spec: &wire::ServiceSpec) -> RestartDec
             replacement
         };
     }
-    if ended.is_live() {
+    if terminated.is_live() {
         return RestartDecision::Refill; // never assigned, so it did not exit on its own
     }
-    let restarts = match outlasted_window(ended, policy.window_ms) {
-        true => 0,
-        false => ended.restarts,
+    let restarts = if outlasted_window(terminated, policy.window_ms) {
+        0
+    } else {
+        terminated.restarts
     };
     if !restart::should_restart(state, restarts, &policy) {
         return RestartDecision::Nothing;
@@ -67,9 +68,12 @@ pub(super) fn decide(ended: &wire::Task, spec: &wire::ServiceSpec) -> RestartDec
 }
 
 /// Returns whether the task ran for at least the policy's window, which resets the restart count.
-fn outlasted_window(ended: &wire::Task, window_ms: u64) -> bool {
-    let began = ended.desired_since.max(ended.start_after);
-    let ran = ended.meta.as_ref().map_or(0, |meta| meta.updated_at - began);
+fn outlasted_window(terminated: &wire::Task, window_ms: u64) -> bool {
+    let started_at = terminated.desired_since.max(terminated.start_after);
+    let ran = terminated
+        .meta
+        .as_ref()
+        .map_or(0, |meta| meta.updated_at - started_at);
     window_ms > 0 && u64::try_from(ran).is_ok_and(|ran| ran >= window_ms)
 }
 
@@ -98,7 +102,7 @@ mod tests {
         } else {
             DesiredState::Running
         };
-        let ended = wire::Task {
+        let terminated = wire::Task {
             node_id: vec![1; 16],
             desired: desired.into(),
             restarts,
@@ -118,7 +122,7 @@ mod tests {
             ..Default::default()
         };
         assert_eq!(
-            super::decide(&ended, &spec),
+            super::decide(&terminated, &spec),
             next,
             "{condition:?} {max} {state:?} {shutdown_requested} {restarts}"
         );
@@ -174,7 +178,7 @@ mod tests {
 
     #[test]
     fn window_resets_restart_count_and_run_once_task_is_not_replaced() {
-        let ended = |state: TaskState, ran_ms: i64| wire::Task {
+        let terminated = |state: TaskState, ran_ms: i64| wire::Task {
             node_id: vec![1; 16],
             restarts: 2,
             desired_since: 1_000,
@@ -198,7 +202,7 @@ mod tests {
             }),
             ..Default::default()
         };
-        let next = |state, ran_ms, once| super::decide(&ended(state, ran_ms), &policy(once));
+        let next = |state, ran_ms, once| super::decide(&terminated(state, ran_ms), &policy(once));
         assert_eq!(next(TaskState::Failed, 4_999, false), RestartDecision::Nothing);
         assert_eq!(next(TaskState::Failed, 5_000, false), DELAY);
         assert_eq!(next(TaskState::Lost, 0, false), RestartDecision::Refill);

@@ -50,14 +50,15 @@ pub(crate) fn is_replaced(state: &State, key: Key) -> bool {
     ReplacedValue::of(state, key).is_some()
 }
 
-/// Plans updating the services that use these replaced values, and deleting the unused values.
+/// Plans updates for the services that use the replaced secrets and configs in `old`, and deletes those that
+/// are unused.
 pub(crate) fn plan(state: &State, old: impl IntoIterator<Item = Key>, now_ms: i64) -> Plan {
     let mut plan = Plan::default();
     for old in old.into_iter().filter_map(|key| ReplacedValue::of(state, key)) {
         let users: Vec<&Service> = state.users(old.key).collect();
         // Keep a value that an even older one points to, because that one's services need the chain.
-        let follows = state.referrers(old.key, old.key.kind()).next().is_some();
-        if users.is_empty() && !follows {
+        let has_predecessor = state.referrers(old.key, old.key.kind()).next().is_some();
+        if users.is_empty() && !has_predecessor {
             plan.steps
                 .extend(state.one::<Config>(old.key).map(Step::deleting));
             plan.steps
@@ -65,8 +66,9 @@ pub(crate) fn plan(state: &State, old: impl IntoIterator<Item = Key>, now_ms: i6
         }
         let last = old.last(state);
         for service in users {
-            let moved = with_new_value(state, service, old, last, now_ms);
-            plan.steps.extend(moved.map(|new| Step::replacing(service, new)));
+            let updated = with_new_value(state, service, old, last, now_ms);
+            plan.steps
+                .extend(updated.map(|new| Step::replacing(service, new)));
         }
     }
     plan
@@ -97,25 +99,25 @@ fn with_new_value(
             .filter(|_| may_roll_back)
             .map(|version| version.number),
     );
-    let mut moved = service.clone();
+    let mut updated = service.clone();
     // Rolling back to an older spec must not restore an old password. Running tasks keep the value that they
     // started with.
-    let unused = moved
+    let unused = updated
         .versions
         .iter_mut()
         .filter(|version| !kept.contains(&version.number));
     for spec in unused.filter_map(|version| version.spec.as_mut()) {
         replace_references(spec, old.key.id(), new);
     }
-    let mut spec = current_spec(&moved)?.clone();
+    let mut spec = current_spec(&updated)?.clone();
     replace_references(&mut spec, old.key.id(), new);
     // Retry a paused update only once, with the new value. Revising with an unchanged spec would retry it
     // again.
-    let is_other = Some(&spec) != current_spec(service);
-    if is_other && let Ok(revised) = revision::revise(&moved, spec, now_ms) {
-        moved = revised;
+    let spec_changed = Some(&spec) != current_spec(service);
+    if spec_changed && let Ok(revised) = revision::revise(&updated, spec, now_ms) {
+        updated = revised;
     }
-    (moved != *service).then_some(moved)
+    (updated != *service).then_some(updated)
 }
 
 /// Replaces every reference to the old value with the new one.
@@ -177,8 +179,8 @@ mod tests {
         }
     }
 
-    fn task(ended: bool) -> Task {
-        let state = if ended {
+    fn task(terminated: bool) -> Task {
+        let state = if terminated {
             TaskState::Shutdown
         } else {
             TaskState::Running

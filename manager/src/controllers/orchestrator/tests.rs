@@ -1,6 +1,6 @@
 //! Tests that apply plans to the real state machine, so that every rule of `apply` is checked.
 
 mod cases;
+mod cluster;
 mod converge;
 mod updates;
-mod world;

@@ -33,8 +33,8 @@ pub(crate) fn is_in_progress(service: &wire::Service) -> bool {
 /// update policy.
 pub(crate) fn policy(service: &wire::Service, spec: &wire::ServiceSpec) -> UpdatePolicy {
     let is_rollback = service.update.as_ref().is_some_and(|status| status.is_rollback);
-    let back = spec.rollback.filter(|_| is_rollback);
-    back.or(spec.update).unwrap_or_default()
+    let rollback_policy = spec.rollback.filter(|_| is_rollback);
+    rollback_policy.or(spec.update).unwrap_or_default()
 }
 
 /// Returns whether an update continues after failures.
@@ -43,9 +43,9 @@ pub(super) fn continues_on_failure(policy: &UpdatePolicy) -> bool {
 }
 
 /// Returns the status of an update that failed and cannot be rolled back.
-pub(super) fn rollback_failed(failed: wire::UpdateStatus, why: &str) -> wire::UpdateStatus {
+pub(super) fn rollback_failed(failed: wire::UpdateStatus, reason: &str) -> wire::UpdateStatus {
     wire::UpdateStatus {
-        message: format!("{}; cannot roll back: {why}", failed.message),
+        message: format!("{}; cannot roll back: {reason}", failed.message),
         ..status(UpdateState::Paused, String::new(), failed.since)
     }
 }
@@ -70,12 +70,12 @@ pub(super) fn plan_scheduled(
     slots: &Slots<'_>,
     now_ms: i64,
 ) -> UpdateDecision {
-    let begins = slots
+    let due_slots = slots
         .iter()
         .filter(|(_, tasks)| due.should_start(tasks.last().copied()));
     let is_new = service.update_state() == UpdateState::Updating;
     UpdateDecision {
-        renew: begins.map(|(slot, _)| *slot).collect(),
+        renew: due_slots.map(|(slot, _)| *slot).collect(),
         status: is_new.then(|| status(UpdateState::Completed, String::new(), now_ms)),
         wake_at_ms: due.next_at,
         roll_back: false,
@@ -108,14 +108,14 @@ pub(super) fn plan(
     if let Some(failed) = failed.first().filter(|_| !continues) {
         return after_failure(failed, policy, is_rollback, now_ms);
     }
-    let like_newest = revision::up_to_date_versions(service);
+    let up_to_date = revision::up_to_date_versions(service);
     let mut in_progress = 0;
     let mut outdated = Vec::new();
     let mut wakes = Vec::new();
     let mut pauses_until = None;
     for slot in desired.iter() {
         let tasks = slots.get(&slot).map_or(&[][..], Vec::as_slice);
-        let Some((head, older)) = tasks.split_last() else {
+        let Some((latest_task, older)) = tasks.split_last() else {
             in_progress += 1;
             continue;
         };
@@ -123,27 +123,30 @@ pub(super) fn plan(
         if continues && tasks.iter().any(is_failed) {
             continue;
         }
-        if head.spec_version == number && older.iter().any(|old| !task::is_over(old)) {
+        if latest_task.spec_version == number && older.iter().any(|old| !task::is_over(old)) {
             in_progress += 1; // its predecessor has not stopped yet
             continue;
         }
         // After a rollback, tasks that were never replaced are up to date again.
-        let runs = head.desired() < DesiredState::Shutdown && head.state() == TaskState::Running;
-        if head.spec_version != number && !(runs && like_newest.contains(&head.spec_version)) {
-            if task::is_over(head) {
-                outdated.push((0, slot)); // empty anyway
-            } else if head.desired() >= DesiredState::Shutdown {
+        let is_running =
+            latest_task.desired() < DesiredState::Shutdown && latest_task.state() == TaskState::Running;
+        if latest_task.spec_version != number
+            && !(is_running && up_to_date.contains(&latest_task.spec_version))
+        {
+            if task::is_over(latest_task) {
+                outdated.push((0, slot)); // nothing runs in the slot, so it goes first
+            } else if latest_task.desired() >= DesiredState::Shutdown {
                 in_progress += 1;
             } else {
                 // Slots that are still moving to another spec go first.
                 let is_alone = older.iter().all(|old| task::is_over(old));
-                let settled = head.state() == TaskState::Running && is_alone;
+                let settled = latest_task.state() == TaskState::Running && is_alone;
                 outdated.push((if settled { 2 } else { 1 }, slot));
             }
             continue;
         }
-        if runs {
-            let settled_at = monitor_deadline(head, policy);
+        if is_running {
+            let settled_at = monitor_deadline(latest_task, policy);
             // The next slot must also wait for the update delay.
             let next_at = settled_at.saturating_add(i64::try_from(policy.delay_ms).unwrap_or(i64::MAX));
             if settled_at > now_ms {
@@ -152,9 +155,9 @@ pub(super) fn plan(
             } else if next_at > now_ms {
                 pauses_until = pauses_until.max(Some(next_at));
             }
-        } else if head.desired() >= DesiredState::Shutdown
-            || head.is_live()
-            || restart::decide(head, spec) != RestartDecision::Nothing
+        } else if latest_task.desired() >= DesiredState::Shutdown
+            || latest_task.is_live()
+            || restart::decide(latest_task, spec) != RestartDecision::Nothing
         {
             in_progress += 1;
         }
@@ -188,9 +191,10 @@ fn after_failure(
 ) -> UpdateDecision {
     let message = format!("replica {} {}", failed.slot, describe(failed));
     let rolls_back = policy.failure_action() == FailureAction::Rollback && !is_rollback;
-    let state = match rolls_back {
-        true => UpdateState::Updating,
-        false => UpdateState::Paused,
+    let state = if rolls_back {
+        UpdateState::Updating
+    } else {
+        UpdateState::Paused
     };
     let mut status = status(state, message, now_ms);
     status.is_rollback = rolls_back || is_rollback;
@@ -230,19 +234,19 @@ pub(super) fn has_failed(task: &wire::Task, spec: &wire::ServiceSpec) -> bool {
 
 fn describe(failed: &wire::Task) -> String {
     let status = failed.status.clone().unwrap_or_default();
-    let word = match status.state() {
+    let outcome = match status.state() {
         TaskState::Rejected => "could not be started",
         _ => "terminated",
     };
-    let how = match (status.exit_code, status.signal) {
+    let cause = match (status.exit_code, status.signal) {
         _ if status.out_of_memory => " (out of memory)".to_owned(),
         (Some(code), _) => format!(" with exit code {code}"),
         (None, Some(signal)) => format!(" by signal {signal}"),
         (None, None) => String::new(),
     };
     match &*status.message {
-        "" => format!("{word}{how}"),
-        why => format!("{word}{how}: {why}"),
+        "" => format!("{outcome}{cause}"),
+        reason => format!("{outcome}{cause}: {reason}"),
     }
 }
 
@@ -273,7 +277,7 @@ mod tests {
             parallelism,
             ..Default::default()
         };
-        for (rollback, back, expected) in [
+        for (rollback, is_rollback, expected) in [
             (Some(with_parallelism(9)), true, 9),
             (Some(with_parallelism(9)), false, 2),
             (None, true, 2),
@@ -285,7 +289,7 @@ mod tests {
             };
             let service = wire::Service {
                 update: Some(wire::UpdateStatus {
-                    is_rollback: back,
+                    is_rollback,
                     ..Default::default()
                 }),
                 ..Default::default()

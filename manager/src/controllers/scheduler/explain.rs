@@ -16,7 +16,7 @@ use super::{PlacementRequest, SchedulerCache};
 /// [`explain`] lists all of them.
 const MAX_SUMMARY_LINES: usize = 8;
 
-/// Marks a summary line whose nodes have different amounts free, of which the best is shown.
+/// Suffix for a summary line whose nodes have different free amounts. The line shows the largest amount.
 pub(super) const AT_BEST: &str = ", at best";
 
 /// Maximum numbers of eligible nodes and of rejection lines in a dry run's output.
@@ -48,13 +48,13 @@ pub(crate) fn explain(
     request.volumes = VolumePlacements::new(cache.state()).constraints(spec, slot);
     let mut reservations = Reservations::of(&cache.nodes);
     let infos = reservations.node_infos();
-    let ever = |info: &&NodeInfo| {
-        filter_reasons(&info.without_tasks(), &request).all(|refusal| refusal.is_transient())
+    let fits_when_empty = |info: &&NodeInfo| {
+        filter_reasons(&info.without_tasks(), &request).all(|reason| reason.is_transient())
     };
     let groups = group(&infos, &request);
     Some(Explanation {
         nearest_fix: nearest_fix(&groups),
-        schedulable_when_empty: infos.iter().any(ever),
+        schedulable_when_empty: infos.iter().any(fits_when_empty),
         groups,
     })
 }
@@ -63,8 +63,8 @@ impl Explanation {
     /// Returns each node with its rejection reasons, for the table of `service explain`.
     pub(crate) fn verdicts(&self, state: &State) -> Vec<NodeVerdict> {
         let verdict = |reasons: &[FilterReason], name: &str| {
-            let words = reasons.iter().map(|reason| reason.words(name));
-            let filter_reasons = words.map(|wording| wire::FilterFailure {
+            let texts = reasons.iter().map(|reason| reason.describe(name));
+            let filter_reasons = texts.map(|wording| wire::FilterFailure {
                 filter: wording.filter.to_owned(),
                 reason: wording.reason,
                 fix: wording.advice,
@@ -157,20 +157,24 @@ fn nearest_fix(groups: &[(Vec<FilterReason>, Vec<String>)]) -> Option<String> {
     }
     let fixes = groups.iter().filter_map(|(reasons, nodes)| {
         let node = nodes.first()?;
-        let fixes = reasons.iter().map(|reason| reason.words(node).fix);
+        let fixes = reasons.iter().map(|reason| reason.describe(node).fix);
         fixes.collect::<Option<Vec<_>>>()
     });
     let nearest = fixes.min_by_key(|steps| {
         let effort: u32 = steps.iter().map(|fix| fix.effort).sum();
-        let left = steps.iter().map(|fix| fix.spec_change.unwrap_or(0)).max();
-        (effort, std::cmp::Reverse(left))
+        let free_amount = steps.iter().map(|fix| fix.spec_change.unwrap_or(0)).max();
+        (effort, std::cmp::Reverse(free_amount))
     })?;
-    let join_steps = |asks: bool| {
-        let steps = nearest.iter().filter(|fix| fix.spec_change.is_some() == asks);
+    let join_steps = |changes_spec: bool| {
+        let steps = nearest
+            .iter()
+            .filter(|fix| fix.spec_change.is_some() == changes_spec);
         steps.map(|fix| &fix.text[..]).collect::<Vec<_>>().join(" and ")
     };
     let parts = [("if ", join_steps(true)), ("after ", join_steps(false))];
     let parts = parts.iter().filter(|(_, text)| !text.is_empty());
-    let parts: Vec<_> = parts.map(|(word, text)| format!("{word}{text}")).collect();
+    let parts: Vec<_> = parts
+        .map(|(conjunction, text)| format!("{conjunction}{text}"))
+        .collect();
     Some(format!("would fit {}", parts.join(", ")))
 }

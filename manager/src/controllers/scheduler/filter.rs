@@ -22,7 +22,7 @@ pub(crate) struct PlacementRequest<'a> {
     /// The task's volumes that already exist.
     pub(super) volumes: Vec<VolumeConstraint>,
     conditions: Vec<ParsedConstraint>,
-    guards: SecretExposure,
+    secret_exposure: SecretExposure,
     host_access: Vec<HostAccessRequest<'a>>,
 }
 
@@ -36,16 +36,17 @@ struct ParsedConstraint {
 impl<'a> PlacementRequest<'a> {
     /// Builds the request for a task of this service. Returns `None` if the service id is malformed.
     pub(crate) fn new(state: &State, service: &[u8], spec: &'a wire::ServiceSpec) -> Option<Self> {
-        let guards = match spec.secrets.is_empty() {
-            true => SecretExposure::NoSecrets,
-            false => SecretExposure::HasSecrets,
+        let secret_exposure = if spec.secrets.is_empty() {
+            SecretExposure::NoSecrets
+        } else {
+            SecretExposure::HasSecrets
         };
         Some(Self {
             service: cache::id(service)?,
             spec,
             volumes: Vec::new(),
             conditions: spec.constraints.iter().map(ParsedConstraint::of).collect(),
-            guards,
+            secret_exposure,
             host_access: grants::host_access_requests(state, spec),
         })
     }
@@ -73,7 +74,7 @@ impl<'a> PlacementRequest<'a> {
     /// Returns whether the constraints and grants allow the node.
     pub(crate) fn allows(&self, node: &wire::Node) -> bool {
         let mut conditions = self.conditions.iter();
-        conditions.all(|condition| condition.check(node, self.guards).is_none())
+        conditions.all(|condition| condition.check(node, self.secret_exposure).is_none())
             && self
                 .host_access
                 .iter()
@@ -84,29 +85,30 @@ impl<'a> PlacementRequest<'a> {
 impl ParsedConstraint {
     /// Parses a constraint. An invalid one matches no node, because it was meant to exclude some node.
     fn of(wire: &wire::Constraint) -> Self {
-        let read = Constraint::try_from(wire);
-        let text = read
+        let parsed = Constraint::try_from(wire);
+        let text = parsed
             .as_ref()
             .map_or_else(ToString::to_string, ToString::to_string);
         Self {
             text: text.into(),
-            constraint: read.ok(),
+            constraint: parsed.ok(),
         }
     }
 
-    fn check(&self, node: &wire::Node, guards: SecretExposure) -> Option<FilterReason> {
-        let holds = |guards| {
+    fn check(&self, node: &wire::Node, secret_exposure: SecretExposure) -> Option<FilterReason> {
+        let holds = |secret_exposure| {
             self.constraint
                 .as_ref()
-                .is_some_and(|constraint| constraint.is_satisfied_by(node, guards))
+                .is_some_and(|constraint| constraint.is_satisfied_by(node, secret_exposure))
         };
-        if holds(guards) {
+        if holds(secret_exposure) {
             return None;
         }
         let text = self.text.clone();
-        Some(match holds(SecretExposure::NoSecrets) {
-            true => FilterReason::SelfReported { text },
-            false => FilterReason::Constraint { text },
+        Some(if holds(SecretExposure::NoSecrets) {
+            FilterReason::SelfReported { text }
+        } else {
+            FilterReason::Constraint { text }
         })
     }
 }
@@ -127,9 +129,10 @@ pub(super) fn fits(
 ) -> bool {
     let check_static = || request.suits(info.node());
     dynamic_reasons(info, request).next().is_none()
-        && match request.is_node_specific() {
-            true => check_static(),
-            false => *suits.entry(info.summary().class).or_insert_with(check_static),
+        && if request.is_node_specific() {
+            check_static()
+        } else {
+            *suits.entry(info.summary().class).or_insert_with(check_static)
         }
 }
 
@@ -162,7 +165,7 @@ pub(super) fn dynamic_reasons<'r>(
     let wanted = reserved.memory_bytes;
     let free = info.free_memory_bytes();
     let memory = (wanted > free).then_some(FilterReason::Memory { wanted, free });
-    let counted = spec.resources.iter().filter_map(|resource| {
+    let generic_resources = spec.resources.iter().filter_map(|resource| {
         let free = info.free(&resource.name);
         (resource.amount > free).then(|| FilterReason::Resource {
             name: resource.name.clone(),
@@ -170,22 +173,22 @@ pub(super) fn dynamic_reasons<'r>(
             free,
         })
     });
-    let most = if spec.global {
+    let max_replicas = if spec.global {
         1
     } else {
         spec.max_replicas_per_node
     };
-    let enough = (most > 0 && info.replicas(request.service) >= u64::from(most))
-        .then_some(FilterReason::ReplicaLimit { most });
+    let replica_limit = (max_replicas > 0 && info.replicas(request.service) >= u64::from(max_replicas))
+        .then_some(FilterReason::ReplicaLimit { max_replicas });
     let ports = spec.ports.iter().map(wire::PublishedPort::on_host);
     let taken = ports.filter(|port| info.port_taken(*port, request.service));
     let volumes = request.volumes.iter();
-    [unready, unavailable, cpu, memory, enough]
+    [unready, unavailable, cpu, memory, replica_limit]
         .into_iter()
         .flatten()
-        .chain(counted)
+        .chain(generic_resources)
         .chain(taken.map(|port| FilterReason::HostPort { port }))
-        .chain(volumes.filter_map(|held| check_volume(held, info.node())))
+        .chain(volumes.filter_map(|constraint| check_volume(constraint, info.node())))
 }
 
 /// Returns the reasons from the static filters, which depend only on the node's record and the spec. The
@@ -197,7 +200,7 @@ fn static_reasons<'r>(
 ) -> impl Iterator<Item = FilterReason> + 'r {
     let conditions = request.conditions.iter();
     conditions
-        .filter_map(|condition| condition.check(node, request.guards))
+        .filter_map(|condition| condition.check(node, request.secret_exposure))
         .chain(
             request
                 .host_access
@@ -232,26 +235,26 @@ fn missing_features<'r>(
             .map(|published| published.host)
             .filter(move |port| *port < first);
         low.map(move |port| FilterReason::LowPort { port, first })
-            .chain(limits.map(|(limited, _)| FilterReason::NoLimit { limited }))
+            .chain(limits.map(|(resource_name, _)| FilterReason::NoLimit { resource_name }))
             .chain((description.no_mesh && needs_proxy).then_some(FilterReason::NoMesh))
     })
 }
 
-fn check_volume(held: &VolumeConstraint, node: &wire::Node) -> Option<FilterReason> {
-    let volume = held.volume.clone();
-    match &held.node_name {
-        _ if held.removing => Some(FilterReason::VolumeRemoving { volume }),
-        _ if held.node == node.id => None,
-        _ if held.node.is_empty() => {
-            let sizeless = node
+fn check_volume(constraint: &VolumeConstraint, node: &wire::Node) -> Option<FilterReason> {
+    let volume = constraint.volume.clone();
+    match &constraint.node_name {
+        _ if constraint.removing => Some(FilterReason::VolumeRemoving { volume }),
+        _ if constraint.node == node.id => None,
+        _ if constraint.node.is_empty() => {
+            let lacks_size_limits = node
                 .description
                 .as_ref()
                 .is_some_and(|description| description.no_volume_size);
-            sizeless.then_some(FilterReason::NoVolumeSize { volume })
+            lacks_size_limits.then_some(FilterReason::NoVolumeSize { volume })
         }
-        Some(home) => Some(FilterReason::VolumeElsewhere {
+        Some(volume_node_name) => Some(FilterReason::VolumeElsewhere {
             volume,
-            home: home.clone(),
+            volume_node_name: volume_node_name.clone(),
         }),
         None => Some(FilterReason::VolumeLost { volume }),
     }

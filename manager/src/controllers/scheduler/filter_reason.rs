@@ -35,7 +35,7 @@ macro_rules! filter_reasons {
 
         impl FilterReason {
             /// Returns the user-facing text of this reason for the named node.
-            pub(super) fn words(&self, $node: &str) -> ReasonText {
+            pub(super) fn describe(&self, $node: &str) -> ReasonText {
                 match self {$(
                     Self::$name $({ $($field),* })? => {
                         ReasonText { filter: $filter, reason: $reason.into(), advice: $advice.into(), fix: $fix }
@@ -92,13 +92,13 @@ filter_reasons! {
         fix: change_spec(format!("the constraint {text} selects the node by node.id or a label")),
     }
     // The service has reached its maximum number of replicas on the node.
-    ReplicaLimit { most: u32 } in "replicas" {
-        reason: match most {
+    ReplicaLimit { max_replicas: u32 } in "replicas" {
+        reason: match max_replicas {
             1 => "limit of 1 replica per node reached".to_owned(),
-            most => format!("limit of {most} replicas per node reached"),
+            max_replicas => format!("limit of {max_replicas} replicas per node reached"),
         },
         advice: "add a node, or raise the limit of replicas per node",
-        fix: change_spec(format!("the limit of replicas per node is raised above {most}")),
+        fix: change_spec(format!("the limit of replicas per node is raised above {max_replicas}")),
     }
     HostPort { port: HostPort } in "port" {
         reason: format!("host port {port} is in use by another service"),
@@ -112,10 +112,10 @@ filter_reasons! {
         fix: change_spec(format!("host port {first} or above is published")),
     }
     // The service has a resource limit that the node cannot enforce.
-    NoLimit { limited: &'static str } in "limit" {
-        reason: format!("the node cannot enforce a {limited} limit"),
-        advice: format!("--limit-{limited} 0, or start the launcher on {node} as root"),
-        fix: change_spec(format!("the {limited} limit is removed")),
+    NoLimit { resource_name: &'static str } in "limit" {
+        reason: format!("the node cannot enforce a {resource_name} limit"),
+        advice: format!("--limit-{resource_name} 0, or start the launcher on {node} as root"),
+        fix: change_spec(format!("the {resource_name} limit is removed")),
     }
     // The service uses the mesh, but the node lacks the kernel support or the privileges for it.
     NoMesh in "mesh" {
@@ -123,9 +123,9 @@ filter_reasons! {
         advice: format!("start the launcher on {node} as root, on a kernel with BPF"),
         fix: node_action(9, format!("the launcher on {node} is started as root")),
     }
-    VolumeElsewhere { volume: String, home: String } in "volume" {
-        reason: format!("volume {volume} is on {home}"),
-        advice: format!("tasks that use the volume run on {home}"),
+    VolumeElsewhere { volume: String, volume_node_name: String } in "volume" {
+        reason: format!("volume {volume} is on {volume_node_name}"),
+        advice: format!("tasks that use the volume run on {volume_node_name}"),
         fix: None, // the volume cannot move; only the reasons against its own node can be fixed
     }
     NoVolumeSize { volume: String } in "volume" {
@@ -201,7 +201,7 @@ impl FilterReason {
 
 impl fmt::Display for FilterReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.words("").reason)
+        f.write_str(&self.describe("").reason)
     }
 }
 
@@ -218,21 +218,21 @@ pub(super) struct Fix {
 
 /// Returns a fix that changes the spec.
 fn change_spec(text: String) -> Option<Fix> {
-    let asks = Some(0);
+    let spec_change = Some(0);
     let effort = 4;
     Some(Fix {
-        spec_change: asks,
+        spec_change,
         effort,
         text,
     })
 }
 
 /// Returns a fix that lowers a reservation, or `None` if nothing is free.
-fn reserve_less(left: u64, text: String) -> Option<Fix> {
-    let asks = Some(left);
+fn reserve_less(free: u64, text: String) -> Option<Fix> {
+    let spec_change = Some(free);
     let effort = 1;
-    (left > 0).then_some(Fix {
-        spec_change: asks,
+    (free > 0).then_some(Fix {
+        spec_change,
         effort,
         text,
     })
@@ -240,9 +240,9 @@ fn reserve_less(left: u64, text: String) -> Option<Fix> {
 
 /// Returns a fix that is an action on the node.
 fn node_action(effort: u32, text: String) -> Option<Fix> {
-    let asks = None;
+    let spec_change = None;
     Some(Fix {
-        spec_change: asks,
+        spec_change,
         effort,
         text,
     })

@@ -41,18 +41,18 @@ impl HostAccessRequest<'_> {
             return Some(FilterReason::NotGranted { what: what() });
         }
         let reported = node.description.as_ref();
-        let offers = match self.resource {
+        let is_allowlisted = match self.resource {
             HostAccess::Network => reported.is_some_and(|description| description.allows_host_network),
             HostAccess::Path(directory) => reported
                 .into_iter()
                 .flat_map(|description| &description.allowed_paths)
-                .any(|offer| {
-                    let is_enough = directory.read_only || !offer.read_only;
-                    let is_alike = is_device(&directory.source) == is_device(&offer.path);
-                    Path::new(&directory.source).starts_with(&offer.path) && is_enough && is_alike
+                .any(|allowed| {
+                    let mode_allowed = directory.read_only || !allowed.read_only;
+                    let same_kind = is_device(&directory.source) == is_device(&allowed.path);
+                    Path::new(&directory.source).starts_with(&allowed.path) && mode_allowed && same_kind
                 }),
         };
-        (!offers).then(|| FilterReason::NotAllowlisted { what: what() })
+        (!is_allowlisted).then(|| FilterReason::NotAllowlisted { what: what() })
     }
 }
 
@@ -87,17 +87,21 @@ mod tests {
             granted_on,
         };
         let what = "host path /srv/media/films".to_owned();
-        let (none, lacks) = (
+        let (not_granted, not_allowlisted) = (
             Some(FilterReason::NotGranted { what: what.clone() }),
             Some(FilterReason::NotAllowlisted { what }),
         );
         for (granted_on, node, expected) in [
             (vec![vec![]], node(1, "/srv/media", false), None),
             (vec![vec![1; 16]], node(1, "/", false), None),
-            (vec![vec![1; 16]], node(2, "/srv/media", false), none.clone()),
-            (vec![], node(1, "/srv/media", false), none),
-            (vec![vec![]], node(1, "/srv/media", true), lacks.clone()),
-            (vec![vec![]], node(1, "/srv/med", false), lacks),
+            (
+                vec![vec![1; 16]],
+                node(2, "/srv/media", false),
+                not_granted.clone(),
+            ),
+            (vec![], node(1, "/srv/media", false), not_granted),
+            (vec![vec![]], node(1, "/srv/media", true), not_allowlisted.clone()),
+            (vec![vec![]], node(1, "/srv/med", false), not_allowlisted),
         ] {
             assert_eq!(request(granted_on).filter_reason(&node), expected);
         }

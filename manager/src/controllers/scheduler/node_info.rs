@@ -95,7 +95,7 @@ pub(super) struct NodeInfo {
 
 impl NodeInfo {
     /// Adds or removes the reservations of one task.
-    pub(super) fn adjust(&mut self, service: Id, spec: &ServiceSpec, count: Adjustment) {
+    pub(super) fn adjust(&mut self, service: Id, spec: &ServiceSpec, adjustment: Adjustment) {
         fn change<K: Ord>(counts: &mut BTreeMap<K, u64>, key: K, change: impl FnOnce(u64) -> u64) {
             match change(counts.get(&key).copied().unwrap_or(0)) {
                 0 => counts.remove(&key),
@@ -104,7 +104,7 @@ impl NodeInfo {
         }
         // Placements never exceed a node's capacity, so the sums stay below the largest value that a node has
         // reported.
-        let sum = match count {
+        let sum = match adjustment {
             Adjustment::Add => u64::wrapping_add,
             Adjustment::Remove => u64::wrapping_sub,
         };
@@ -112,7 +112,7 @@ impl NodeInfo {
         self.tasks = sum(self.tasks, 1);
         self.cpu_millis = sum(self.cpu_millis, reserved.cpu_millis);
         self.memory_bytes = sum(self.memory_bytes, reserved.memory_bytes);
-        if count == Adjustment::Remove && is_injected(Bug::ReleasesReservationTwice) {
+        if adjustment == Adjustment::Remove && is_injected(Bug::ReleasesReservationTwice) {
             self.memory_bytes = sum(self.memory_bytes, reserved.memory_bytes);
         }
         change(&mut self.replicas, service, |now| sum(now, 1));
@@ -175,7 +175,7 @@ impl NodeInfo {
 
     /// Returns the reserved share of CPU or memory, whichever is higher, in permille.
     pub(super) fn reserved_permille(&self) -> u64 {
-        let share = |held: u64, all: u64| held.saturating_mul(1_000) / all.max(1);
+        let share = |reserved: u64, all: u64| reserved.saturating_mul(1_000) / all.max(1);
         let cpu = share(self.cpu_millis, self.summary().cpu_millis);
         cpu.max(share(self.memory_bytes, self.summary().memory_bytes))
     }

@@ -36,19 +36,20 @@ impl NodeSet {
             let node = Node::of(&object).filter(|node| node.role().runs_tasks())?;
             Some((NodeSummary::from_node(node), object))
         });
-        self.change(id, |room| room.worker = worker);
+        self.change(id, |info| info.worker = worker);
     }
 
     /// Adds or removes the reservations of one task.
     pub(super) fn adjust(&mut self, node: Id, service: Id, spec: &ServiceSpec, count: Adjustment) {
-        let has_replicas = self.change(node, |room| {
-            room.adjust(service, spec, count);
-            room.replicas(service) > 0
+        let has_replicas = self.change(node, |info| {
+            info.adjust(service, spec, count);
+            info.replicas(service) > 0
         });
-        match has_replicas {
-            true => self.service_nodes.insert((service, node)),
-            false => self.service_nodes.remove(&(service, node)),
-        };
+        if has_replicas {
+            self.service_nodes.insert((service, node));
+        } else {
+            self.service_nodes.remove(&(service, node));
+        }
     }
 
     /// Adds or removes the record of a task failure.
@@ -62,13 +63,13 @@ impl NodeSet {
 
     fn change<T>(&mut self, id: Id, change: impl FnOnce(&mut NodeInfo) -> T) -> T {
         let tasks = self.tasks.entry(id).or_default();
-        let mut room = self.nodes.remove(&(*tasks, id)).unwrap_or_default();
-        let result = change(&mut room);
-        if room == NodeInfo::default() {
+        let mut info = self.nodes.remove(&(*tasks, id)).unwrap_or_default();
+        let result = change(&mut info);
+        if info == NodeInfo::default() {
             self.tasks.remove(&id);
         } else {
-            *tasks = room.tasks;
-            self.nodes.insert((room.tasks, id), room);
+            *tasks = info.tasks;
+            self.nodes.insert((info.tasks, id), info);
         }
         result
     }
@@ -85,10 +86,10 @@ impl NodeSet {
 
     /// Returns the nodes on which `service` has replicas or has failed. May contain duplicates.
     pub(super) fn nodes_used_by(&self, service: Id) -> impl Iterator<Item = Id> {
-        let homes = self.service_nodes.range((service, Id::MIN)..=(service, Id::MAX));
+        let hosting = self.service_nodes.range((service, Id::MIN)..=(service, Id::MAX));
         let failures = (service, Id::MIN, i64::MIN, Id::MIN)..=(service, Id::MAX, i64::MAX, Id::MAX);
         let failures = self.failures.range(failures).map(|(_, node, _, _)| *node);
-        homes.map(|(_, node)| *node).chain(failures)
+        hosting.map(|(_, node)| *node).chain(failures)
     }
 
     /// Returns whether a service keeps failing on a node.

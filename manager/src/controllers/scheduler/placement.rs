@@ -40,29 +40,29 @@ const MAX_EXPLAIN_CHECKS: usize = 100_000;
 /// Workers are ordered by load, so the best node is among the first ones checked. The result is the same as
 /// if every task checked every node. A node that is rejected for one task is not checked again for the
 /// following tasks of the same spec.
-pub(crate) fn plan(board: &SchedulerCache, now_ms: i64) -> Plan {
+pub(crate) fn plan(cache: &SchedulerCache, now_ms: i64) -> Plan {
     let mut plan = Plan::default();
-    if !board.has_pending_tasks() {
+    if !cache.has_pending_tasks() {
         return plan;
     }
     plan.steps
-        .extend(preemption::release_steps(board).take(PLACEMENTS_PER_PASS));
+        .extend(preemption::release_steps(cache).take(PLACEMENTS_PER_PASS));
     plan.is_partial = plan.steps.len() == PLACEMENTS_PER_PASS;
-    let mut priorities = Preemptor::new(board);
+    let mut preemptor = Preemptor::new(cache);
     let (mut check_budget, mut reason_updates) = (MAX_EXPLAIN_CHECKS, 0);
-    let mut draft = Reservations::of(&board.nodes);
+    let mut reservations = Reservations::of(&cache.nodes);
     plan.steps
-        .extend(plan_moves_to_free_nodes(board, &mut draft, now_ms));
-    let mut volumes = VolumePlacements::new(board.state());
+        .extend(plan_moves_to_free_nodes(cache, &mut reservations, now_ms));
+    let mut volumes = VolumePlacements::new(cache.state());
     let mut group: Option<TaskGroup<'_>> = None;
-    for task in board.pending_tasks() {
+    for task in cache.pending_tasks() {
         if plan.steps.len() >= PLACEMENTS_PER_PASS {
             plan.is_partial = true;
             break;
         }
         let group = match &mut group {
             Some(group) if group.includes(task) => group,
-            other => match TaskGroup::for_task(board, task) {
+            other => match TaskGroup::for_task(cache, task) {
                 Some(new) => other.insert(new),
                 None => continue,
             },
@@ -74,14 +74,14 @@ pub(crate) fn plan(board: &SchedulerCache, now_ms: i64) -> Plan {
         // If the task or the node has changed in the meantime, the step fails and is planned again.
         step.unless_changed(task);
         let candidate = group
-            .reserve_node(&mut draft, now_ms)
+            .reserve_node(&mut reservations, now_ms)
             .map(Candidate::without_preemption);
-        let candidate = candidate.or_else(|| group.reserve_by_preemption(&mut draft, &mut priorities));
+        let candidate = candidate.or_else(|| group.reserve_by_preemption(&mut reservations, &mut preemptor));
         let changed = if let Some(candidate) = candidate {
-            let seat = candidate.seat;
-            let node = draft.id(seat).to_be_bytes();
+            let node_index = candidate.node_index;
+            let node = reservations.id(node_index).to_be_bytes();
             let record = Key::new(Kind::Node, node);
-            let version = draft.node_info(seat).summary().version;
+            let version = reservations.node_info(node_index).summary().version;
             step.preconditions
                 .push(unchanged_since(record.to_wire(), version));
             for victim in &candidate.victims {
@@ -95,7 +95,7 @@ pub(crate) fn plan(board: &SchedulerCache, now_ms: i64) -> Plan {
         } else {
             let has_reasons = !task.pending_reasons.is_empty();
             let reserve = if has_reasons { MAX_EXPLAIN_CHECKS / 2 } else { 0 };
-            match group.explain_pending(&mut draft, &mut check_budget, reserve) {
+            match group.explain_pending(&mut reservations, &mut check_budget, reserve) {
                 Some(reasons) if are_equivalent_reasons(reasons, &task.pending_reasons) => continue,
                 Some(reasons) if reason_updates < MAX_REASON_UPDATES_PER_PASS => {
                     reason_updates += 1;
@@ -114,26 +114,33 @@ pub(crate) fn plan(board: &SchedulerCache, now_ms: i64) -> Plan {
         step.replace(changed);
         plan.steps.push(step);
     }
-    plan.is_partial |= priorities.is_partial;
+    plan.is_partial |= preemptor.is_partial;
     plan
 }
 
-/// Evicts tasks that are waiting for preempted tasks to stop if another node now has capacity for them.
-/// Preempted tasks may take a long time to stop.
-fn plan_moves_to_free_nodes(board: &SchedulerCache, draft: &mut Reservations<'_>, now_ms: i64) -> Vec<Step> {
+/// Moves tasks that are waiting for a preemption to another node, if one now has capacity for them. Waiting
+/// can be slow, because preempted tasks may take a long time to stop.
+fn plan_moves_to_free_nodes(
+    cache: &SchedulerCache,
+    reservations: &mut Reservations<'_>,
+    now_ms: i64,
+) -> Vec<Step> {
     let mut steps = Vec::new();
     let waits = |task: &&wire::Task| {
         task.desired() == wire::DesiredState::Running
             && task.eviction_reason.is_empty()
-            && !preemption::victims_have_stopped(board.state(), task)
+            && !preemption::victims_have_stopped(cache.state(), task)
     };
-    for task in board.preempting_tasks().filter(waits).take(MAX_MOVES_PER_PASS) {
-        let Some(mut group) = TaskGroup::for_task(board, task) else {
+    for task in cache.preempting_tasks().filter(waits).take(MAX_MOVES_PER_PASS) {
+        let Some(mut group) = TaskGroup::for_task(cache, task) else {
             continue;
         };
         let may_move = can_overlap_when_moved(group.request.spec) && !group.has_volumes;
-        let seat = may_move.then(|| group.reserve_node(draft, now_ms)).flatten();
-        if seat.is_some_and(|seat| cache::id(&task.node_id) != Some(draft.id(seat))) {
+        let node_index = may_move
+            .then(|| group.reserve_node(reservations, now_ms))
+            .flatten();
+        if node_index.is_some_and(|node_index| cache::id(&task.node_id) != Some(reservations.id(node_index)))
+        {
             steps.push(Step::editing(task, |task| {
                 task.eviction_reason = "another node now has capacity for the task".into()
             }));
@@ -145,11 +152,15 @@ fn plan_moves_to_free_nodes(board: &SchedulerCache, draft: &mut Reservations<'_>
 /// Returns whether two lists of reasons differ only in the amounts of free resources. Those change whenever a
 /// task starts or stops, and thousands of tasks may be pending.
 fn are_equivalent_reasons(reasons: &[String], known: &[String]) -> bool {
-    fn words(line: &str) -> impl Iterator<Item = u8> {
+    fn without_amounts(line: &str) -> impl Iterator<Item = u8> {
         let parts = line.split(super::explain::AT_BEST);
         parts.flat_map(str::bytes).filter(|byte| !byte.is_ascii_digit())
     }
-    reasons.len() == known.len() && reasons.iter().zip(known).all(|(a, b)| words(a).eq(words(b)))
+    reasons.len() == known.len()
+        && reasons
+            .iter()
+            .zip(known)
+            .all(|(a, b)| without_amounts(a).eq(without_amounts(b)))
 }
 
 /// Placement state for consecutive pending tasks of the same spec.
@@ -159,21 +170,21 @@ struct TaskGroup<'a> {
     has_volumes: bool,
     /// Cached results of checking the spec against each node class.
     class_matches: BTreeMap<NodeClass, bool>,
-    choice: Option<NodeRanking>,
+    ranking: Option<NodeRanking>,
     /// The reasons why no node fits, once computed. They stay valid because no other task is placed in the
     /// meantime.
     pending_reasons: Option<Vec<String>>,
 }
 
 impl<'a> TaskGroup<'a> {
-    fn for_task(board: &'a SchedulerCache, task: &'a wire::Task) -> Option<Self> {
-        let spec = spec_of(board.state(), task)?;
+    fn for_task(cache: &'a SchedulerCache, task: &'a wire::Task) -> Option<Self> {
+        let spec = spec_of(cache.state(), task)?;
         Some(Self {
-            request: PlacementRequest::new(board.state(), &task.service_id, spec)?,
+            request: PlacementRequest::new(cache.state(), &task.service_id, spec)?,
             spec_version: task.spec_version,
             has_volumes: has_volumes(spec),
             class_matches: BTreeMap::new(),
-            choice: None,
+            ranking: None,
             pending_reasons: None,
         })
     }
@@ -186,37 +197,39 @@ impl<'a> TaskGroup<'a> {
 
     /// Sets the volumes of the next task. They differ between tasks, and are bound to a node once the first
     /// task that uses them is placed.
-    fn set_volumes(&mut self, held: Vec<VolumeConstraint>) {
-        if held != self.request.volumes {
-            self.request.volumes = held;
-            (self.choice, self.pending_reasons) = (None, None);
+    fn set_volumes(&mut self, volumes: Vec<VolumeConstraint>) {
+        if volumes != self.request.volumes {
+            self.request.volumes = volumes;
+            (self.ranking, self.pending_reasons) = (None, None);
         }
     }
 
     /// Reserves the best node for one task.
-    fn reserve_node(&mut self, draft: &mut Reservations<'_>, now_ms: i64) -> Option<NodeIndex> {
+    fn reserve_node(&mut self, reservations: &mut Reservations<'_>, now_ms: i64) -> Option<NodeIndex> {
         let (request, suits) = (&self.request, &mut self.class_matches);
-        let mut fits = |room: &NodeInfo| fits(room, request, suits);
-        let seat = match request.volume_node() {
-            Some(holder) => draft.find(holder).filter(|seat| fits(draft.node_info(*seat)))?,
+        let mut fits = |info: &NodeInfo| fits(info, request, suits);
+        let node_index = match request.volume_node() {
+            Some(holder) => reservations
+                .find(holder)
+                .filter(|node_index| fits(reservations.node_info(*node_index)))?,
             None => {
-                let new = || NodeRanking::new(draft, request, now_ms);
-                let choice = self.choice.get_or_insert_with(new);
-                choice.take(draft, request, fits, now_ms)?
+                let new = || NodeRanking::new(reservations, request, now_ms);
+                let ranking = self.ranking.get_or_insert_with(new);
+                ranking.take(reservations, request, fits, now_ms)?
             }
         };
-        draft.place(seat, request.service, request.spec);
-        Some(seat)
+        reservations.place(node_index, request.service, request.spec);
+        Some(node_index)
     }
 
     /// Reserves a node for one task by preempting tasks of lower priority.
     fn reserve_by_preemption<'b>(
         &mut self,
-        draft: &mut Reservations<'_>,
-        priorities: &mut Preemptor<'b>,
+        reservations: &mut Reservations<'_>,
+        preemptor: &mut Preemptor<'b>,
     ) -> Option<Candidate<'b>> {
-        let candidate = priorities.preempt(draft, &self.request, self.spec_version)?;
-        draft.place(candidate.seat, self.request.service, self.request.spec);
+        let candidate = preemptor.preempt(reservations, &self.request, self.spec_version)?;
+        reservations.place(candidate.node_index, self.request.service, self.request.spec);
         Some(candidate)
     }
 
@@ -224,7 +237,7 @@ impl<'a> TaskGroup<'a> {
     /// fallen to `reserve`.
     fn explain_pending(
         &mut self,
-        draft: &mut Reservations<'_>,
+        reservations: &mut Reservations<'_>,
         check_budget: &mut usize,
         reserve: usize,
     ) -> Option<&[String]> {
@@ -232,9 +245,9 @@ impl<'a> TaskGroup<'a> {
             if *check_budget <= reserve {
                 return None;
             }
-            let rooms = draft.node_infos();
-            *check_budget = check_budget.saturating_sub(rooms.len());
-            self.pending_reasons = Some(super::explain::summary(&rooms, &self.request));
+            let infos = reservations.node_infos();
+            *check_budget = check_budget.saturating_sub(infos.len());
+            self.pending_reasons = Some(super::explain::summary(&infos, &self.request));
         }
         self.pending_reasons.as_deref()
     }

@@ -27,24 +27,27 @@ const MAX_CANDIDATES: usize = 64;
 /// budget first.
 const MAX_NODE_CHECKS: usize = 100_000;
 
-/// Returns whether all tasks that `held` waits for have stopped.
-pub(super) fn victims_have_stopped(state: &State, held: &Task) -> bool {
-    let mut others = held.preempted_task_ids.iter().filter_map(|id| state.by_id(id));
+/// Returns whether all preempted tasks that `preempting` waits for have stopped.
+pub(super) fn victims_have_stopped(state: &State, preempting: &Task) -> bool {
+    let mut others = preempting
+        .preempted_task_ids
+        .iter()
+        .filter_map(|id| state.by_id(id));
     !others.any(Task::is_live)
 }
 
 /// Returns the steps that release tasks whose victims have all stopped, so that they can start.
-pub(super) fn release_steps(board: &SchedulerCache) -> impl Iterator<Item = Step> {
-    let free = board
+pub(super) fn release_steps(cache: &SchedulerCache) -> impl Iterator<Item = Step> {
+    let free = cache
         .preempting_tasks()
-        .filter(|task| victims_have_stopped(board.state(), task));
-    free.map(|held| Step::editing(held, |task| task.preempted_task_ids.clear()))
+        .filter(|task| victims_have_stopped(cache.state(), task));
+    free.map(|preempting| Step::editing(preempting, |task| task.preempted_task_ids.clear()))
 }
 
 /// Preemption state of one scheduling pass.
 #[derive(Debug)]
 pub(super) struct Preemptor<'a> {
-    board: &'a SchedulerCache,
+    cache: &'a SchedulerCache,
     /// The lowest priority of any service, computed on first use.
     lowest: Option<i32>,
     preemptions_left: usize,
@@ -62,7 +65,7 @@ pub(super) struct Preemptor<'a> {
 /// A candidate node, and the tasks that must stop to free capacity on it.
 #[derive(Debug, Default)]
 pub(super) struct Candidate<'a> {
-    pub(super) seat: NodeIndex,
+    pub(super) node_index: NodeIndex,
     /// The highest priority among the victims.
     max_victim_priority: Option<i32>,
     /// Tasks to preempt.
@@ -73,9 +76,9 @@ pub(super) struct Candidate<'a> {
 
 impl Candidate<'_> {
     /// Returns a candidate that needs no preemption.
-    pub(super) fn without_preemption(seat: NodeIndex) -> Self {
+    pub(super) fn without_preemption(node_index: NodeIndex) -> Self {
         Self {
-            seat,
+            node_index,
             ..Self::default()
         }
     }
@@ -88,9 +91,9 @@ impl Candidate<'_> {
 }
 
 impl<'a> Preemptor<'a> {
-    pub(super) fn new(board: &'a SchedulerCache) -> Self {
+    pub(super) fn new(cache: &'a SchedulerCache) -> Self {
         Self {
-            board,
+            cache,
             lowest: None,
             preemptions_left: MAX_PREEMPTIONS_PER_PASS,
             checks_left: MAX_NODE_CHECKS,
@@ -104,11 +107,11 @@ impl<'a> Preemptor<'a> {
     /// then the one with the fewest victims.
     pub(super) fn preempt(
         &mut self,
-        draft: &mut Reservations<'_>,
+        reservations: &mut Reservations<'_>,
         request: &PlacementRequest<'_>,
         spec_version: u64,
     ) -> Option<Candidate<'a>> {
-        let state = self.board.state();
+        let state = self.cache.state();
         let priorities = || {
             state
                 .services()
@@ -126,22 +129,25 @@ impl<'a> Preemptor<'a> {
             self.is_partial = true;
             return None;
         }
-        let seats = draft.all();
-        self.checks_left = self.checks_left.saturating_sub(seats.len());
-        let rooms = seats.into_iter().map(|seat| (seat, draft.node_info(seat)));
-        let rooms = rooms.filter(|(_, room)| lacks_only_capacity(room, request));
-        let places = rooms.filter_map(|(seat, room)| self.select_victims(seat, room, request));
-        let best = places.take(MAX_CANDIDATES).min_by_key(|candidate| {
+        let node_indexes = reservations.all();
+        self.checks_left = self.checks_left.saturating_sub(node_indexes.len());
+        let infos = node_indexes
+            .into_iter()
+            .map(|node_index| (node_index, reservations.node_info(node_index)));
+        let infos = infos.filter(|(_, info)| lacks_only_capacity(info, request));
+        let candidates =
+            infos.filter_map(|(node_index, info)| self.select_victims(node_index, info, request));
+        let best = candidates.take(MAX_CANDIDATES).min_by_key(|candidate| {
             (
                 candidate.max_victim_priority,
                 candidate.victims.len(),
-                candidate.seat,
+                candidate.node_index,
             )
         });
         // The victims of another task in this pass may free enough for both. That is known only after this
         // pass is committed.
-        let mut leaving = best.iter().flat_map(|place| &place.stopping);
-        if leaving.any(|task| self.is_victim(task)) {
+        let mut stopping = best.iter().flat_map(|candidate| &candidate.stopping);
+        if stopping.any(|task| self.is_victim(task)) {
             self.is_partial = true;
         } else if let Some(candidate) = best {
             self.preemptions_left -= 1;
@@ -160,37 +166,37 @@ impl<'a> Preemptor<'a> {
     /// Selects the tasks that would have to stop on one node.
     fn select_victims(
         &self,
-        seat: NodeIndex,
-        room: &NodeInfo,
+        node_index: NodeIndex,
+        info: &NodeInfo,
         request: &PlacementRequest<'_>,
     ) -> Option<Candidate<'a>> {
-        let state = self.board.state();
-        let node = room.node().key()?;
+        let state = self.cache.state();
+        let node = info.node().key()?;
         let live = state.users::<Task>(node).filter(|task| task.is_live());
         let live = live.filter_map(|task| Some((task, spec_of(state, task)?)));
-        let is_leaving = |task: &Task| task.desired() >= DesiredState::Shutdown || self.is_victim(task);
-        let (leaving, mut preemptible): (Vec<_>, Vec<_>) = live.partition(|(task, _)| is_leaving(task));
+        let is_stopping = |task: &Task| task.desired() >= DesiredState::Shutdown || self.is_victim(task);
+        let (stopping, mut preemptible): (Vec<_>, Vec<_>) = live.partition(|(task, _)| is_stopping(task));
         preemptible.retain(|(task, spec)| {
-            let is_own = id(&task.service_id) == Some(request.service);
+            let is_same_service = id(&task.service_id) == Some(request.service);
             // A run-once task would never be restarted.
             let is_once = spec.restart.is_some_and(|policy| policy.once);
-            spec.priority < request.spec.priority && !is_own && !is_once
+            spec.priority < request.spec.priority && !is_same_service && !is_once
         });
         // Tasks that are already stopping come first, then the lowest priority, then the most recently
         // started.
         preemptible.sort_by_key(|(task, spec)| (spec.priority, std::cmp::Reverse(task.desired_since)));
-        let mut remaining = room.clone();
+        let mut remaining = info.clone();
         let count = |remaining: &mut NodeInfo, (task, spec): (&Task, &ServiceSpec), count| {
             remaining.adjust(id(&task.service_id).unwrap_or_default(), spec, count);
         };
         let is_enough = |remaining: &NodeInfo| dynamic_reasons(remaining, request).next().is_none();
         let mut chosen = Vec::new();
-        for one in leaving.into_iter().chain(preemptible) {
+        for entry in stopping.into_iter().chain(preemptible) {
             if is_enough(&remaining) {
                 break;
             }
-            count(&mut remaining, one, Adjustment::Remove);
-            chosen.push(one);
+            count(&mut remaining, entry, Adjustment::Remove);
+            chosen.push(entry);
         }
         // Drop the chosen tasks that are too small to make a difference.
         for number in (0..chosen.len()).rev() {
@@ -201,24 +207,25 @@ impl<'a> Preemptor<'a> {
                 count(&mut remaining, chosen[number], Adjustment::Remove);
             }
         }
-        let (leaving, ending): (Vec<_>, Vec<_>) = chosen.into_iter().partition(|(task, _)| is_leaving(task));
-        let worst = ending.iter().map(|(_, spec)| spec.priority).max();
-        let has_any = !leaving.is_empty() || !ending.is_empty();
+        let (stopping, victims): (Vec<_>, Vec<_>) =
+            chosen.into_iter().partition(|(task, _)| is_stopping(task));
+        let max_victim_priority = victims.iter().map(|(_, spec)| spec.priority).max();
+        let has_any = !stopping.is_empty() || !victims.is_empty();
         let tasks = |of: Vec<(&'a Task, _)>| of.into_iter().map(|(task, _)| task).collect();
-        let fits = is_enough(&remaining) && has_any && ending.len() <= MAX_VICTIMS_PER_TASK;
+        let fits = is_enough(&remaining) && has_any && victims.len() <= MAX_VICTIMS_PER_TASK;
         fits.then(|| Candidate {
-            seat,
-            max_victim_priority: worst,
-            victims: tasks(ending),
-            stopping: tasks(leaving),
+            node_index,
+            max_victim_priority,
+            victims: tasks(victims),
+            stopping: tasks(stopping),
         })
     }
 }
 
 /// Returns whether the node is rejected only because of resources that its tasks have reserved.
-fn lacks_only_capacity(room: &NodeInfo, request: &PlacementRequest<'_>) -> bool {
-    filter_reasons(room, request).all(|refusal| refusal.is_capacity_shortage())
-        && dynamic_reasons(&room.without_tasks(), request).next().is_none()
+fn lacks_only_capacity(info: &NodeInfo, request: &PlacementRequest<'_>) -> bool {
+    filter_reasons(info, request).all(|reason| reason.is_capacity_shortage())
+        && dynamic_reasons(&info.without_tasks(), request).next().is_none()
 }
 
 /// Adds a change to `step` that stops `victim` and records the service that preempts it.

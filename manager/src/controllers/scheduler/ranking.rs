@@ -14,9 +14,9 @@ pub(super) enum NodeRanking {
     /// The least loaded node first.
     LeastLoaded {
         /// Nodes that are ranked by more than their load, because the service has replicas or failures there.
-        known: BinaryHeap<Reverse<Rank>>,
-        /// The initial members of `known`, which are skipped when iterating over all nodes by load.
-        passed_over: BTreeSet<NodeIndex>,
+        used_nodes: BinaryHeap<Reverse<Rank>>,
+        /// The initial members of `used_nodes`, which are skipped when iterating over all nodes by load.
+        skipped: BTreeSet<NodeIndex>,
     },
     /// The zone or rack with the fewest replicas first.
     Spread(Spread),
@@ -35,18 +35,19 @@ impl NodeRanking {
             return Self::Spread(Spread::new(reservations, request, now_ms));
         }
         if request.spec.pack {
-            let mut seats: Vec<NodeIndex> = std::iter::from_fn(|| reservations.least_loaded()).collect();
+            let mut node_indexes: Vec<NodeIndex> =
+                std::iter::from_fn(|| reservations.least_loaded()).collect();
             // The nodes are ordered by task count, which the stable sort keeps as a tiebreaker.
-            seats.sort_by_cached_key(|seat| {
-                let fails = reservations.rank(*seat, request.service, now_ms).fails;
-                (!fails, reservations.node_info(*seat).reserved_permille())
+            node_indexes.sort_by_cached_key(|node_index| {
+                let fails = reservations.rank(*node_index, request.service, now_ms).fails;
+                (!fails, reservations.node_info(*node_index).reserved_permille())
             });
-            return Self::Packed(seats);
+            return Self::Packed(node_indexes);
         }
-        let known = reservations.known(request.service, now_ms);
+        let used_nodes = reservations.ranks_of_used_nodes(request.service, now_ms);
         Self::LeastLoaded {
-            passed_over: known.iter().map(|rank| rank.index).collect(),
-            known: known.into_iter().map(Reverse).collect(),
+            skipped: used_nodes.iter().map(|rank| rank.index).collect(),
+            used_nodes: used_nodes.into_iter().map(Reverse).collect(),
         }
     }
 
@@ -61,27 +62,29 @@ impl NodeRanking {
         match self {
             Self::Spread(spread) => spread.take(reservations, fits),
             // The chosen node only gets fuller, so it stays the first candidate.
-            Self::Packed(seats) => {
-                while seats
-                    .pop_if(|seat| !fits(reservations.node_info(*seat)))
+            Self::Packed(node_indexes) => {
+                while node_indexes
+                    .pop_if(|node_index| !fits(reservations.node_info(*node_index)))
                     .is_some()
                 {}
-                seats.last().copied()
+                node_indexes.last().copied()
             }
-            // Prefer the least loaded node without replicas or failures, and otherwise the best of the known
+            // Prefer the least loaded node without replicas or failures, and otherwise the best of the used
             // nodes.
-            Self::LeastLoaded { known, passed_over } => {
+            Self::LeastLoaded { used_nodes, skipped } => {
                 let rank = loop {
                     match reservations.least_loaded() {
-                        Some(seat) if passed_over.contains(&seat) || !fits(reservations.node_info(seat)) => {}
-                        Some(seat) => break reservations.rank(seat, request.service, now_ms),
+                        Some(node_index)
+                            if skipped.contains(&node_index) || !fits(reservations.node_info(node_index)) => {
+                        }
+                        Some(node_index) => break reservations.rank(node_index, request.service, now_ms),
                         None => {
-                            let mut ranks = std::iter::from_fn(|| Some(known.pop()?.0));
+                            let mut ranks = std::iter::from_fn(|| Some(used_nodes.pop()?.0));
                             break ranks.find(|rank| fits(reservations.node_info(rank.index)))?;
                         }
                     }
                 };
-                known.push(Reverse(rank.with_another()));
+                used_nodes.push(Reverse(rank.with_another()));
                 Some(rank.index)
             }
         }
@@ -102,9 +105,9 @@ pub(super) struct Spread {
 impl Spread {
     fn new(reservations: &mut Reservations<'_>, request: &PlacementRequest<'_>, now_ms: i64) -> Self {
         let mut spread = Self::default();
-        while let Some(seat) = reservations.least_loaded() {
-            let rank = reservations.rank(seat, request.service, now_ms);
-            let labels = &reservations.node_info(seat).node().labels;
+        while let Some(node_index) = reservations.least_loaded() {
+            let rank = reservations.rank(node_index, request.service, now_ms);
+            let labels = &reservations.node_info(node_index).node().labels;
             let value = |key: &String| {
                 let label = labels.iter().find(|label| label.key == *key);
                 label.map_or_else(String::new, |label| label.value.clone())

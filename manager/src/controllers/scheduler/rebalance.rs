@@ -31,20 +31,20 @@ pub(crate) struct Move<'a> {
 /// volumes, packed services, and services that spread over labels, which has its own order. Neither do tasks
 /// that run to completion, which would start over, or tasks of an outdated spec.
 pub(crate) fn plan<'a>(
-    board: &'a SchedulerCache,
+    cache: &'a SchedulerCache,
     services: impl Iterator<Item = &'a Service>,
     now_ms: i64,
 ) -> Vec<Move<'a>> {
-    let mut draft = Reservations::of(&board.nodes);
-    let seats = draft.all();
+    let mut reservations = Reservations::of(&cache.nodes);
+    let node_indexes = reservations.all();
     let mut moved_away = BTreeMap::new();
     let mut moves = Vec::new();
     for service in services {
         moves.extend(plan_for_service(
-            board,
+            cache,
             service,
-            &mut draft,
-            &seats,
+            &mut reservations,
+            &node_indexes,
             &mut moved_away,
             now_ms,
         ));
@@ -57,66 +57,78 @@ pub(crate) fn plan<'a>(
 }
 
 fn plan_for_service<'a>(
-    board: &'a SchedulerCache,
+    cache: &'a SchedulerCache,
     service: &'a Service,
-    draft: &mut Reservations<'_>,
-    seats: &[NodeIndex],
+    reservations: &mut Reservations<'_>,
+    node_indexes: &[NodeIndex],
     moved_away: &mut BTreeMap<NodeIndex, u64>,
     now_ms: i64,
 ) -> Vec<Move<'a>> {
     let movable = current_spec(service).filter(|spec| {
-        let is_tied = spec.global || spec.pack || !spec.spread.is_empty();
-        !is_tied && !service.removing && can_overlap_when_moved(spec) && !has_volumes(spec)
+        let has_placement_strategy = spec.global || spec.pack || !spec.spread.is_empty();
+        !has_placement_strategy && !service.removing && can_overlap_when_moved(spec) && !has_volumes(spec)
     });
-    let request = movable.and_then(|spec| PlacementRequest::new(board.state(), &service.id, spec));
+    let request = movable.and_then(|spec| PlacementRequest::new(cache.state(), &service.id, spec));
     let Some(request) = request else {
         return Vec::new();
     };
     let number = service.versions.last().map(|version| version.number);
-    let stays = |task: &&Task| {
+    let is_movable = |task: &&Task| {
         let is_new = Some(task.spec_version) == number;
         is_new && task.is_live() && task.desired() == DesiredState::Running && task.eviction_reason.is_empty()
     };
     let mut tasks_by_node: BTreeMap<NodeIndex, Vec<&Task>> = BTreeMap::new();
-    for task in board.state().users_of::<Task>(service).filter(stays) {
-        if let Some(seat) = id(&task.node_id).and_then(|node| draft.find(node)) {
-            tasks_by_node.entry(seat).or_default().push(task);
+    for task in cache.state().users_of::<Task>(service).filter(is_movable) {
+        if let Some(node_index) = id(&task.node_id).and_then(|node| reservations.find(node)) {
+            tasks_by_node.entry(node_index).or_default().push(task);
         }
     }
     // Skip nodes on which the service keeps failing: the scheduler avoids them while it has alternatives.
-    let known = draft.known(request.service, now_ms).into_iter();
-    let mut full: BTreeSet<NodeIndex> = known.filter(|node| node.fails).map(|node| node.index).collect();
+    let known = reservations
+        .ranks_of_used_nodes(request.service, now_ms)
+        .into_iter();
+    let mut excluded: BTreeSet<NodeIndex> = known.filter(|node| node.fails).map(|node| node.index).collect();
     let mut moves = Vec::new();
     while moves.len() < MAX_MOVES {
-        let load = |seat: NodeIndex, draft: &Reservations<'_>| {
-            draft.node_info(seat).tasks - moved_away.get(&seat).copied().unwrap_or(0)
+        let load = |node_index: NodeIndex, reservations: &Reservations<'_>| {
+            reservations.node_info(node_index).tasks - moved_away.get(&node_index).copied().unwrap_or(0)
         };
-        let replica_count = |seat: NodeIndex, tasks_by_node: &BTreeMap<NodeIndex, Vec<&Task>>| {
-            tasks_by_node.get(&seat).map_or(0, Vec::len)
+        let replica_count = |node_index: NodeIndex, tasks_by_node: &BTreeMap<NodeIndex, Vec<&Task>>| {
+            tasks_by_node.get(&node_index).map_or(0, Vec::len)
         };
-        let rank = |seat: &NodeIndex| (replica_count(*seat, &tasks_by_node), load(*seat, draft), *seat);
+        let rank = |node_index: &NodeIndex| {
+            (
+                replica_count(*node_index, &tasks_by_node),
+                load(*node_index, reservations),
+                *node_index,
+            )
+        };
         let from = tasks_by_node
             .keys()
             .copied()
-            .filter(|seat| replica_count(*seat, &tasks_by_node) > 0);
-        let free = seats.iter().copied().filter(|seat| !full.contains(seat));
+            .filter(|node_index| replica_count(*node_index, &tasks_by_node) > 0);
+        let free = node_indexes
+            .iter()
+            .copied()
+            .filter(|node_index| !excluded.contains(node_index));
         let (Some(from), Some(to)) = (from.max_by_key(&rank), free.min_by_key(&rank)) else {
             break;
         };
         let replicas = replica_count(from, &tasks_by_node).saturating_sub(replica_count(to, &tasks_by_node));
-        let is_better = replicas > 1 || (replicas == 1 && load(from, draft) > load(to, draft) + 1);
+        let is_better =
+            replicas > 1 || (replicas == 1 && load(from, reservations) > load(to, reservations) + 1);
         if !is_better {
             break;
         }
-        if !fits(draft.node_info(to), &request, &mut BTreeMap::new()) {
-            full.insert(to);
+        if !fits(reservations.node_info(to), &request, &mut BTreeMap::new()) {
+            excluded.insert(to);
             continue;
         }
         let Some(task) = tasks_by_node.get_mut(&from).and_then(Vec::pop) else {
             break;
         };
-        let name = draft.node_info(to).node().name.clone();
-        draft.place(to, request.service, request.spec);
+        let name = reservations.node_info(to).node().name.clone();
+        reservations.place(to, request.service, request.spec);
         *moved_away.entry(from).or_default() += 1;
         tasks_by_node.entry(to).or_default().insert(0, task);
         moves.push(Move { task, to: name });
@@ -133,22 +145,22 @@ mod tests {
     use super::*;
     use bulkhead_proto::wire::{RestartPolicy, ServiceVersion};
 
-    fn moves(nodes: u8, places: &[u8]) -> Vec<(u32, String)> {
-        moves_of(nodes, places, service(9, 300, &[]))
+    fn moves(nodes: u8, assigned_nodes: &[u8]) -> Vec<(u32, String)> {
+        moves_of(nodes, assigned_nodes, service(9, 300, &[]))
     }
 
-    fn moves_of(nodes: u8, places: &[u8], service: Service) -> Vec<(u32, String)> {
-        let tasks = (1..).zip(places).map(|(slot, place)| Task {
-            node_id: vec![*place; 16],
+    fn moves_of(nodes: u8, assigned_nodes: &[u8], service: Service) -> Vec<(u32, String)> {
+        let tasks = (1..).zip(assigned_nodes).map(|(slot, node_number)| Task {
+            node_id: vec![*node_number; 16],
             ..pending(9, slot)
         });
-        let world = ClusterFixture {
+        let cluster = ClusterFixture {
             nodes: (1..=nodes).map(|id| node(id, 1_000)).collect(),
             services: vec![service],
             tasks: tasks.collect(),
         };
-        let board = world.cache();
-        let moves = plan(&board, board.state().services(), 0);
+        let cache = cluster.cache();
+        let moves = plan(&cache, cache.state().services(), 0);
         moves
             .into_iter()
             .map(|planned| (planned.task.slot, planned.to))

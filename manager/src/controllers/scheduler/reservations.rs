@@ -33,7 +33,7 @@ pub(super) struct Reservations<'a> {
 pub(super) type NodeIndex = usize;
 
 impl<'a> Reservations<'a> {
-    /// Creates a view without any placements.
+    /// Creates a view of the cached nodes, without any placements of its own.
     pub(super) fn of(cached: &'a NodeSet) -> Self {
         Self {
             cached,
@@ -48,25 +48,25 @@ impl<'a> Reservations<'a> {
 
     /// Makes [`Reservations::least_loaded`] start over with all workers.
     pub(super) fn restart(&mut self) {
-        for seat in std::mem::take(&mut self.yielded) {
-            self.visited.push(Reverse((self.load(seat), seat)));
+        for node_index in std::mem::take(&mut self.yielded) {
+            self.visited.push(Reverse((self.load(node_index), node_index)));
         }
     }
 
     /// Returns the worker with the fewest tasks that has not been returned yet. Ties go to the smaller id.
     pub(super) fn least_loaded(&mut self) -> Option<NodeIndex> {
-        let seat = loop {
+        let node_index = loop {
             let rest = self.peek_unvisited();
             let seen = self.visited.peek().map(|Reverse(seen)| *seen);
             match (seen, rest) {
-                (Some((load, seat)), rest) if rest.is_none_or(|(next, _)| load < *next) => {
+                (Some((load, node_index)), rest) if rest.is_none_or(|(next, _)| load < *next) => {
                     self.visited.pop();
-                    let now = self.load(seat);
+                    let now = self.load(node_index);
                     if now == load {
-                        break seat;
+                        break node_index;
                     }
                     // Its load changed, because it got a task that no other node could run.
-                    self.visited.push(Reverse((now, seat)));
+                    self.visited.push(Reverse((now, node_index)));
                 }
                 (_, rest) => {
                     let ((_, id), info) = rest?;
@@ -75,8 +75,8 @@ impl<'a> Reservations<'a> {
                 }
             }
         };
-        self.yielded.push(seat);
-        Some(seat)
+        self.yielded.push(node_index);
+        Some(node_index)
     }
 
     fn peek_unvisited(&mut self) -> Option<(&'a Load, &'a NodeInfo)> {
@@ -97,76 +97,81 @@ impl<'a> Reservations<'a> {
     /// Returns the index of the worker with this id.
     pub(super) fn find(&mut self, id: Id) -> Option<NodeIndex> {
         let new = self.workers.iter().enumerate().skip(self.by_id.len());
-        self.by_id.extend(new.map(|(seat, (id, _))| (*id, seat)));
-        if let Some(seat) = self.by_id.get(&id) {
-            return Some(*seat);
+        self.by_id
+            .extend(new.map(|(node_index, (id, _))| (*id, node_index)));
+        if let Some(node_index) = self.by_id.get(&id) {
+            return Some(*node_index);
         }
         let info = self
             .cached
             .get(id)
             .filter(|candidate| candidate.worker.is_some())?;
-        let seat = self.visit(id, info);
-        self.by_id.insert(id, seat);
-        self.visited.push(Reverse((self.load(seat), seat)));
-        Some(seat)
+        let node_index = self.visit(id, info);
+        self.by_id.insert(id, node_index);
+        self.visited.push(Reverse((self.load(node_index), node_index)));
+        Some(node_index)
     }
 
     /// Reserves the resources of a task that was placed on a worker.
-    pub(super) fn place(&mut self, seat: NodeIndex, service: Id, spec: &ServiceSpec) {
-        self.workers[seat]
+    pub(super) fn place(&mut self, node_index: NodeIndex, service: Id, spec: &ServiceSpec) {
+        self.workers[node_index]
             .1
             .to_mut()
             .adjust(service, spec, Adjustment::Add);
-        self.placed.insert((service, seat));
+        self.placed.insert((service, node_index));
     }
 
     /// Returns all workers, ordered by id.
     pub(super) fn all(&mut self) -> Vec<NodeIndex> {
         while self.least_loaded().is_some() {}
-        let mut seats: Vec<NodeIndex> = (0..self.workers.len()).collect();
-        seats.sort_unstable_by_key(|seat| self.id(*seat));
-        seats
+        let mut node_indexes: Vec<NodeIndex> = (0..self.workers.len()).collect();
+        node_indexes.sort_unstable_by_key(|node_index| self.id(*node_index));
+        node_indexes
     }
 
     /// Returns the node info of all workers, ordered by id.
     pub(super) fn node_infos(&mut self) -> Vec<&NodeInfo> {
-        let seats = self.all().into_iter();
-        seats.map(|seat| self.node_info(seat)).collect()
+        let node_indexes = self.all().into_iter();
+        node_indexes
+            .map(|node_index| self.node_info(node_index))
+            .collect()
     }
 
     /// Returns a worker's node info, including this pass's placements.
-    pub(super) fn node_info(&self, seat: NodeIndex) -> &NodeInfo {
-        &self.workers[seat].1
+    pub(super) fn node_info(&self, node_index: NodeIndex) -> &NodeInfo {
+        &self.workers[node_index].1
     }
 
     /// Returns the id of a worker.
-    pub(super) fn id(&self, seat: NodeIndex) -> Id {
-        self.workers[seat].0
+    pub(super) fn id(&self, node_index: NodeIndex) -> Id {
+        self.workers[node_index].0
     }
 
-    fn load(&self, seat: NodeIndex) -> Load {
-        (self.node_info(seat).tasks, self.id(seat))
+    fn load(&self, node_index: NodeIndex) -> Load {
+        (self.node_info(node_index).tasks, self.id(node_index))
     }
 
     /// Returns the ranks of the workers on which the service has replicas or keeps failing.
-    pub(super) fn known(&mut self, service: Id, now_ms: i64) -> Vec<Rank> {
+    pub(super) fn ranks_of_used_nodes(&mut self, service: Id, now_ms: i64) -> Vec<Rank> {
         let known = self.cached.nodes_used_by(service);
-        let mut seats: BTreeSet<NodeIndex> = known.filter_map(|node| self.find(node)).collect();
+        let mut node_indexes: BTreeSet<NodeIndex> = known.filter_map(|node| self.find(node)).collect();
         let placed = self
             .placed
             .range((service, NodeIndex::MIN)..=(service, NodeIndex::MAX));
-        seats.extend(placed.map(|(_, seat)| *seat));
-        let ranks = seats.into_iter().map(|seat| self.rank(seat, service, now_ms));
+        node_indexes.extend(placed.map(|(_, node_index)| *node_index));
+        let ranks = node_indexes
+            .into_iter()
+            .map(|node_index| self.rank(node_index, service, now_ms));
         ranks.filter(|rank| rank.fails || rank.replicas > 0).collect()
     }
 
     /// Ranks a worker for the next task of a service.
-    pub(super) fn rank(&self, seat: NodeIndex, service: Id, now_ms: i64) -> Rank {
+    pub(super) fn rank(&self, node_index: NodeIndex, service: Id, now_ms: i64) -> Rank {
         Rank {
-            fails: self.cached.keeps_failing(self.id(seat), service, now_ms),
-            replicas: self.node_info(seat).replicas(service),
-            load: self.load(seat),
-            index: seat,
+            fails: self.cached.keeps_failing(self.id(node_index), service, now_ms),
+            replicas: self.node_info(node_index).replicas(service),
+            load: self.load(node_index),
+            index: node_index,
         }
     }
 }

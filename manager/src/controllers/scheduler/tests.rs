@@ -81,12 +81,12 @@ fn rootless_node_is_rejected_for_privileged_ports_and_limits() {
         description.no_pids_limit,
     ) = (1_024, true, true);
     let explained = |service: &wire::Service| {
-        let world = ClusterFixture {
+        let cluster = ClusterFixture {
             nodes: vec![rootless.clone()],
             services: vec![service.clone()],
             tasks: vec![],
         };
-        let explanation = world.explain();
+        let explanation = cluster.explain();
         let reasons = explanation.groups[0].0.iter().map(ToString::to_string);
         (
             reasons.collect::<Vec<_>>().join("; "),
@@ -156,14 +156,14 @@ impl ClusterFixture {
     fn explain(&self) -> Explanation {
         let service = &self.services[0];
         let spec = service.versions[0].spec.as_ref().expect("a spec");
-        let board = self.cache();
-        explain(&board, &service.id, spec, None).expect("an id")
+        let cache = self.cache();
+        explain(&cache, &service.id, spec, None).expect("an id")
     }
 
     /// Applies one scheduling pass and returns the number of changed tasks.
     fn run_pass(&mut self) -> usize {
-        let board = self.cache();
-        let (mut state, steps) = (board.state().clone(), plan(&board, 1).steps);
+        let cache = self.cache();
+        let (mut state, steps) = (cache.state().clone(), plan(&cache, 1).steps);
         for step in &steps {
             let transaction = wire::Transaction {
                 feature_version: FEATURE_VERSION,
@@ -204,22 +204,22 @@ impl ClusterFixture {
 }
 
 #[track_caller]
-fn check(mut world: ClusterFixture, expected: &[Option<u8>]) -> ClusterFixture {
-    world.run_pass();
-    assert_eq!(world.nodes_of_tasks(), expected);
-    assert_eq!(world.run_pass(), 0, "a second pass finds nothing to do");
-    world
+fn check(mut cluster: ClusterFixture, expected: &[Option<u8>]) -> ClusterFixture {
+    cluster.run_pass();
+    assert_eq!(cluster.nodes_of_tasks(), expected);
+    assert_eq!(cluster.run_pass(), 0, "a second pass finds nothing to do");
+    cluster
 }
 
 #[test]
 fn replicas_spread_and_ties_go_to_the_smaller_id() {
     let tasks = (1..=4).map(|slot| pending(9, slot)).collect();
-    let world = ClusterFixture {
+    let cluster = ClusterFixture {
         nodes: vec![node(2, 1024), node(1, 1024)],
         services: vec![service(9, 10, &[])],
         tasks,
     };
-    check(world, &[Some(1), Some(2), Some(1), Some(2)]);
+    check(cluster, &[Some(1), Some(2), Some(1), Some(2)]);
 }
 
 #[test]
@@ -236,7 +236,7 @@ fn replicas_are_spread_over_zones_first_and_then_over_nodes() {
     };
     let mut spread = service(9, 10, &[]);
     spread.versions[0].spec.as_mut().expect("a spec").spread = vec!["zone".into(), "rack".into()];
-    let world = ClusterFixture {
+    let cluster = ClusterFixture {
         nodes: vec![
             in_zone(1, "a", "1"),
             in_zone(2, "a", "1"),
@@ -246,21 +246,21 @@ fn replicas_are_spread_over_zones_first_and_then_over_nodes() {
         services: vec![spread],
         tasks: (1..=6).map(|slot| pending(9, slot)).collect(),
     };
-    let places = [Some(1), Some(4), Some(3), Some(4), Some(2), Some(4)];
-    check(world, &places);
+    let expected_nodes = [Some(1), Some(4), Some(3), Some(4), Some(2), Some(4)];
+    check(cluster, &expected_nodes);
 }
 
 #[test]
 fn task_without_free_memory_stays_pending_with_reason() {
     let tasks = (1..=3).map(|slot| pending(9, slot)).collect();
-    let world = ClusterFixture {
+    let cluster = ClusterFixture {
         nodes: vec![node(1, 700)],
         services: vec![service(9, 300, &[])],
         tasks,
     };
-    let world = check(world, &[Some(1), Some(1), None]);
+    let cluster = check(cluster, &[Some(1), Some(1), None]);
     assert_eq!(
-        world.tasks[2].pending_reasons,
+        cluster.tasks[2].pending_reasons,
         ["1 node: memory: 300MiB requested, 100MiB free"]
     );
 }
@@ -279,25 +279,25 @@ fn stopping_task_keeps_its_reservation_until_it_exits() {
         state: wire::TaskState::Shutdown as i32,
         ..Default::default()
     });
-    let world = |first| ClusterFixture {
+    let cluster = |first| ClusterFixture {
         nodes: vec![node(1, 400)],
         services: vec![service(9, 300, &[])],
         tasks: vec![first, pending(9, 2)],
     };
-    check(world(stopping), &[Some(1), None]);
-    check(world(ended), &[Some(1), Some(1)]);
+    check(cluster(stopping), &[Some(1), None]);
+    check(cluster(ended), &[Some(1), Some(1)]);
 }
 
 #[test]
 fn host_port_is_shared_by_replicas_but_not_by_services() {
-    let world = ClusterFixture {
+    let cluster = ClusterFixture {
         nodes: vec![node(1, 400)],
         services: vec![service(8, 1, &[80]), service(9, 1, &[80])],
         tasks: vec![pending(8, 1), pending(8, 2), pending(9, 1)],
     };
-    let world = check(world, &[Some(1), Some(1), None]);
+    let cluster = check(cluster, &[Some(1), Some(1), None]);
     assert_eq!(
-        world.tasks[2].pending_reasons,
+        cluster.tasks[2].pending_reasons,
         ["1 node: host port 80 is in use by another service"]
     );
 }
@@ -313,7 +313,7 @@ fn unavailable_nodes_and_managers_get_no_tasks() {
     let mut manager = node(4, 400);
     manager.role = wire::Role::Manager as i32;
     let nodes = vec![down, paused, draining, manager];
-    let world = check(
+    let cluster = check(
         ClusterFixture {
             nodes,
             services: vec![service(9, 1, &[])],
@@ -321,7 +321,7 @@ fn unavailable_nodes_and_managers_get_no_tasks() {
         },
         &[None],
     );
-    let explanation = world.explain();
+    let explanation = cluster.explain();
     let reasons: Vec<_> = explanation
         .groups
         .iter()
@@ -342,18 +342,18 @@ fn unavailable_nodes_and_managers_get_no_tasks() {
 fn ready_node_that_reports_a_shutdown_gets_no_task() {
     let mut stopping = node(1, 1024);
     stopping.description.as_mut().expect("described").sandbox_error = "the host is shutting down".into();
-    let world = ClusterFixture {
+    let cluster = ClusterFixture {
         nodes: vec![stopping, node(2, 1024)],
         services: vec![service(1, 0, &[])],
         tasks: vec![pending(1, 1), pending(1, 2)],
     };
-    check(world, &[Some(2), Some(2)]);
+    check(cluster, &[Some(2), Some(2)]);
 }
 
 #[test]
 fn hostname_constraint_cannot_place_service_with_secrets() {
-    let mut liar = node(1, 400);
-    liar.description.as_mut().expect("described").hostname = "vault".into();
+    let mut claimant = node(1, 400);
+    claimant.description.as_mut().expect("described").hostname = "vault".into();
     let mut wanted = service(9, 1, &[]);
     let spec = wanted.versions[0].spec.as_mut().expect("a spec");
     spec.constraints = vec![wire::Constraint {
@@ -362,36 +362,39 @@ fn hostname_constraint_cannot_place_service_with_secrets() {
         value: "vault".into(),
         ..Default::default()
     }];
-    let world = ClusterFixture {
-        nodes: vec![liar],
+    let cluster = ClusterFixture {
+        nodes: vec![claimant],
         services: vec![wanted],
         tasks: vec![pending(9, 1)],
     };
-    let mut guarded = ClusterFixture {
-        services: world.services.clone(),
-        nodes: world.nodes.clone(),
-        tasks: world.tasks.clone(),
+    let mut with_secrets = ClusterFixture {
+        services: cluster.services.clone(),
+        nodes: cluster.nodes.clone(),
+        tasks: cluster.tasks.clone(),
     };
-    check(world, &[Some(1)]);
-    let spec = guarded.services[0].versions[0].spec.as_mut().expect("a spec");
+    check(cluster, &[Some(1)]);
+    let spec = with_secrets.services[0].versions[0]
+        .spec
+        .as_mut()
+        .expect("a spec");
     spec.secrets = vec![wire::SecretReference {
         secret_id: vec![1; 16],
         name: "s".into(),
         ..Default::default()
     }];
-    let guarded = check(guarded, &[None]);
-    assert!(!guarded.explain().schedulable_when_empty);
+    let with_secrets = check(with_secrets, &[None]);
+    assert!(!with_secrets.explain().schedulable_when_empty);
 }
 
 #[test]
 fn explain_groups_nodes_and_names_the_nearest_fix() {
     let nodes = vec![node(1, 310), node(2, 310), node(3, 200)];
-    let world = ClusterFixture {
+    let cluster = ClusterFixture {
         nodes,
         services: vec![service(9, 400, &[])],
         tasks: vec![],
     };
-    let explanation = world.explain();
+    let explanation = cluster.explain();
     assert_eq!(explanation.groups[0].1, ["n1", "n2"]);
     assert_eq!(
         explanation.nearest_fix.as_deref(),
@@ -403,12 +406,12 @@ fn explain_groups_nodes_and_names_the_nearest_fix() {
 /// Checks the fix that `explain` suggests for a service on these nodes.
 #[track_caller]
 fn check_fix(nodes: Vec<wire::Node>, wanted: wire::Service, others: Vec<wire::Task>, fix: Option<&str>) {
-    let world = ClusterFixture {
+    let cluster = ClusterFixture {
         nodes,
         services: vec![wanted, service(8, 1, &[80])],
         tasks: others,
     };
-    let explanation = world.explain();
+    let explanation = cluster.explain();
     assert_eq!(explanation.nearest_fix.as_deref(), fix);
 }
 
@@ -512,17 +515,17 @@ fn generic_resources_are_not_overcommitted() {
     large.description.as_mut().expect("a description").resources = vec![resource(3)];
     let mut wanted = service(9, 1, &[]);
     wanted.versions[0].spec.as_mut().expect("a spec").resources = vec![resource(2)];
-    let world = ClusterFixture {
+    let cluster = ClusterFixture {
         nodes: vec![large, node(2, 400)],
         services: vec![wanted],
         tasks: vec![pending(9, 1), pending(9, 2)],
     };
-    let world = check(world, &[Some(1), None]);
+    let cluster = check(cluster, &[Some(1), None]);
     let expected = [
         "1 node: gpu: 2 requested, 1 free",
         "1 node: gpu: 2 requested, 0 free",
     ];
-    let filter_reasons = &world.tasks[1].pending_reasons;
+    let filter_reasons = &cluster.tasks[1].pending_reasons;
     assert!(
         filter_reasons
             .iter()
@@ -539,12 +542,12 @@ fn packed_service_fills_one_node_before_the_next() {
     busy.node_id = vec![2; 16];
     let mut tasks: Vec<_> = (1..=4).map(|slot| pending(9, slot)).collect();
     tasks.push(busy);
-    let world = ClusterFixture {
+    let cluster = ClusterFixture {
         nodes: vec![node(1, 400), node(2, 400)],
         services: vec![packed, service(8, 100, &[])],
         tasks,
     };
-    check(world, &[Some(2), Some(2), Some(2), Some(1), Some(2)]);
+    check(cluster, &[Some(2), Some(2), Some(2), Some(1), Some(2)]);
 }
 
 #[test]
@@ -562,7 +565,7 @@ fn node_with_repeated_failures_ranks_last() {
         }),
         ..pending(9, slot)
     };
-    let world = |failures: u8, at| {
+    let cluster = |failures: u8, at| {
         let mut tasks: Vec<_> = (10..10 + failures).map(|slot| failed(slot, at)).collect();
         tasks.push(pending(9, 1));
         ClusterFixture {
@@ -571,17 +574,17 @@ fn node_with_repeated_failures_ranks_last() {
             tasks,
         }
     };
-    let placed = |mut world: ClusterFixture| {
-        world.run_pass();
-        world
+    let placed = |mut cluster: ClusterFixture| {
+        cluster.run_pass();
+        cluster
             .nodes_of_tasks()
             .pop()
             .expect("the last task is the pending one")
     };
-    assert_eq!(placed(world(2, 0)), Some(1));
-    assert_eq!(placed(world(3, 0)), Some(2));
-    assert_eq!(placed(world(3, -300_000)), Some(1), "old failures are ignored");
-    let mut alone = world(3, 0);
+    assert_eq!(placed(cluster(2, 0)), Some(1));
+    assert_eq!(placed(cluster(3, 0)), Some(2));
+    assert_eq!(placed(cluster(3, -300_000)), Some(1), "old failures are ignored");
+    let mut alone = cluster(3, 0);
     alone.nodes.pop();
     assert_eq!(
         placed(alone),
@@ -604,13 +607,13 @@ fn numbered(number: usize) -> wire::Task {
 #[test]
 fn pass_is_bounded_and_next_pass_continues() {
     let tasks = (0..PLACEMENTS_PER_PASS + 5).map(numbered).collect();
-    let mut world = ClusterFixture {
+    let mut cluster = ClusterFixture {
         nodes: vec![node(1, 4096)],
         services: vec![service(9, 1, &[])],
         tasks,
     };
     assert_eq!(
-        [world.run_pass(), world.run_pass(), world.run_pass()],
+        [cluster.run_pass(), cluster.run_pass(), cluster.run_pass()],
         [PLACEMENTS_PER_PASS, 5, 0]
     );
 }
@@ -619,24 +622,27 @@ fn pass_is_bounded_and_next_pass_continues() {
 #[test]
 fn pending_reasons_are_written_over_several_passes() {
     const WAITING: usize = PLACEMENTS_PER_PASS + 5;
-    let mut world = ClusterFixture {
+    let mut cluster = ClusterFixture {
         nodes: vec![node(1, 4_096), node(2, 4_096)],
         services: vec![service(9, 9_000, &[]), service(60, 100, &[])],
         tasks: (0..WAITING).map(numbered).collect(),
     };
-    world.tasks.push(pending(60, 1));
-    assert!(plan(&world.cache(), 1).is_partial);
-    assert!(world.run_pass() < WAITING);
-    assert_eq!(world.nodes_of_tasks().last(), Some(&Some(1)));
-    while world.run_pass() > 0 {}
-    let explained = world.tasks.iter().filter(|task| !task.pending_reasons.is_empty());
+    cluster.tasks.push(pending(60, 1));
+    assert!(plan(&cluster.cache(), 1).is_partial);
+    assert!(cluster.run_pass() < WAITING);
+    assert_eq!(cluster.nodes_of_tasks().last(), Some(&Some(1)));
+    while cluster.run_pass() > 0 {}
+    let explained = cluster
+        .tasks
+        .iter()
+        .filter(|task| !task.pending_reasons.is_empty());
     assert_eq!(explained.count(), WAITING);
-    assert!(!plan(&world.cache(), 1).is_partial);
+    assert!(!plan(&cluster.cache(), 1).is_partial);
 
     // A change in the free amount does not rewrite the reasons.
-    world.tasks.push(pending(60, 2));
-    assert_eq!(world.run_pass(), 1);
-    assert_eq!(world.run_pass(), 0);
+    cluster.tasks.push(pending(60, 2));
+    assert_eq!(cluster.run_pass(), 1);
+    assert_eq!(cluster.run_pass(), 0);
 }
 
 /// A randomly generated service: memory reservation, zone constraint, host port, and the node and state of
@@ -670,7 +676,7 @@ fn build_cluster(nodes: &[(u64, bool, u8)], services: &[ServiceParams]) -> Clust
         }
         node
     });
-    let mut world = ClusterFixture {
+    let mut cluster = ClusterFixture {
         nodes: nodes.collect(),
         services: vec![],
         tasks: vec![],
@@ -686,7 +692,7 @@ fn build_cluster(nodes: &[(u64, bool, u8)], services: &[ServiceParams]) -> Clust
         let spec = service.versions[0].spec.as_mut().expect("a spec");
         spec.constraints = constraint.into_iter().collect();
         spec.max_replicas_per_node = u32::try_from(tasks.len() % 3).expect("small");
-        world.services.push(service);
+        cluster.services.push(service);
         let tasks = tasks.iter().zip(1..).map(|(&(node, state), slot)| {
             let mut task = pending(id, slot);
             task.node_id = node.map_or_else(Vec::new, |node| vec![node; 16]);
@@ -696,47 +702,47 @@ fn build_cluster(nodes: &[(u64, bool, u8)], services: &[ServiceParams]) -> Clust
             });
             task
         });
-        world.tasks.extend(tasks);
+        cluster.tasks.extend(tasks);
     }
-    world
+    cluster
 }
 
 /// Reference scheduler: checks every node for every task and recomputes all counts.
-fn place_naively(world: &mut ClusterFixture) {
+fn place_naively(cluster: &mut ClusterFixture) {
     let spec = |task: &wire::Task| {
-        let service = world
+        let service = cluster
             .services
             .iter()
             .find(|service| service.id == task.service_id);
         service.expect("known").versions[0].spec.clone().expect("a spec")
     };
-    for n in 0..world.tasks.len() {
-        let task = &world.tasks[n];
+    for n in 0..cluster.tasks.len() {
+        let task = &cluster.tasks[n];
         if !task.node_id.is_empty() {
             continue;
         }
         let wanted = spec(task);
-        let best = world.nodes.iter().filter_map(|node| {
-            let on_it = || world.tasks.iter().filter(|other| other.node_id == node.id);
-            let live = || on_it().filter(|other| other.is_live());
+        let best = cluster.nodes.iter().filter_map(|node| {
+            let on_node = || cluster.tasks.iter().filter(|other| other.node_id == node.id);
+            let live = || on_node().filter(|other| other.is_live());
             let of_service = |other: &&wire::Task| other.service_id == task.service_id;
             let memory = |spec: &wire::ServiceSpec| spec.reservation.expect("a reservation").memory_bytes;
-            let held: u64 = live().map(|other| memory(&spec(other))).sum();
+            let reserved: u64 = live().map(|other| memory(&spec(other))).sum();
             let free = node
                 .description
                 .as_ref()
                 .expect("a description")
                 .memory_bytes
-                .saturating_sub(held);
+                .saturating_sub(reserved);
             let ports_free = wanted.ports.iter().all(|port| {
                 let others = live().filter(|other| !of_service(other));
                 others
                     .flat_map(|other| spec(other).ports)
                     .all(|used| used.host != port.host)
             });
-            let most = usize::try_from(wanted.max_replicas_per_node).expect("small");
+            let max_replicas = usize::try_from(wanted.max_replicas_per_node).expect("small");
             let fits = node.status() == wire::NodeStatus::Ready
-                && (most == 0 || live().filter(of_service).count() < most)
+                && (max_replicas == 0 || live().filter(of_service).count() < max_replicas)
                 && node.availability() == wire::Availability::Active
                 && memory(&wanted) <= free
                 && wanted
@@ -744,7 +750,7 @@ fn place_naively(world: &mut ClusterFixture) {
                     .iter()
                     .all(|constraint| constraint.value == node.labels[0].value)
                 && ports_free;
-            let ended = on_it()
+            let ended = on_node()
                 .filter(of_service)
                 .filter(|other| matches!(other.state(), wire::TaskState::Failed | wire::TaskState::Rejected));
             let rank = (
@@ -754,7 +760,7 @@ fn place_naively(world: &mut ClusterFixture) {
             );
             fits.then(|| (rank, node.id.clone()))
         });
-        world.tasks[n].node_id = best.min().map_or_else(Vec::new, |(_, node)| node);
+        cluster.tasks[n].node_id = best.min().map_or_else(Vec::new, |(_, node)| node);
     }
 }
 
@@ -766,11 +772,11 @@ proptest! {
         nodes in proptest::collection::vec((0u64..12, any::<bool>(), 0u8..8), 5),
         services in proptest::collection::vec(arbitrary_service(), 1..5),
     ) {
-        let (mut quick, mut slow) = (build_cluster(&nodes, &services), build_cluster(&nodes, &services));
-        quick.run_pass();
-        place_naively(&mut slow);
-        prop_assert_eq!(quick.nodes_of_tasks(), slow.nodes_of_tasks());
-        quick.run_pass(); // may update the pending reasons
-        prop_assert_eq!(quick.nodes_of_tasks(), slow.nodes_of_tasks(), "nothing that fits is left");
+        let (mut actual, mut reference) = (build_cluster(&nodes, &services), build_cluster(&nodes, &services));
+        actual.run_pass();
+        place_naively(&mut reference);
+        prop_assert_eq!(actual.nodes_of_tasks(), reference.nodes_of_tasks());
+        actual.run_pass(); // may update the pending reasons
+        prop_assert_eq!(actual.nodes_of_tasks(), reference.nodes_of_tasks(), "nothing that fits is left");
     }
 }

@@ -73,7 +73,7 @@ impl<'a> VolumePlacements<'a> {
         let found = volume_names(spec, slot).filter_map(|name| self.find(&name));
         let restricting =
             found.filter(|volume| volume.removing || !volume.node_id.is_empty() || volume.size_bytes > 0);
-        let held = restricting.map(|volume| {
+        let constraints = restricting.map(|volume| {
             let node = self.state.by_id::<wire::Node>(&volume.node_id);
             VolumeConstraint {
                 volume: volume.name.clone(),
@@ -82,7 +82,7 @@ impl<'a> VolumePlacements<'a> {
                 removing: volume.removing,
             }
         });
-        held.collect()
+        constraints.collect()
     }
 
     /// Binds the volumes of `task` to the chosen node, creates the missing ones, and returns their ids.
@@ -95,9 +95,11 @@ impl<'a> VolumePlacements<'a> {
     ) -> Vec<Vec<u8>> {
         let mut ids = Vec::new();
         for name in volume_names(spec, Some(task.slot)) {
-            let known = self.state.named::<wire::Volume>(&name);
+            let stored_volume = self.state.named::<wire::Volume>(&name);
             // If the volume is changed or removed in the meantime, the step fails and is planned again.
-            known.into_iter().for_each(|volume| step.unless_changed(volume));
+            stored_volume
+                .into_iter()
+                .for_each(|volume| step.unless_changed(volume));
             let found = self.find(&name).cloned();
             let is_new = found.is_none();
             let mut volume = found.unwrap_or_else(|| wire::Volume {
@@ -112,7 +114,7 @@ impl<'a> VolumePlacements<'a> {
             ids.push(volume.id.clone());
             if is_new {
                 step.create(volume);
-            } else if known.is_some_and(|stored| stored.node_id.is_empty()) {
+            } else if stored_volume.is_some_and(|stored| stored.node_id.is_empty()) {
                 // Every task repeats the write, because the step that first bound the volume may be rejected
                 // while this one commits.
                 step.replace(volume);
@@ -260,15 +262,15 @@ mod tests {
             .clone();
         assert!(shared.tasks().all(|task| task.volumes == [volume.id.clone()]));
 
-        let mut own = cluster_with_pending_tasks(&["data-{{.Task.Slot}}", "log-{{.Task.Slot}}"], 2);
-        run_pass(&mut own);
-        assert_eq!(nodes(&own), [Some(1), Some(2)]);
-        let places: BTreeMap<&str, u8> = own
+        let mut per_slot = cluster_with_pending_tasks(&["data-{{.Task.Slot}}", "log-{{.Task.Slot}}"], 2);
+        run_pass(&mut per_slot);
+        assert_eq!(nodes(&per_slot), [Some(1), Some(2)]);
+        let volume_nodes: BTreeMap<&str, u8> = per_slot
             .volumes()
             .map(|volume| (&*volume.name, volume.node_id[0]))
             .collect();
         let expected = [("data-1", 1), ("data-2", 2), ("log-1", 1), ("log-2", 2)];
-        assert_eq!(places, expected.into());
+        assert_eq!(volume_nodes, expected.into());
     }
 
     #[test]
@@ -340,8 +342,8 @@ mod tests {
             filter_reasons,
             &["1 node: volume data is on n1", "1 node: volume other is on n2"]
         );
-        let board = SchedulerCache::of(state.clone());
-        for (name, why, ever) in [
+        let cache = SchedulerCache::of(state.clone());
+        for (name, why, fits_when_empty) in [
             (
                 "gone",
                 "volume gone was on a node that is no longer in the cluster",
@@ -350,9 +352,9 @@ mod tests {
             ("leaves", "volume leaves is being removed", true),
         ] {
             let spec = spec(&[name]);
-            let explanation = explain(&board, &[9; 16], &spec, None).expect("an id");
+            let explanation = explain(&cache, &[9; 16], &spec, None).expect("an id");
             assert_eq!(explanation.groups[0].0[0].to_string(), why);
-            assert_eq!(explanation.schedulable_when_empty, ever, "{name}");
+            assert_eq!(explanation.schedulable_when_empty, fits_when_empty, "{name}");
         }
     }
 

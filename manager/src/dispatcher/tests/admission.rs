@@ -9,17 +9,17 @@ async fn renewal_does_not_extend_operator_expiry() {
         .add_node_with_validity(Role::Operator, "an-hour", Duration::from_secs(3_600))
         .await;
     let expiry = operator.current().certificate.not_after_ms();
-    let (own, _) = generate_key();
+    let (node_key, _) = generate_key();
     let request = RenewRequest {
-        csr: own.csr().expect("signed"),
+        csr: node_key.csr().expect("signed"),
         request_id: vec![5; 16],
         ..Default::default()
     };
     let renewed = DispatcherClient::new(manager.channel(&operator))
         .renew(request)
         .await;
-    let renewed = renewed.expect("it is listed").into_inner();
-    let renewed = Certificate::from_der(&renewed.certificate).expect("of the profile");
+    let renewed = renewed.expect("the key is in the node's record").into_inner();
+    let renewed = Certificate::from_der(&renewed.certificate).expect("a valid certificate");
     assert_eq!(renewed.not_after_ms(), expiry);
     let reenrolled = reenroll(
         &operator.current(),
@@ -29,7 +29,10 @@ async fn renewal_does_not_extend_operator_expiry() {
     )
     .await;
     assert_eq!(
-        reenrolled.expect("it is listed").certificate.not_after_ms(),
+        reenrolled
+            .expect("the key is in the node's record")
+            .certificate
+            .not_after_ms(),
         expiry
     );
 }
@@ -42,7 +45,7 @@ async fn worker_reenrolls_after_restore_with_key_newer_than_backup() {
     let state = manager.replica.state();
     let cluster = state.cluster().expect("initialized").clone();
     // A key and certificate that were issued after the backup was taken.
-    let (own, public) = generate_key();
+    let (node_key, public) = generate_key();
     let validity = Validity {
         not_before: listed.not_before_ms() + 30_000,
         not_after: listed.not_after_ms(),
@@ -56,8 +59,8 @@ async fn worker_reenrolls_after_restore_with_key_newer_than_backup() {
         validity,
     );
     let credentials = Credentials {
-        key: own,
-        certificate: Certificate::from_der(&newer.certificate).expect("of the profile"),
+        key: node_key,
+        certificate: Certificate::from_der(&newer.certificate).expect("a valid certificate"),
         chain: Vec::new(),
         bundle: manager.bundle.clone(),
     };
@@ -70,7 +73,9 @@ async fn worker_reenrolls_after_restore_with_key_newer_than_backup() {
         )
         .await
     };
-    let error = reenroll(&credentials).await.expect_err("no restore");
+    let error = reenroll(&credentials)
+        .await
+        .expect_err("the cluster was not restored");
     assert!(is_rejected_with(&error, "BH-E0046"), "{error:?}");
     let restored = Cluster {
         reenroll_until: i64::try_from(manager.clock.wall_millis()).expect("the time fits in i64") + 60_000,
@@ -92,7 +97,9 @@ async fn worker_reenrolls_after_restore_with_key_newer_than_backup() {
     };
     let error = reenroll(&forged).await.expect_err("another key");
     assert!(is_rejected_with(&error, "BH-E0046"), "{error:?}");
-    let reenrolled = reenroll(&credentials).await.expect("it proves a newer key");
+    let reenrolled = reenroll(&credentials)
+        .await
+        .expect("the worker proves possession of a newer key");
     assert_eq!(reenrolled.certificate.subject(), one.subject());
     let state = manager.replica.state();
     let record = state.node(one.subject().node).expect("listed");
@@ -115,7 +122,9 @@ async fn reenrollment_requires_the_nodes_committed_key() {
         )
         .await
     };
-    let reenrolled = reenroll(&one.current()).await.expect("it is listed");
+    let reenrolled = reenroll(&one.current())
+        .await
+        .expect("the key is in the node's record");
     assert_eq!(reenrolled.certificate.subject(), one.subject());
     // Present another node's certificate with a key that is not listed for that node.
     let (unknown_key, _) = generate_key();
@@ -141,19 +150,19 @@ async fn reenrollment_requires_the_nodes_committed_key() {
         .await
         .expect("open to anyone")
         .into_inner();
-    let (own, _) = generate_key();
+    let (node_key, _) = generate_key();
     for challenge in [vec![0; 56], root.challenge] {
         let forged = ReenrollRequest {
             node_id: one.subject().node.to_wire(),
             key_id: one.current().key.key_id().to_wire(),
-            csr: own.csr().expect("signed"),
+            csr: node_key.csr().expect("signed"),
             challenge,
             signature: vec![7; 70],
             request_id: vec![6; 16],
             ..Default::default()
         };
-        let refused = client.reenroll(forged).await.expect_err("no proof");
-        assert_eq!(code(&refused), "BH-E0046");
+        let error = client.reenroll(forged).await.expect_err("no proof");
+        assert_eq!(code(&error), "BH-E0046");
     }
 }
 
@@ -166,7 +175,7 @@ async fn single_use_join_token_admits_one_key_idempotently() {
     let manager = Manager::start().await;
     let join_token = manager.join_token(WireRole::Worker, 1).await;
     let mut client = EnrollmentClient::new(manager.anonymous());
-    let (own, _) = generate_key();
+    let (node_key, _) = generate_key();
     let request = |secret: &[u8], csr: Vec<u8>| EnrollRequest {
         join_token_secret: secret.to_vec(),
         csr,
@@ -175,7 +184,7 @@ async fn single_use_join_token_admits_one_key_idempotently() {
         name: "w".into(),
         ..Default::default()
     };
-    let csr = own.csr().expect("signed");
+    let csr = node_key.csr().expect("signed");
     // Wrong guesses from the same address do not delay a client with a valid token.
     for _ in 0..50 {
         let wrong = client
@@ -205,30 +214,30 @@ async fn single_use_join_token_admits_one_key_idempotently() {
     let other = client
         .enroll(request(&join_token, generate_key().0.csr().expect("signed")))
         .await
-        .expect_err("used up");
+        .expect_err("the join token is used up");
     assert_eq!(code(&other), "BH-E0083");
 
     // The certificate grants a worker's permissions and no others.
-    let worker = crate::testing::identity(own, &first.certificate, &manager.bundle);
+    let worker = crate::testing::identity(node_key, &first.certificate, &manager.bundle);
     let channel = manager.channel(&worker);
     let denied = |status: Status| assert_eq!(status.code(), tonic::Code::PermissionDenied, "{status:?}");
     denied(
         ControlClient::new(channel.clone())
             .list_objects(ListRequest::default())
             .await
-            .expect_err("no operator"),
+            .expect_err("a worker is not an operator"),
     );
     denied(
         PeerClient::new(channel.clone())
             .read_index(ReadIndexRequest::default())
             .await
-            .expect_err("no manager"),
+            .expect_err("a worker is not a manager"),
     );
     denied(
         RaftClient::new(channel.clone())
             .vote(RaftMessage::default())
             .await
-            .expect_err("no manager"),
+            .expect_err("a worker is not a manager"),
     );
     let mut dispatcher = DispatcherClient::new(channel);
     let (renewed_key, _) = generate_key();
@@ -258,14 +267,28 @@ async fn renewals_are_rate_limited_but_retries_are_not() {
     };
     // Retry as a client does after a lost response or an error from a stale manager.
     let same = request(1);
-    let first = client.renew(same.clone()).await.expect("its own").into_inner();
+    let first = client
+        .renew(same.clone())
+        .await
+        .expect("the first renewal succeeds")
+        .into_inner();
     for _ in 0..8 {
-        let again = client.renew(same.clone()).await.expect("the same").into_inner();
+        let again = client
+            .renew(same.clone())
+            .await
+            .expect("a retry succeeds")
+            .into_inner();
         assert_eq!(again.certificate, first.certificate);
     }
     for id in 2..=5 {
-        client.renew(request(id)).await.expect("one of five");
+        client
+            .renew(request(id))
+            .await
+            .expect("five renewals are allowed");
     }
-    let refused = client.renew(request(6)).await.expect_err("too many");
-    assert_eq!(refused.code(), tonic::Code::ResourceExhausted, "{refused:?}");
+    let error = client
+        .renew(request(6))
+        .await
+        .expect_err("the rate limit is exceeded");
+    assert_eq!(error.code(), tonic::Code::ResourceExhausted, "{error:?}");
 }

@@ -7,15 +7,15 @@ use bulkhead_proto::wire::{
 use super::*;
 use crate::testing::wait_until;
 
-const MINE: u8 = 7;
-const FOREIGN: u8 = 8;
+const ATTACKER_TASK: u8 = 7;
+const FOREIGN_TASK: u8 = 8;
 
 /// Starts a manager and two workers with one task each. The first worker is the malicious one.
 async fn start_cluster() -> (Manager, bulkhead_identity::Identity, bulkhead_identity::Identity) {
     let manager = Manager::start().await;
-    let liar = manager.add_node(Role::Worker, "liar").await;
+    let attacker = manager.add_node(Role::Worker, "liar").await;
     let other = manager.add_node(Role::Worker, "other").await;
-    let mut objects: Vec<Any> = service(MINE, vec![]).into();
+    let mut objects: Vec<Any> = service(ATTACKER_TASK, vec![]).into();
     for object in &mut objects {
         if let Any::Service(service) = object {
             let spec = service.versions[0].spec.as_mut().expect("it has one");
@@ -23,10 +23,10 @@ async fn start_cluster() -> (Manager, bulkhead_identity::Identity, bulkhead_iden
         }
     }
     manager.commit(objects.into_iter().map(create).collect()).await;
-    let tasks = [(MINE, &liar), (FOREIGN, &other)];
-    let tasks = tasks.map(|(n, on)| create(task(n, MINE, on.subject().node, TaskState::Running)));
+    let tasks = [(ATTACKER_TASK, &attacker), (FOREIGN_TASK, &other)];
+    let tasks = tasks.map(|(n, on)| create(task(n, ATTACKER_TASK, on.subject().node, TaskState::Running)));
     manager.commit(tasks.into()).await;
-    (manager, liar, other)
+    (manager, attacker, other)
 }
 
 fn line(task: u8, at: i64) -> LogLine {
@@ -42,17 +42,17 @@ fn line(task: u8, at: i64) -> LogLine {
 /// operator received.
 async fn push_log_lines(
     manager: &Manager,
-    liar: &bulkhead_identity::Identity,
+    attacker: &bulkhead_identity::Identity,
     parts: Vec<Vec<LogLine>>,
 ) -> (Result<(), Status>, Vec<LogsResponse>) {
-    let mut worker = Worker::connect(manager, liar).await;
+    let mut worker = Worker::connect(manager, attacker).await;
     worker.assignments().await;
     let request = LogsRequest {
-        task: TaskId::from_bytes([MINE; 16]).to_string(),
+        task: TaskId::from_bytes([ATTACKER_TASK; 16]).to_string(),
         ..Default::default()
     };
     let mut control = ControlClient::new(manager.channel(&manager.operator));
-    let seen = tokio::spawn(async move {
+    let received = tokio::spawn(async move {
         let parts = control.logs(request).await.expect("an operator").into_inner();
         parts.map(|part| part.expect("no error")).collect().await
     });
@@ -66,53 +66,54 @@ async fn push_log_lines(
         lines,
         ..Default::default()
     });
-    let pushed = DispatcherClient::new(manager.channel(liar))
+    let pushed = DispatcherClient::new(manager.channel(attacker))
         .push_logs(futures::stream::iter(parts.collect::<Vec<_>>()))
         .await;
-    (pushed.map(drop), seen.await.expect("no panic"))
+    (pushed.map(drop), received.await.expect("no panic"))
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn worker_cannot_forge_log_lines_of_foreign_task() {
-    let (manager, liar, _) = start_cluster().await;
+    let (manager, attacker, _) = start_cluster().await;
     let parts = vec![
-        vec![line(MINE, 1)],
-        vec![line(MINE, 2), line(FOREIGN, 3)],
-        vec![line(MINE, 4)],
+        vec![line(ATTACKER_TASK, 1)],
+        vec![line(ATTACKER_TASK, 2), line(FOREIGN_TASK, 3)],
+        vec![line(ATTACKER_TASK, 4)],
     ];
-    let (pushed, seen) = push_log_lines(&manager, &liar, parts).await;
-    let shown: Vec<i64> = seen
+    let (pushed, received) = push_log_lines(&manager, &attacker, parts).await;
+    let shown: Vec<i64> = received
         .iter()
         .flat_map(|response| &response.lines)
         .map(|line| line.at)
         .collect();
     assert_eq!(shown, [1], "the forged chunk and all later chunks are dropped");
-    let missing: Vec<&String> = seen.iter().flat_map(|response| &response.missing).collect();
+    let missing: Vec<&String> = received.iter().flat_map(|response| &response.missing).collect();
     assert!(
         missing.len() == 1 && missing[0].contains("on node liar") && missing[0].contains("another task"),
         "{missing:?}"
     );
-    let refused = pushed.expect_err("the chunk is forged");
+    let error = pushed.expect_err("the chunk is forged");
     assert_eq!(
-        (refused.code(), code(&refused)),
+        (error.code(), code(&error)),
         (tonic::Code::PermissionDenied, "BH-E0045"),
-        "{refused:?}"
+        "{error:?}"
     );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn future_log_timestamp_is_clamped() {
-    let (manager, liar, _) = start_cluster().await;
-    let (pushed, seen) = push_log_lines(&manager, &liar, vec![vec![line(MINE, i64::MAX)]]).await;
+    let (manager, attacker, _) = start_cluster().await;
+    let (pushed, received) =
+        push_log_lines(&manager, &attacker, vec![vec![line(ATTACKER_TASK, i64::MAX)]]).await;
     pushed.expect("its own log");
-    let at = seen[0].lines[0].at;
+    let at = received[0].lines[0].at;
     let now = i64::try_from(manager.clock.wall_millis()).expect("the time fits in i64");
     assert!(at <= now + 30_000, "{at} at {now}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn worker_cannot_advertise_another_workers_address() {
-    let (manager, liar, other) = start_cluster().await;
+    let (manager, attacker, other) = start_cluster().await;
     let hello = |address: &str| SessionHello {
         description: Some(NodeDescription {
             publish_address: address.into(),
@@ -128,21 +129,21 @@ async fn worker_cannot_advertise_another_workers_address() {
     };
     let _honest = Worker::connect_with_hello(&manager, &other, hello("192.0.2.7")).await;
     wait_until(|| address(&other).as_deref() == Some("192.0.2.7")).await;
-    let lying = Worker::connect_with_hello(&manager, &liar, hello("192.0.2.7")).await;
-    wait_until(|| address(&liar).as_deref() == Some("127.0.0.1")).await;
+    let attacker_session = Worker::connect_with_hello(&manager, &attacker, hello("192.0.2.7")).await;
+    wait_until(|| address(&attacker).as_deref() == Some("127.0.0.1")).await;
     // A worker may advertise an unused address.
-    drop(lying);
-    let _moved = Worker::connect_with_hello(&manager, &liar, hello("192.0.2.8")).await;
-    wait_until(|| address(&liar).as_deref() == Some("192.0.2.8")).await;
+    drop(attacker_session);
+    let _moved = Worker::connect_with_hello(&manager, &attacker, hello("192.0.2.8")).await;
+    wait_until(|| address(&attacker).as_deref() == Some("192.0.2.8")).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn only_the_tasks_worker_can_serve_exec() {
-    let (manager, other, mine) = start_cluster().await;
-    let mut worker = Worker::connect(&manager, &mine).await;
+    let (manager, other, owner) = start_cluster().await;
+    let mut worker = Worker::connect(&manager, &owner).await;
     worker.assignments().await;
     let start = exec_input::Message::Start(ExecStart {
-        task: TaskId::from_bytes([FOREIGN; 16]).to_string(),
+        task: TaskId::from_bytes([FOREIGN_TASK; 16]).to_string(),
         command: Some(ExecCommand {
             command: vec!["sh".into()],
             ..Default::default()
@@ -167,19 +168,19 @@ async fn only_the_tasks_worker_can_serve_exec() {
     };
     let output = exec_output::Message::Output(b"$ ".to_vec());
     let serve = async |identity: &bulkhead_identity::Identity, stream: u64| {
-        let answers = [frame(exec_output::Message::Stream(stream)), frame(output.clone())];
-        let answers = futures::stream::iter(answers).chain(futures::stream::pending());
+        let frames = [frame(exec_output::Message::Stream(stream)), frame(output.clone())];
+        let frames = futures::stream::iter(frames).chain(futures::stream::pending());
         DispatcherClient::new(manager.channel(identity))
-            .serve_exec(answers)
+            .serve_exec(frames)
             .await
     };
-    for (who, stream) in [(&other, request.stream), (&mine, request.stream + 1)] {
-        let refused = serve(who, stream)
+    for (who, stream) in [(&other, request.stream), (&owner, request.stream + 1)] {
+        let error = serve(who, stream)
             .await
             .expect_err("the stream was not requested");
-        assert_eq!(code(&refused), "BH-E0045", "{refused:?}");
+        assert_eq!(code(&error), "BH-E0045", "{error:?}");
     }
-    let mut worker_input = serve(&mine, request.stream)
+    let mut worker_input = serve(&owner, request.stream)
         .await
         .expect("the stream was requested")
         .into_inner();
@@ -189,16 +190,19 @@ async fn only_the_tasks_worker_can_serve_exec() {
         .expect("open")
         .and_then(|input| input.message);
     assert_eq!(first, Some(exec_input::Message::Data(b"a password".to_vec())));
-    let mut seen = response
+    let mut received = response
         .await
         .expect("no panic")
         .expect("an operator")
         .into_inner();
-    assert_eq!(seen.message().await.expect("open"), Some(frame(output.clone())));
+    assert_eq!(
+        received.message().await.expect("open"),
+        Some(frame(output.clone()))
+    );
     // A revoked operator cannot send more input, even if it keeps its stream open.
     manager.remove(manager.operator.subject().node).await;
     assert!(worker_input.message().await.ok().flatten().is_none());
-    assert!(seen.message().await.is_err());
-    let refused = serve(&mine, request.stream).await.expect_err("a second time");
-    assert_eq!(code(&refused), "BH-E0045", "{refused:?}");
+    assert!(received.message().await.is_err());
+    let error = serve(&owner, request.stream).await.expect_err("a second time");
+    assert_eq!(code(&error), "BH-E0045", "{error:?}");
 }

@@ -103,11 +103,11 @@ impl ClockMonitor {
         inner.all = all;
         inner.managers.entry(node).or_default().add(ahead_ms, now);
         let median = inner.median_from(0);
-        let hand_over =
+        let transfer_leadership =
             (is_skewed(median) && check_interval(&mut inner.last_transfer, now)).then_some(median);
         SkewCheck {
             peer_ahead_ms: inner.offset_from_median(ahead_ms, now),
-            transfer_leadership: hand_over,
+            transfer_leadership,
         }
     }
 
@@ -135,10 +135,10 @@ impl ClockMonitor {
 
     /// Returns the offset of each recently sampled clock. A manager's offset is relative to the median (this
     /// clock, if there is no majority), and a worker's to this clock.
-    pub fn readings(&self, own: NodeId, now: Duration) -> BTreeMap<NodeId, i64> {
+    pub fn readings(&self, this_node: NodeId, now: Duration) -> BTreeMap<NodeId, i64> {
         let mut inner = self.lock_and_prune(now);
         let median = inner.median_from(0);
-        let own = (!inner.managers.is_empty()).then_some((own, median.saturating_neg()));
+        let this_node = (!inner.managers.is_empty()).then_some((this_node, median.saturating_neg()));
         inner.workers.retain(|_, samples| samples.is_recent(now));
         let workers = inner
             .workers
@@ -146,7 +146,7 @@ impl ClockMonitor {
             .map(|(node, samples)| (*node, samples.best()));
         let managers = inner.managers.iter();
         let managers = managers.map(|(node, samples)| (*node, samples.best().saturating_sub(median)));
-        workers.chain(managers).chain(own).collect()
+        workers.chain(managers).chain(this_node).collect()
     }
 
     /// Locks the state and removes the expired samples of managers.
@@ -280,10 +280,10 @@ mod tests {
         const STEPS: [i64; 7] = [i64::MIN, -86_400_000, -60_000, 0, 60_000, 86_400_000, i64::MAX];
         let mut detected = 0;
         for managers in [2, 3, 4, 5, 6, 7] {
-            for wrong in 1..=(managers - 1) / 2 {
+            for skewed_count in 1..=(managers - 1) / 2 {
                 for leader in [0, managers - 1] {
                     let others: Vec<usize> = (0..managers).filter(|n| *n != leader).collect();
-                    let right = others.iter().filter(|n| **n >= wrong).count();
+                    let right = others.iter().filter(|n| **n >= skewed_count).count();
                     for (step, silent) in STEPS
                         .iter()
                         .flat_map(|offset| (0..=right).map(move |n| (*offset, n)))
@@ -291,10 +291,10 @@ mod tests {
                         // Managers with the same offset are interchangeable, so their order and which of them
                         // is silent do not matter.
                         let senders = &others[..others.len() - silent];
-                        for order in orders(senders, wrong) {
+                        for order in orders(senders, skewed_count) {
                             let cluster = Cluster {
                                 managers,
-                                wrong,
+                                skewed_count,
                                 step,
                                 leader,
                             };
@@ -308,14 +308,14 @@ mod tests {
     }
 
     /// Returns every interleaving of the skewed and the correct managers.
-    fn orders(senders: &[usize], wrong: usize) -> Vec<Vec<usize>> {
-        let (bad, good): (Vec<usize>, Vec<usize>) = senders.iter().partition(|n| **n < wrong);
+    fn orders(senders: &[usize], skewed_count: usize) -> Vec<Vec<usize>> {
+        let (bad, good): (Vec<usize>, Vec<usize>) = senders.iter().partition(|n| **n < skewed_count);
         (0..1_u32 << senders.len())
-            .filter(|places| usize::try_from(places.count_ones()) == Ok(bad.len()))
-            .map(|places| {
+            .filter(|positions| usize::try_from(positions.count_ones()) == Ok(bad.len()))
+            .map(|positions| {
                 let (mut bad, mut good) = (bad.iter(), good.iter());
                 (0..senders.len())
-                    .filter_map(|n| match (places >> n) & 1 {
+                    .filter_map(|n| match (positions >> n) & 1 {
                         1 => bad.next(),
                         _ => good.next(),
                     })
@@ -329,7 +329,7 @@ mod tests {
     #[derive(Debug)]
     struct Cluster {
         managers: usize,
-        wrong: usize,
+        skewed_count: usize,
         step: i64,
         leader: usize,
     }
@@ -338,44 +338,44 @@ mod tests {
         /// Records samples in this order for several rounds and checks each result. Returns how many results
         /// reported skew.
         fn check_all(&self, order: &[usize]) -> usize {
-            let ahead = |n: usize| if n < self.wrong { self.step } else { 0 };
-            let is_wrong = |n: usize| n < self.wrong && is_skewed(self.step);
+            let ahead = |n: usize| if n < self.skewed_count { self.step } else { 0 };
+            let has_skewed_clock = |n: usize| n < self.skewed_count && is_skewed(self.step);
             let clocks = ClockMonitor::default();
             let mut sampled = BTreeSet::from([self.leader]);
-            let (mut handed_over, mut detected) = (false, 0);
+            let (mut has_transferred, mut detected) = (false, 0);
             for second in 0..4 {
                 let now = Duration::from_secs(100 + second);
                 for n in order {
                     sampled.insert(*n);
                     let of_leader = ahead(*n).saturating_sub(ahead(self.leader));
-                    let judgement = clocks.record_manager(node(*n), of_leader, nodes(self.managers), now);
+                    let skew_check = clocks.record_manager(node(*n), of_leader, nodes(self.managers), now);
                     let alike = |n: usize| {
                         sampled
                             .iter()
-                            .filter(|other| is_wrong(**other) == is_wrong(n))
+                            .filter(|other| has_skewed_clock(**other) == has_skewed_clock(n))
                             .count()
                     };
                     let majority = self.managers / 2 + 1;
-                    let right = sampled.iter().filter(|n| !is_wrong(**n)).count();
-                    let off = |n: usize| is_wrong(n) && right >= majority;
+                    let right = sampled.iter().filter(|n| !has_skewed_clock(**n)).count();
+                    let off = |n: usize| has_skewed_clock(n) && right >= majority;
                     let unsettled = second < 2
                         && sampled.len() < self.managers
-                        && is_wrong(*n) != is_wrong(self.leader)
+                        && has_skewed_clock(*n) != has_skewed_clock(self.leader)
                         && alike(*n) < majority
                         && !off(*n);
                     let expected = (!unsettled).then_some(off(*n));
                     let context = || format!("{self:?}, {order:?}: clock {n} after {sampled:?}");
-                    assert_eq!(judgement.peer_ahead_ms.map(is_skewed), expected, "{}", context());
+                    assert_eq!(skew_check.peer_ahead_ms.map(is_skewed), expected, "{}", context());
                     assert_eq!(
                         clocks.ahead_of_median_ms(of_leader, now),
-                        judgement.peer_ahead_ms,
+                        skew_check.peer_ahead_ms,
                         "{}: a proposal",
                         context()
                     );
-                    let hands_over = off(self.leader) && !handed_over;
+                    let transfers = off(self.leader) && !has_transferred;
                     assert_eq!(
-                        judgement.transfer_leadership.is_some(),
-                        hands_over,
+                        skew_check.transfer_leadership.is_some(),
+                        transfers,
                         "{}",
                         context()
                     );
@@ -385,7 +385,7 @@ mod tests {
                         "{}",
                         context()
                     );
-                    handed_over |= hands_over;
+                    has_transferred |= transfers;
                     detected += usize::from(off(*n));
                 }
             }

@@ -18,7 +18,8 @@ use super::{ClockMonitor, Freshness};
 use crate::replication::peers::Peers;
 use crate::status_error;
 
-/// The requests also carry clock readings, which expire after two seconds.
+/// Maximum interval between read index requests. They also carry clock readings, which expire after two
+/// seconds.
 const MAX_REQUEST_INTERVAL: Duration = Duration::from_secs(1);
 /// Delay between read index requests while there is no leader.
 const RETRY_INTERVAL: Duration = Duration::from_millis(20);

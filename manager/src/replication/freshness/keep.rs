@@ -54,16 +54,16 @@ fn track_conflicts(conflicted: &mut BTreeSet<NodeId>, outcome: &Outcome) {
 /// Plans updates for the records whose stored clock offset differs from the reading.
 fn plan(state: &State, readings: &BTreeMap<NodeId, i64>, conflicted: &BTreeSet<NodeId>, now_ms: i64) -> Step {
     let readings = readings.iter().filter(|(node, _)| !conflicted.contains(node));
-    let moved = readings.filter_map(|(node, ahead_ms)| {
+    let outdated = readings.filter_map(|(node, ahead_ms)| {
         let record = state.node(*node)?;
-        let apart = Duration::from_millis(record.clock_ahead_ms.abs_diff(*ahead_ms));
+        let drift = Duration::from_millis(record.clock_ahead_ms.abs_diff(*ahead_ms));
         let is_recent =
             (0..millis(MIN_UPDATE_INTERVAL)).contains(&now_ms.saturating_sub(record.clock_measured_at));
-        let due = apart >= limits::CLOCK_UPDATE_THRESHOLD && !is_recent;
+        let due = drift >= limits::CLOCK_UPDATE_THRESHOLD && !is_recent;
         (record.clock_measured_at == 0 || due).then_some((record, *ahead_ms))
     });
     let mut step = Step::default();
-    for (record, ahead_ms) in moved.take(MAX_BATCH_RECORDS) {
+    for (record, ahead_ms) in outdated.take(MAX_BATCH_RECORDS) {
         step.unless_changed(record);
         step.replace(Node {
             clock_ahead_ms: ahead_ms,
@@ -78,7 +78,7 @@ fn plan(state: &State, readings: &BTreeMap<NodeId, i64>, conflicted: &BTreeSet<N
 mod tests {
     use super::*;
     use bulkhead_proto::wire::Transaction;
-    use bulkhead_proto::wire::{Change, change::Change as One, object::Object as Any};
+    use bulkhead_proto::wire::{Change, change::Change as ChangeKind, object::Object as Any};
     use prost::Message as _;
 
     const LATER: i64 = 100_000;
@@ -118,7 +118,7 @@ mod tests {
 
     fn written(changes: Vec<Change>) -> Vec<(String, i64, i64)> {
         let node = |change: Change| match change.change? {
-            One::Replace(object) => match object.object? {
+            ChangeKind::Replace(object) => match object.object? {
                 Any::Node(node) => Some((node.name, node.clock_ahead_ms, node.clock_measured_at)),
                 _ => None,
             },

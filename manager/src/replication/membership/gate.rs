@@ -25,8 +25,8 @@ pub(crate) async fn leave(context: &Context, member: u64) -> Result<(), Status> 
     let members = replica.members();
     if member == replica.member() && members.voters.len() > 1 {
         replica.transfer_leadership(None).await;
-        let why = "the leader must transfer leadership before it leaves";
-        return Err(no_quorum(why, "try again in a moment"));
+        let message = "the leader must transfer leadership before it leaves";
+        return Err(no_quorum(message, "try again in a moment"));
     }
     let step = super::leave(&replica.state(), member, &members.alive).map_err(|error| {
         let hint = match error {
@@ -94,6 +94,6 @@ async fn reconcile(
 
 /// Returns the current term if this manager is the leader, and an error otherwise.
 pub(crate) fn leading(context: &Context) -> Result<u64, Status> {
-    let refusal = || no_quorum("this manager is not the leader", "send the request to the leader");
-    context.leading().ok_or_else(refusal)
+    let not_leader = || no_quorum("this manager is not the leader", "send the request to the leader");
+    context.leading().ok_or_else(not_leader)
 }

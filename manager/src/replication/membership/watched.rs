@@ -40,7 +40,7 @@ pub(super) struct ManagerMonitor {
 }
 
 impl ManagerMonitor {
-    /// Records one check.
+    /// Records which voters are unreachable and which managers are being demoted in this check.
     pub(super) fn observe(&mut self, state: &State, members: &Members) {
         self.silent
             .count(members.voters.difference(&members.alive).copied());
@@ -71,12 +71,12 @@ impl ManagerMonitor {
         })
     }
 
-    /// Plans the removal of the first demoted manager that is overdue, if the others keep a quorum. Skips the
-    /// leader `own`, which must transfer leadership first.
-    pub(super) fn evict_overdue(&self, state: &State, own: u64, members: &Members) -> Option<Step> {
+    /// Plans the removal of the first demoted manager that is overdue, if the others keep a quorum. Skips
+    /// `leader`, which must transfer leadership first.
+    pub(super) fn evict_overdue(&self, state: &State, leader: u64, members: &Members) -> Option<Step> {
         let mut late = self.demoting.0.iter();
         late.find_map(|(member, checks)| {
-            let late = *checks >= MAX_DEMOTION_CHECKS && *member != own;
+            let late = *checks >= MAX_DEMOTION_CHECKS && *member != leader;
             let step = leave(state, *member, &members.alive).ok().filter(|_| late)?;
             tracing::warn!(
                 target: "audit",

@@ -1,4 +1,4 @@
-//! Property test: for any sequence of events, the invariants of [`super::world`] hold after each commit, and
+//! Property test: for any sequence of events, the invariants of [`super::cluster`] hold after each commit, and
 //! once the faults stop the cluster converges to the desired state.
 
 use bulkhead_proto::wire::{
@@ -6,7 +6,7 @@ use bulkhead_proto::wire::{
 };
 use proptest::prelude::*;
 
-use super::world::World;
+use super::cluster::TestCluster;
 use crate::controllers::leader::{WorkQueue, pack};
 use crate::controllers::scheduler::{self, SchedulerCache};
 use crate::plan::Step;
@@ -19,8 +19,8 @@ enum Event {
     Drain(u8),
     Pause(u8),
     Activate(u8),
-    Lose(u8),
-    Regain(u8),
+    Disconnect(u8),
+    Reconnect(u8),
     Fail(usize),
     Complete(usize),
     Wait(i64),
@@ -46,8 +46,8 @@ fn event() -> impl Strategy<Value = Event> {
         1 => node.clone().prop_map(Event::Drain),
         1 => node.clone().prop_map(Event::Pause),
         1 => node.clone().prop_map(Event::Activate),
-        1 => node.clone().prop_map(Event::Lose),
-        1 => node.prop_map(Event::Regain),
+        1 => node.clone().prop_map(Event::Disconnect),
+        1 => node.prop_map(Event::Reconnect),
         1 => (0usize..8).prop_map(Event::Move),
         2 => (0usize..8).prop_map(Event::Fail),
         1 => (0usize..8).prop_map(Event::Complete),
@@ -62,7 +62,7 @@ fn event() -> impl Strategy<Value = Event> {
 }
 
 fn spec(replicas: u32, user: &str, start_first: bool) -> bulkhead_proto::wire::ServiceSpec {
-    let mut spec = World::spec(replicas, user);
+    let mut spec = TestCluster::spec(replicas, user);
     spec.restart = Some(RestartPolicy {
         condition: RestartCondition::Any.into(),
         delay_ms: 500,
@@ -78,14 +78,14 @@ fn spec(replicas: u32, user: &str, start_first: bool) -> bulkhead_proto::wire::S
     spec
 }
 
-fn terminate(world: &mut World, pick: usize, state: TaskState) {
-    let live: Vec<_> = world
+fn terminate(cluster: &mut TestCluster, pick: usize, state: TaskState) {
+    let live: Vec<_> = cluster
         .tasks()
         .into_iter()
         .filter(|task| task.is_live() && !task.node_id.is_empty())
         .collect();
     if let Some(task) = live.get(pick) {
-        world.observe(task, state);
+        cluster.observe(task, state);
     }
 }
 
@@ -97,7 +97,7 @@ struct Scenario {
     in_flight: Vec<Step>,
 }
 
-fn apply_event(world: &mut World, event: &Event, scenario: &mut Scenario) {
+fn apply_event(cluster: &mut TestCluster, event: &Event, scenario: &mut Scenario) {
     match event {
         Event::Scale(count) => scenario.replicas = *count,
         Event::Update(number) => scenario.user = format!("good-{number}"),
@@ -106,54 +106,58 @@ fn apply_event(world: &mut World, event: &Event, scenario: &mut Scenario) {
     }
     match event {
         Event::Scale(_) | Event::Update(_) | Event::UpdateToBad => {
-            world.revise(spec(scenario.replicas, &scenario.user, scenario.start_first));
+            cluster.revise(spec(scenario.replicas, &scenario.user, scenario.start_first));
         }
-        Event::Drain(node) => world.change_node(*node, |node| node.availability = Availability::Drain.into()),
-        Event::Pause(node) => world.change_node(*node, |node| node.availability = Availability::Pause.into()),
+        Event::Drain(node) => {
+            cluster.change_node(*node, |node| node.availability = Availability::Drain.into())
+        }
+        Event::Pause(node) => {
+            cluster.change_node(*node, |node| node.availability = Availability::Pause.into())
+        }
         Event::Activate(node) => {
-            world.change_node(*node, |node| node.availability = Availability::Active.into());
+            cluster.change_node(*node, |node| node.availability = Availability::Active.into());
         }
-        Event::Lose(node) => world.lose(*node),
-        Event::Regain(node) => world.regain(*node),
+        Event::Disconnect(node) => cluster.disconnect_node(*node),
+        Event::Reconnect(node) => cluster.reconnect_node(*node),
         Event::Move(pick) => {
             let runs =
                 |task: &Task| task.state() == TaskState::Running && task.desired() == DesiredState::Running;
-            let running = world.tasks().into_iter().filter(runs).nth(*pick);
+            let running = cluster.tasks().into_iter().filter(runs).nth(*pick);
             if let Some(mut moved) = running {
                 moved.eviction_reason = "evicted by the test".into();
-                world.commit(|step| step.replace(moved));
+                cluster.commit(|step| step.replace(moved));
             }
         }
-        Event::Fail(pick) => terminate(world, *pick, TaskState::Failed),
-        Event::Complete(pick) => terminate(world, *pick, TaskState::Complete),
-        Event::Wait(ms) => world.now_ms += ms,
-        Event::Work => world.work(),
+        Event::Fail(pick) => terminate(cluster, *pick, TaskState::Failed),
+        Event::Complete(pick) => terminate(cluster, *pick, TaskState::Complete),
+        Event::Wait(ms) => cluster.now_ms += ms,
+        Event::Work => cluster.advance_workers(),
         Event::Pass => {
-            world.pass();
+            cluster.pass();
         }
         Event::HalfPass => {
-            let mut steps = world.plan();
+            let mut steps = cluster.plan();
             steps.truncate(steps.len().div_ceil(2));
             for batch in pack(steps) {
-                assert_eq!(world.apply(batch), None);
+                assert_eq!(cluster.apply(batch), None);
             }
-            world.queue = WorkQueue::default();
+            cluster.queue = WorkQueue::default();
         }
         Event::Place => {
-            world.place();
+            cluster.place();
         }
         Event::Propose => {
-            scenario.in_flight = world.plan();
-            let board = SchedulerCache::of(world.state.clone());
+            scenario.in_flight = cluster.plan();
+            let cache = SchedulerCache::of(cluster.state.clone());
             scenario
                 .in_flight
-                .extend(scheduler::plan(&board, world.now_ms).steps);
+                .extend(scheduler::plan(&cache, cluster.now_ms).steps);
         }
         Event::Commit => {
             // Apply each step separately, so that a rejected one does not mask the others.
             for step in scenario.in_flight.drain(..) {
                 for batch in pack(vec![step]) {
-                    let _may_be_rejected = world.apply(batch);
+                    let _may_be_rejected = cluster.apply(batch);
                 }
             }
         }
@@ -166,23 +170,23 @@ proptest! {
     #[test]
     fn cluster_converges_after_any_event_sequence(events in proptest::collection::vec(event(), 1..60), start_first in any::<bool>()) {
         let mut scenario = Scenario { replicas: 3, user: "good".into(), start_first, in_flight: Vec::new() };
-        let mut world = World::with_service(4, spec(scenario.replicas, &scenario.user, start_first));
+        let mut cluster = TestCluster::with_service(4, spec(scenario.replicas, &scenario.user, start_first));
         for event in &events {
-            apply_event(&mut world, event, &mut scenario);
+            apply_event(&mut cluster, event, &mut scenario);
         }
         let replicas = scenario.replicas;
-        (1..=4).for_each(|node| world.regain(node));
+        (1..=4).for_each(|node| cluster.reconnect_node(node));
         // Finally deploy a working spec. Retry, because the version limit may reject it at first.
         for _ in 0..20 {
-            world.run(10);
-            world.revise(spec(replicas, "last", start_first));
+            cluster.run(10);
+            cluster.revise(spec(replicas, "last", start_first));
         }
-        world.run(60);
-        let service = world.service().expect("never removed");
+        cluster.run(60);
+        let service = cluster.service().expect("never removed");
         let newest = service.versions.last().expect("one").number;
         let expected: Vec<_> = (1..=replicas).map(|slot| (slot, newest)).collect();
-        prop_assert_eq!(world.running(), expected);
+        prop_assert_eq!(cluster.running(), expected);
         prop_assert!(service.update.is_none_or(|update| update.state() == UpdateState::Completed));
-        prop_assert_eq!(&world.plan()[..], &[]);
+        prop_assert_eq!(&cluster.plan()[..], &[]);
     }
 }

@@ -29,7 +29,7 @@ fn preempting_a_waiting_task_also_waits_for_its_victims() {
         preempted_task_ids: vec![pending(7, 1).id],
         ..assigned_task(8, 1, 1)
     };
-    let mut world = ClusterFixture {
+    let mut cluster = ClusterFixture {
         nodes: vec![node(1, 300)],
         services: vec![
             with_priority(7, 300, 0),
@@ -38,16 +38,16 @@ fn preempting_a_waiting_task_also_waits_for_its_victims() {
         ],
         tasks: vec![stopping(assigned_task(7, 1, 1)), waits, pending(9, 1)],
     };
-    world.run_pass();
-    assert_eq!(world.tasks[1].desired(), wire::DesiredState::Shutdown);
-    let mut waits_for = world.tasks[2].preempted_task_ids.clone();
+    cluster.run_pass();
+    assert_eq!(cluster.tasks[1].desired(), wire::DesiredState::Shutdown);
+    let mut waits_for = cluster.tasks[2].preempted_task_ids.clone();
     waits_for.sort_unstable();
     assert_eq!(waits_for, [pending(7, 1).id, pending(8, 1).id]);
 }
 
 #[test]
 fn preemption_prefers_stopping_tasks_and_spares_own_service() {
-    let mut world = ClusterFixture {
+    let mut cluster = ClusterFixture {
         nodes: vec![node(1, 300), node(2, 300)],
         services: vec![with_priority(7, 300, 0), with_priority(9, 300, 2)],
         tasks: vec![
@@ -56,9 +56,9 @@ fn preemption_prefers_stopping_tasks_and_spares_own_service() {
             pending(9, 1),
         ],
     };
-    world.run_pass();
-    assert_eq!(world.tasks[0].desired(), wire::DesiredState::Running);
-    assert_eq!(world.tasks[2].preempted_task_ids, [pending(7, 2).id]);
+    cluster.run_pass();
+    assert_eq!(cluster.tasks[0].desired(), wire::DesiredState::Running);
+    assert_eq!(cluster.tasks[2].preempted_task_ids, [pending(7, 2).id]);
 
     let mut raised = with_priority(9, 300, 0);
     let mut spec = raised.versions[0].clone();
@@ -74,19 +74,19 @@ fn preemption_prefers_stopping_tasks_and_spares_own_service() {
         once: true,
         ..Default::default()
     });
-    let mut world = ClusterFixture {
+    let mut cluster = ClusterFixture {
         nodes: vec![node(1, 300), node(2, 300)],
         services: vec![raised, once],
         tasks: vec![assigned_task(9, 1, 1), assigned_task(8, 1, 2), next],
     };
-    world.run_pass();
+    cluster.run_pass();
     assert!(
-        world
+        cluster
             .tasks
             .iter()
             .all(|task| task.desired() == wire::DesiredState::Running)
     );
-    assert!(world.tasks[2].node_id.is_empty());
+    assert!(cluster.tasks[2].node_id.is_empty());
 }
 
 #[test]
@@ -95,19 +95,19 @@ fn waiting_task_moves_to_node_with_free_capacity() {
         preempted_task_ids: vec![pending(7, 1).id],
         ..assigned_task(9, 1, 1)
     };
-    let mut world = ClusterFixture {
+    let mut cluster = ClusterFixture {
         nodes: vec![node(1, 300)],
         services: vec![with_priority(7, 300, 0), with_priority(9, 300, 2)],
         tasks: vec![stopping(assigned_task(7, 1, 1)), waits],
     };
-    assert_eq!(world.run_pass(), 0);
-    world.nodes.push(node(2, 300));
-    assert_eq!(world.run_pass(), 1);
+    assert_eq!(cluster.run_pass(), 0);
+    cluster.nodes.push(node(2, 300));
+    assert_eq!(cluster.run_pass(), 1);
     assert_eq!(
-        world.tasks[1].eviction_reason,
+        cluster.tasks[1].eviction_reason,
         "another node now has capacity for the task"
     );
-    assert_eq!(world.run_pass(), 0);
+    assert_eq!(cluster.run_pass(), 0);
 }
 
 #[test]
@@ -123,20 +123,20 @@ fn task_stays_on_its_node_once_victims_have_stopped() {
         preempted_task_ids: vec![pending(7, 1).id],
         ..assigned_task(9, 1, 1)
     };
-    let mut world = ClusterFixture {
+    let mut cluster = ClusterFixture {
         nodes: vec![node(1, 300), node(2, 300)],
         services: vec![with_priority(7, 300, 0), with_priority(9, 300, 2)],
         tasks: vec![ended, waits],
     };
-    assert_eq!(world.run_pass(), 1);
-    let task = &world.tasks[1];
+    assert_eq!(cluster.run_pass(), 1);
+    let task = &cluster.tasks[1];
     assert_eq!((task.preempted_task_ids.len(), &*task.eviction_reason), (0, ""));
 }
 
 #[test]
 fn higher_priority_task_preempts_and_waits_for_victims() {
     // The first node needs two victims; the second needs one victim of higher priority.
-    let mut world = ClusterFixture {
+    let mut cluster = ClusterFixture {
         nodes: vec![node(1, 300), node(2, 300)],
         services: vec![
             with_priority(7, 150, -5),
@@ -152,33 +152,33 @@ fn higher_priority_task_preempts_and_waits_for_victims() {
             pending(9, 3),
         ],
     };
-    world.run_pass();
-    let ending = |world: &ClusterFixture| {
+    cluster.run_pass();
+    let shutting_down = |cluster: &ClusterFixture| {
         let ends = |task: &wire::Task| task.desired() == wire::DesiredState::Shutdown;
-        world.tasks.iter().map(ends).collect::<Vec<_>>()
+        cluster.tasks.iter().map(ends).collect::<Vec<_>>()
     };
-    assert_eq!(ending(&world), [true, true, true, false, false, false]);
-    let [first, second, third] = &world.tasks[3..] else {
+    assert_eq!(shutting_down(&cluster), [true, true, true, false, false, false]);
+    let [first, second, third] = &cluster.tasks[3..] else {
         panic!("there are three");
     };
-    let place = |task: &wire::Task| (task.node_id.first().copied(), task.preempted_task_ids.len());
-    assert_eq!(place(first), (Some(1), 2));
-    assert_eq!(place(second), (Some(2), 1));
+    let placement = |task: &wire::Task| (task.node_id.first().copied(), task.preempted_task_ids.len());
+    assert_eq!(placement(first), (Some(1), 2));
+    assert_eq!(placement(second), (Some(2), 1));
     assert_eq!(
-        place(third),
+        placement(third),
         (None, 0),
         "tasks of equal priority are not preempted"
     );
-    assert_eq!(world.tasks[0].eviction_reason, "preempted by s9 (priority 5)");
+    assert_eq!(cluster.tasks[0].eviction_reason, "preempted by s9 (priority 5)");
 
-    assert_eq!(world.run_pass(), 0, "the victims have not stopped yet");
-    for task in &mut world.tasks[..2] {
+    assert_eq!(cluster.run_pass(), 0, "the victims have not stopped yet");
+    for task in &mut cluster.tasks[..2] {
         task.status = Some(wire::TaskStatus {
             state: wire::TaskState::Shutdown as i32,
             ..Default::default()
         });
     }
-    world.run_pass();
-    assert_eq!(place(&world.tasks[3]), (Some(1), 0));
-    assert_eq!(place(&world.tasks[4]), (Some(2), 1));
+    cluster.run_pass();
+    assert_eq!(placement(&cluster.tasks[3]), (Some(1), 0));
+    assert_eq!(placement(&cluster.tasks[4]), (Some(2), 1));
 }

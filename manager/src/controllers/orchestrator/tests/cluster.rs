@@ -2,7 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use bulkhead_proto::wire::{self, DesiredState, TaskState, change::Change as Step_, object::Object as Any};
+use bulkhead_proto::wire::{
+    self, DesiredState, TaskState, change::Change as ChangeKind, object::Object as Any,
+};
 use bulkhead_proto::{NodeId, ServiceId, limits};
 use bulkhead_raft::state::{Key, State, Stored as _};
 use prost::Message as _;
@@ -16,12 +18,12 @@ use crate::queries::spec_of;
 
 pub(super) const SERVICE: [u8; 16] = [9; 16];
 
-pub(super) fn update_state(world: &World) -> Option<wire::UpdateState> {
-    let status = world.service().expect("there").update?;
+pub(super) fn update_state(cluster: &TestCluster) -> Option<wire::UpdateState> {
+    let status = cluster.service().expect("the service exists").update?;
     Some(status.state())
 }
 
-pub(super) struct World {
+pub(super) struct TestCluster {
     pub(super) state: State,
     pub(super) now_ms: i64,
     pub(super) queue: WorkQueue,
@@ -30,10 +32,10 @@ pub(super) struct World {
     created: BTreeSet<Vec<u8>>,
 }
 
-impl World {
+impl TestCluster {
     /// Creates a cluster with ready workers 1 to `nodes`.
     pub(super) fn new(nodes: u8) -> Self {
-        let mut world = Self {
+        let mut cluster = Self {
             state: State::default(),
             now_ms: 1_000_000,
             queue: WorkQueue::default(),
@@ -49,9 +51,9 @@ impl World {
                 availability: wire::Availability::Active.into(),
                 ..Default::default()
             };
-            world.commit(|step| step.create(node));
+            cluster.commit(|step| step.create(node));
         }
-        world
+        cluster
     }
 
     pub(super) fn spec(replicas: u32, user: &str) -> wire::ServiceSpec {
@@ -64,10 +66,10 @@ impl World {
     }
 
     pub(super) fn with_service(nodes: u8, spec: wire::ServiceSpec) -> Self {
-        let mut world = Self::new(nodes);
-        let service = revision::create(ServiceId::from_bytes(SERVICE), spec, world.now_ms);
-        world.commit(|step| step.create(service));
-        world
+        let mut cluster = Self::new(nodes);
+        let service = revision::create(ServiceId::from_bytes(SERVICE), spec, cluster.now_ms);
+        cluster.commit(|step| step.create(service));
+        cluster
     }
 
     /// Commits a step, and asserts that it is accepted.
@@ -81,7 +83,7 @@ impl World {
     pub(super) fn apply(&mut self, batch: Step) -> Option<wire::Rejection> {
         let index = self.state.index() + 1;
         let creates = batch.changes.iter().filter_map(|change| match &change.change {
-            Some(Step_::Create(wire::Object {
+            Some(ChangeKind::Create(wire::Object {
                 object: Some(Any::Task(task)),
             })) => Some(task.id.clone()),
             _ => None,
@@ -107,9 +109,9 @@ impl World {
 
     /// Returns the steps of a full reconciliation of every service.
     pub(super) fn plan(&self) -> Vec<Step> {
-        let board = SchedulerCache::of(self.state.clone());
+        let cache = SchedulerCache::of(self.state.clone());
         let services = self.state.services();
-        let plans = services.map(|service| plan(&board, service, &mut DirtySlots::all(), self.now_ms));
+        let plans = services.map(|service| plan(&cache, service, &mut DirtySlots::all(), self.now_ms));
         plans.flat_map(|plan| plan.steps).collect()
     }
 
@@ -164,7 +166,7 @@ impl World {
         tasks
     }
 
-    pub(super) fn head(&self, slot: u32) -> wire::Task {
+    pub(super) fn latest_task(&self, slot: u32) -> wire::Task {
         let tasks = self.tasks();
         tasks
             .into_iter()
@@ -193,12 +195,12 @@ impl World {
     }
 
     /// Makes a node unreachable and marks it as down.
-    pub(super) fn lose(&mut self, node: u8) {
+    pub(super) fn disconnect_node(&mut self, node: u8) {
         self.reachable.remove(&node);
         self.change_node(node, |node| node.status = wire::NodeStatus::Down.into());
     }
 
-    pub(super) fn regain(&mut self, node: u8) {
+    pub(super) fn reconnect_node(&mut self, node: u8) {
         self.reachable.insert(node);
         self.change_node(node, |node| {
             node.status = wire::NodeStatus::Ready.into();
@@ -220,14 +222,14 @@ impl World {
         let rejection = self.apply(Step {
             preconditions: Vec::new(),
             changes: vec![wire::Change {
-                change: Some(Step_::TaskObserved(report)),
+                change: Some(ChangeKind::TaskObserved(report)),
             }],
         });
         assert_eq!(rejection, None);
     }
 
     /// Advances each task on a reachable worker by one state. Tasks whose user is "bad" fail.
-    pub(super) fn work(&mut self) {
+    pub(super) fn advance_workers(&mut self) {
         let mut reports = Vec::new();
         for task in self.state.tasks().filter(|task| task.is_live()) {
             let Some(node) = task.node_id.first().filter(|node| self.reachable.contains(node)) else {
@@ -257,7 +259,7 @@ impl World {
         for _ in 0..rounds {
             let before = self.state.digest();
             self.settle();
-            self.work();
+            self.advance_workers();
             if self.state.digest() == before {
                 self.now_ms += 1_000;
             }
@@ -285,7 +287,7 @@ impl World {
             .iter()
             .filter_map(|version| version.spec.as_ref()?.update);
         // With start-first, a replacement runs alongside its predecessor.
-        let most = 1 + usize::from(updates.into_iter().any(|policy| policy.start_first));
+        let max_running_per_slot = 1 + usize::from(updates.into_iter().any(|policy| policy.start_first));
         for (slot, tasks) in slots {
             let may_run = tasks.iter().filter(|task| !task::is_over(task)).count();
             let wanted = tasks
@@ -293,7 +295,7 @@ impl World {
                 .filter(|task| task.is_live() && task.desired() == DesiredState::Running)
                 .count();
             assert!(
-                may_run <= most && wanted <= most,
+                may_run <= max_running_per_slot && wanted <= max_running_per_slot,
                 "one task in slot {slot}: {tasks:?}"
             );
             // In addition to the history: two running tasks, one that just terminated, and the older one's
