@@ -138,9 +138,9 @@ impl Ca {
         key: &PublicKey,
         validity: Validity,
     ) -> Result<NodeKey, CaError> {
-        let order = node_template(cluster, node, role, key, validity)?;
-        let der = self.sign(cluster, trust::issuer(cluster), &order).await?;
-        to_node_key(&order, der)
+        let template = node_template(cluster, node, role, key, validity)?;
+        let der = self.sign(cluster, trust::issuer(cluster), &template).await?;
+        to_node_key(&template, der)
     }
 
     /// Returns the DER cross-certificate for the root `next`, signed with the current root's key.
@@ -149,8 +149,8 @@ impl Ca {
     /// See [`CaError`].
     pub async fn cross(&self, cluster: &Cluster, next: &[u8], now_ms: i64) -> Result<Vec<u8>, CaError> {
         let by = trust::current_root(cluster);
-        let order = cross_template(by.root, next, now_ms)?;
-        self.sign(cluster, by, &order).await
+        let template = cross_template(by.root, next, now_ms)?;
+        self.sign(cluster, by, &template).await
     }
 
     /// Verifies that an external signer holds the key of `root`, by having it sign a certificate for a
@@ -168,19 +168,19 @@ impl Ca {
             role: Role::Worker,
         };
         let validity = Validity::from_now(self.signers.now_ms(), PROBE_VALIDITY);
-        let order = CertificateTemplate::leaf(subject, &key, validity.not_before, validity.not_after)?;
-        self.sign_externally(root, signer, &order).await.map(drop)
+        let template = CertificateTemplate::leaf(subject, &key, validity.not_before, validity.not_after)?;
+        self.sign_externally(root, signer, &template).await.map(drop)
     }
 
     async fn sign(
         &self,
         cluster: &Cluster,
         by: SigningRoot<'_>,
-        order: &CertificateTemplate,
+        template: &CertificateTemplate,
     ) -> Result<Vec<u8>, CaError> {
         match by.external_signer {
-            Some(signer) => self.sign_externally(by.root, signer, order).await,
-            None => sign_locally(&self.ring, cluster, by, order),
+            Some(signer) => self.sign_externally(by.root, signer, template).await,
+            None => sign_locally(&self.ring, cluster, by, template),
         }
     }
 
@@ -188,9 +188,9 @@ impl Ca {
         &self,
         root: &[u8],
         signer: &ExternalSigner,
-        order: &CertificateTemplate,
+        template: &CertificateTemplate,
     ) -> Result<Vec<u8>, CaError> {
-        let signed = self.signers.sign(signer, root, order).await;
+        let signed = self.signers.sign(signer, root, template).await;
         signed.map_err(|source| CaError::Signer {
             url: signer.url.clone(),
             source: Box::new(source),
@@ -234,9 +234,12 @@ fn cross_template(root: &[u8], next: &[u8], now_ms: i64) -> Result<CertificateTe
 pub(crate) fn issue_locally(
     ring: &KeyRing,
     cluster: &Cluster,
-    order: &CertificateTemplate,
+    template: &CertificateTemplate,
 ) -> Result<NodeKey, CaError> {
-    to_node_key(order, sign_locally(ring, cluster, trust::issuer(cluster), order)?)
+    to_node_key(
+        template,
+        sign_locally(ring, cluster, trust::issuer(cluster), template)?,
+    )
 }
 
 /// Signs with a root key that is stored, encrypted, in the cluster.
@@ -244,7 +247,7 @@ fn sign_locally(
     ring: &KeyRing,
     cluster: &Cluster,
     by: SigningRoot<'_>,
-    order: &CertificateTemplate,
+    template: &CertificateTemplate,
 ) -> Result<Vec<u8>, CaError> {
     if by.external_signer.is_some() {
         return Err(CaError::ExternalKey);
@@ -254,11 +257,11 @@ fn sign_locally(
         cluster_object_key(cluster)?,
         by.key.ok_or(CaError::NoRoot)?,
     )?;
-    Ok(Authority::from_parts(by.root, &pkcs8)?.sign(order)?)
+    Ok(Authority::from_parts(by.root, &pkcs8)?.sign(template)?)
 }
 
 /// Logs a signed certificate and returns its entry for the node's key list.
-fn to_node_key(order: &CertificateTemplate, der: Vec<u8>) -> Result<NodeKey, CaError> {
+fn to_node_key(template: &CertificateTemplate, der: Vec<u8>) -> Result<NodeKey, CaError> {
     let certificate =
         Certificate::from_der(&der).map_err(|error| IssueError::from(TemplateMismatchError::from(error)))?;
     let subject = certificate.subject();
@@ -272,8 +275,8 @@ fn to_node_key(order: &CertificateTemplate, der: Vec<u8>) -> Result<NodeKey, CaE
     );
     Ok(NodeKey {
         key_id: certificate.key_id().to_wire(),
-        not_before: order.not_before_ms(),
-        not_after: order.not_after_ms(),
+        not_before: template.not_before_ms(),
+        not_after: template.not_after_ms(),
         certificate: der,
     })
 }

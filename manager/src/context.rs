@@ -38,7 +38,8 @@ pub struct Context {
     pub sessions: Sessions,
     /// The workers' heartbeats.
     pub heartbeats: WorkerHeartbeats,
-    /// The workers' task status reports. Its [`ReportCommitter`](crate::dispatcher::ReportCommitter) must be running.
+    /// The workers' task status reports. Its [`ReportCommitter`](crate::dispatcher::ReportCommitter) must be
+    /// running.
     pub reports: ReportSender,
     /// The buffer of denied requests for the audit log.
     pub notes: AuditBuffer,

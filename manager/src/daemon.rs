@@ -79,7 +79,7 @@ const MAX_TEXT_FILE_BYTES: u64 = 4_096;
 
 /// The state of the manager daemon.
 pub(crate) struct ManagerDaemon {
-    machine: ManagerEnvironment,
+    environment: ManagerEnvironment,
     /// The role to join as: manager or standby.
     role: Role,
     stage: Mutex<Stage>,
@@ -104,7 +104,7 @@ pub async fn run(config: Config, stop: CancellationToken) -> Result<(), DaemonEr
 /// # Errors
 /// Returns a [`DaemonError`], which has an exit code.
 pub async fn run_on(
-    machine: ManagerEnvironment,
+    environment: ManagerEnvironment,
     config: Config,
     stop: CancellationToken,
 ) -> Result<(), DaemonError> {
@@ -114,9 +114,9 @@ pub async fn run_on(
             _ => DaemonError::LocalSocket(config.socket.clone(), error),
         })?;
     let (failed, mut failures) = mpsc::channel(4);
-    let attempts = JoinAttempts::persistent(&machine.pending_join_path(), config.role);
+    let attempts = JoinAttempts::persistent(&environment.pending_join_path(), config.role);
     let daemon = Arc::new(ManagerDaemon {
-        machine,
+        environment,
         role: config.role,
         stage: Mutex::new(Stage::Empty(String::new())),
         attempts,
@@ -153,7 +153,7 @@ pub async fn run_on(
 /// Resumes the role in the key file, if there is one. If the file is locked and no available key opens it,
 /// waits to be unlocked.
 async fn resume(daemon: &Arc<ManagerDaemon>, unlock_key_file: Option<&Path>) -> Result<(), DaemonError> {
-    let path = daemon.machine.key_file_path();
+    let path = daemon.environment.key_file_path();
     let unlock = unlock_key_file.and_then(|file| {
         let read = read_unlock_key(file);
         read.inspect_err(
@@ -209,7 +209,7 @@ enum StopReason {
     Stop,
     Left,
     Demoted,
-    /// The replica starts again with a new election timeout.
+    /// The replica has to restart with a new election timeout.
     Restart,
     Recover(recover::RecoveryOptions),
     /// The store is older than the watermark that other managers recorded for it.
@@ -225,7 +225,7 @@ impl ManagerDaemon {
 
     /// Removes all cluster data, so that the daemon can join a cluster again.
     fn forget_cluster(&self) {
-        let detail = self.machine.remove_cluster_data();
+        let detail = self.environment.remove_cluster_data();
         *self.stage_mut() = Stage::Empty(detail);
     }
 
@@ -250,8 +250,8 @@ impl ManagerDaemon {
         let lock = keys.lock.clone();
         let member = match self.start(keys).await {
             Err(DaemonError::Replica(lost)) if lost.is_data_loss() => {
-                let keys = KeyFile::open(&self.machine.key_file_path(), lock.as_ref())?;
-                let keys = readmit::readmit(&self.machine, keys, error_chain(&lost)).await?;
+                let keys = KeyFile::open(&self.environment.key_file_path(), lock.as_ref())?;
+                let keys = readmit::readmit(&self.environment, keys, error_chain(&lost)).await?;
                 self.start(keys).await?
             }
             started => started?,
@@ -264,7 +264,7 @@ impl ManagerDaemon {
 
     /// Starts as a member, and supervises it until it stops.
     async fn start(self: &Arc<Self>, keys: KeyFile) -> Result<Arc<Member>, DaemonError> {
-        let (end, ends) = mpsc::channel(1);
+        let (end, stop_requests) = mpsc::channel(1);
         let (member, mut tasks) = Member::start(self, keys, end).await?;
         tracing::info!(node.id = %member.node, raft.member = member.replica.member(), "started as a member of the cluster");
         let own = || member.clone();
@@ -274,7 +274,8 @@ impl ManagerDaemon {
         tasks.spawn("store re-encryption", maintenance::reseal_on_request(own()));
         tasks.spawn("demotion", demotion::follow(own()));
         tasks.spawn("election timeout", election_timeout::follow(self.clone(), own()));
-        self.work.spawn(self.clone().supervise(own(), tasks, ends));
+        self.work
+            .spawn(self.clone().supervise(own(), tasks, stop_requests));
         Ok(member)
     }
 
@@ -283,12 +284,12 @@ impl ManagerDaemon {
         self: Arc<Self>,
         member: Arc<Member>,
         mut tasks: TaskGroup,
-        mut ends: mpsc::Receiver<StopReason>,
+        mut stop_requests: mpsc::Receiver<StopReason>,
     ) {
         let end = tokio::select! {
             biased;
             () = self.stop.cancelled() => StopReason::Stop,
-            Some(reason) = ends.recv() => reason,
+            Some(reason) = stop_requests.recv() => reason,
             found = member.rollback_detector.rolled_back() => StopReason::RolledBack(found),
             fatal = member.replica.stopped() => StopReason::Failure(DaemonError::Stopped(fatal)),
             name = tasks.wait_for_early_exit() => StopReason::Failure(DaemonError::TaskExited(name)),
@@ -321,8 +322,8 @@ impl ManagerDaemon {
         end: StopReason,
         lock: Option<&UnlockKey>,
     ) -> Result<(), DaemonError> {
-        let machine = &self.machine;
-        let keys = || KeyFile::open(&machine.key_file_path(), lock);
+        let environment = &self.environment;
+        let keys = || KeyFile::open(&environment.key_file_path(), lock);
         let keys = match end {
             StopReason::Stop => return Ok(()),
             StopReason::Failure(error) => return Err(error),
@@ -332,14 +333,15 @@ impl ManagerDaemon {
             }
             // The standby key file replaces the manager's. The standby deletes the store when it starts.
             StopReason::Demoted => {
-                let keys = KeyFile::load(&machine.standby_key_file_path())?;
-                let renamed = std::fs::rename(machine.standby_key_file_path(), machine.key_file_path());
-                renamed.map_err(|error| disk_error(&machine.data, error))?;
+                let keys = KeyFile::load(&environment.standby_key_file_path())?;
+                let renamed =
+                    std::fs::rename(environment.standby_key_file_path(), environment.key_file_path());
+                renamed.map_err(|error| disk_error(&environment.data, error))?;
                 keys
             }
             StopReason::Restart => keys()?,
             StopReason::Recover(order) => {
-                if let Err(error) = recover::rebuild(machine, &order, keys()?).await {
+                if let Err(error) = recover::rebuild(environment, &order, keys()?).await {
                     tracing::error!(
                         error = error_chain(&error),
                         "the recovery failed; this manager keeps its state"
@@ -347,14 +349,16 @@ impl ManagerDaemon {
                 }
                 keys()?
             }
-            StopReason::RolledBack(found) => readmit::readmit(machine, keys()?, found.to_string()).await?,
+            StopReason::RolledBack(found) => {
+                readmit::readmit(environment, keys()?, found.to_string()).await?
+            }
         };
         self.resume_role(keys).await
     }
 
     /// Runs as a standby until the daemon stops, or the node is promoted or leaves.
     fn start_standby(self: &Arc<Self>, keys: KeyFile) -> Result<Arc<Standby>, DaemonError> {
-        let standby = Arc::new(Standby::new(self.machine.clone(), keys)?);
+        let standby = Arc::new(Standby::new(self.environment.clone(), keys)?);
         tracing::info!(node.id = %standby.key_store.identity.subject().node, "started as a standby of the cluster");
         let (daemon, waiting) = (self.clone(), standby.clone());
         self.work.spawn(async move {

@@ -131,9 +131,10 @@ fn config(arguments: Arguments) -> Config {
         socket: arguments.socket.unwrap_or(socket),
         join,
         unlock_key_file: arguments.unlock_key_file.or_else(credential),
-        role: match arguments.standby {
-            true => Role::Standby,
-            false => Role::Manager,
+        role: if arguments.standby {
+            Role::Standby
+        } else {
+            Role::Manager
         },
     }
 }

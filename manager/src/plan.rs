@@ -1,9 +1,10 @@
-//! Plans and their steps. A step is a set of changes that are committed together, with the preconditions under which they hold.
+//! Plans and their steps. A step is a set of changes that are committed together, with the preconditions
+//! under which they hold.
 
 use bulkhead_proto::wire;
 use bulkhead_raft::state::{Stored, create, delete, replace, unchanged};
 
-/// The changes that a pass proposes.
+/// The changes that one pass of a controller proposes.
 #[derive(Debug, Default)]
 pub struct Plan {
     /// Independent steps. If only some are committed, the next pass plans the rest again.

@@ -30,13 +30,13 @@ pub fn volumes_of(state: &State, node: NodeId) -> impl Iterator<Item = &Volume> 
 }
 
 /// Returns the first port of `spec` that another service publishes on the same nodes, with that service.
-/// Ports in `own`, which the service already publishes, are not checked.
+/// Ports in `own_ports`, which the service already publishes, are not checked.
 pub fn find_port_conflict<'a>(
     others: impl Iterator<Item = &'a ServiceSpec>,
     spec: &ServiceSpec,
-    own: &[PublishedPort],
+    own_ports: &[PublishedPort],
 ) -> Option<(&'a ServiceSpec, HostPort)> {
-    let new = spec.ports.iter().filter(|port| !own.contains(port));
+    let new = spec.ports.iter().filter(|port| !own_ports.contains(port));
     let both = others.flat_map(|other| other.ports.iter().map(move |taken| (other, taken)));
     let mut both = both.flat_map(|(other, taken)| new.clone().map(move |port| (other, taken, port)));
     both.find_map(|(other, taken, port)| {

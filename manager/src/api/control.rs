@@ -175,8 +175,8 @@ impl Service for Control {
         let state = self.state();
         let key = cluster::unlock_key(&state, &self.context.key_ring, request.generation)?;
         // Audit the access first. If that fails, the key is not returned.
-        let shown = format!("unlock key {} was shown", key.generation);
-        self.record(&actor, AuditAction::Access, shown).await?;
+        let detail = format!("unlock key {} was shown", key.generation);
+        self.record(&actor, AuditAction::Access, detail).await?;
         tracing::info!(target: "audit", actor, generation = key.generation, "unlock key shown");
         Ok(Response::new(key))
     }
@@ -318,8 +318,9 @@ impl Service for Control {
         mut request: Request<wire::CreateSecretRequest>,
     ) -> ControlResult<ChangeResponse> {
         let value = Zeroizing::new(std::mem::take(&mut request.get_mut().value));
-        let make = |state: &_, request: &_| secrets::create(state, request, &value, &self.context.key_ring);
-        self.create(request, Kind::Secret, |request| &request.secret_id, make)
+        let plan_new =
+            |state: &_, request: &_| secrets::create(state, request, &value, &self.context.key_ring);
+        self.create(request, Kind::Secret, |request| &request.secret_id, plan_new)
             .await
     }
 
@@ -341,13 +342,13 @@ impl Service for Control {
         request: Request<wire::CreateVolumeRequest>,
     ) -> ControlResult<ChangeResponse> {
         let key = volumes::NewVolumeKey::generate(&*self.context.entropy)?;
-        let make = |state: &_, request: &wire::CreateVolumeRequest| {
+        let plan_new = |state: &_, request: &wire::CreateVolumeRequest| {
             let cluster = cluster(state)?;
             volumes::create(state, request, || {
                 key.seal(&request.name, cluster, &self.context.key_ring)
             })
         };
-        self.create(request, Kind::Volume, |request| &request.volume_id, make)
+        self.create(request, Kind::Volume, |request| &request.volume_id, plan_new)
             .await
     }
 
@@ -362,8 +363,8 @@ impl Service for Control {
         &self,
         request: Request<wire::CreateServiceRequest>,
     ) -> ControlResult<ChangeResponse> {
-        let make = |state: &_, request: &_| services::create(state, request, self.now());
-        self.create(request, Kind::Service, |request| &request.service_id, make)
+        let plan_new = |state: &_, request: &_| services::create(state, request, self.now());
+        self.create(request, Kind::Service, |request| &request.service_id, plan_new)
             .await
     }
 
@@ -397,9 +398,10 @@ impl Service for Control {
         for _ in 0..MAX_PLAN_ATTEMPTS {
             let state = self.state();
             let stacks::Deployment { plan, changes } = stacks::deploy(&state, &request, self.now())?;
-            let index = match request.dry_run || plan.changes.is_empty() {
-                true => Some(state.index()),
-                false => self.commit(&actor, id, Kind::Service, plan).await?,
+            let index = if request.dry_run || plan.changes.is_empty() {
+                Some(state.index())
+            } else {
+                self.commit(&actor, id, Kind::Service, plan).await?
             };
             if let Some(index) = index {
                 return Ok(Response::new(wire::DeployStackResponse { index, changes }));
@@ -412,8 +414,8 @@ impl Service for Control {
         &self,
         request: Request<wire::CreateGrantRequest>,
     ) -> ControlResult<ChangeResponse> {
-        let make = |state: &_, request: &_| grants::create(state, request, self.now());
-        self.create(request, Kind::Grant, grants::id, make).await
+        let plan_new = |state: &_, request: &_| grants::create(state, request, self.now());
+        self.create(request, Kind::Grant, grants::id, plan_new).await
     }
 
     async fn explain(&self, request: Request<wire::ExplainRequest>) -> ControlResult<wire::ExplainResponse> {

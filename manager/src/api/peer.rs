@@ -340,7 +340,7 @@ fn plan_envelopes(
     }
     let mut new_cluster = cluster.clone();
     let key_ring = ring.with_envelopes_for(cluster, node, public);
-    new_cluster.key_ring = key_ring.map_err(|error| internal("cannot open the key ring", &error))?;
+    new_cluster.key_ring = key_ring.map_err(|error| internal("cannot decrypt the key ring", &error))?;
     let mut step = Step::replacing(cluster, new_cluster);
     step.unless_changed(record);
     step.replace(Node {

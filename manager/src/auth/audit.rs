@@ -38,7 +38,7 @@ const ANONYMOUS_ACTOR: &str = "anonymous";
 /// The actor recorded for a summary of several authenticated clients.
 const MULTIPLE_ACTORS: &str = "several";
 
-/// Identical denials, aggregated into one record.
+/// A group of identical denials that is written as one audit record.
 #[derive(Debug)]
 struct AggregatedNote {
     /// The note, whose count is the number of denials that have not been written yet.
@@ -71,7 +71,7 @@ impl AggregatedNote {
     }
 }
 
-/// The notes that have not been written to the audit log yet.
+/// The audit notes (events that change no object) that have not been written to the audit log yet.
 #[derive(Debug)]
 struct PendingNotes {
     anonymous: NoteTable,
@@ -116,10 +116,10 @@ struct NoteTable {
 }
 
 impl NoteTable {
-    fn new(others_are: &str) -> Self {
+    fn new(overflow_actor: &str) -> Self {
         let others = AuditNote {
             action: AuditAction::Deny.into(),
-            actor: others_are.into(),
+            actor: overflow_actor.into(),
             detail: "further clients or reasons, too many to record individually".into(),
             ..Default::default()
         };
@@ -162,7 +162,7 @@ impl NoteTable {
     }
 }
 
-/// A buffer for audit notes. Clones share it. [`commit`] and [`crate::ca::clone_detection::watch`] must
+/// A buffer for audit notes. Clones share it. `commit` and `ca::clone_detection::watch` must
 /// be running.
 #[derive(Debug, Clone, Default)]
 pub struct AuditBuffer {
@@ -184,8 +184,8 @@ impl AuditBuffer {
     }
 
     /// Reports a client with a superseded key. Unlike a note, this changes the node's record.
-    pub(crate) fn report_clone(&self, shown: CloneReport) {
-        self.clones.raise(shown);
+    pub(crate) fn report_clone(&self, report: CloneReport) {
+        self.clones.raise(report);
     }
 
     fn note(&self, action: AuditAction, actor: &str, from: Option<IpAddr>, detail: String) {
@@ -240,16 +240,16 @@ mod tests {
         }
     }
 
-    fn gathered(refusals: &[(u32, &str)]) -> PendingNotes {
-        let mut gathered = PendingNotes::default();
-        for (address, detail) in refusals {
-            gathered.add(denial(ANONYMOUS_ACTOR, address, detail));
+    fn pending(denials: &[(u32, &str)]) -> PendingNotes {
+        let mut pending = PendingNotes::default();
+        for (address, detail) in denials {
+            pending.add(denial(ANONYMOUS_ACTOR, address, detail));
         }
-        gathered
+        pending
     }
 
-    fn taken(gathered: &mut PendingNotes, now: Duration) -> Vec<(String, u64)> {
-        let notes = gathered.take(now).into_iter();
+    fn taken(pending: &mut PendingNotes, now: Duration) -> Vec<(String, u64)> {
+        let notes = pending.take(now).into_iter();
         notes
             .map(|note| {
                 (
@@ -262,49 +262,49 @@ mod tests {
 
     #[test]
     fn identical_denials_are_aggregated_and_counted_once() {
-        let mut gathered = gathered(&[(1, "join"), (1, "join"), (2, "join"), (1, "call"), (1, "join")]);
+        let mut pending = pending(&[(1, "join"), (1, "join"), (2, "join"), (1, "call"), (1, "join")]);
         let expected = |all: &[(&str, u64)]| -> Vec<(String, u64)> {
             all.iter()
                 .map(|(what, count)| ((*what).to_owned(), *count))
                 .collect()
         };
-        let first = taken(&mut gathered, Duration::ZERO);
+        let first = taken(&mut pending, Duration::ZERO);
         assert_eq!(first, expected(&[("1 join", 3), ("2 join", 1), ("1 call", 1)]));
         // Ongoing denials are counted, and written once per suppression period.
         let again = || denial(ANONYMOUS_ACTOR, 1, "join");
-        gathered.add(again());
-        gathered.add(again());
+        pending.add(again());
+        pending.add(again());
         assert_eq!(
-            taken(&mut gathered, SUPPRESSION_PERIOD - Duration::from_secs(1)),
+            taken(&mut pending, SUPPRESSION_PERIOD - Duration::from_secs(1)),
             []
         );
-        gathered.add(again());
+        pending.add(again());
         assert_eq!(
-            taken(&mut gathered, SUPPRESSION_PERIOD),
+            taken(&mut pending, SUPPRESSION_PERIOD),
             expected(&[("1 join", 3)])
         );
-        assert_eq!(taken(&mut gathered, 3 * SUPPRESSION_PERIOD), []);
-        assert_eq!(gathered.anonymous.kinds.len(), 0, "idle entries are removed");
+        assert_eq!(taken(&mut pending, 3 * SUPPRESSION_PERIOD), []);
+        assert_eq!(pending.anonymous.kinds.len(), 0, "idle entries are removed");
     }
 
     #[test]
     fn flood_is_rate_limited_but_fully_counted() {
-        let mut gathered = gathered(&[]);
+        let mut pending = pending(&[]);
         let (mut refused, mut written, mut counted) = (0, 0, 0);
         let hours = 4;
         for second in 0..hours * 3_600_u64 {
             // From a new address each time.
             for n in 0..10 {
-                gathered.add(denial(ANONYMOUS_ACTOR, format!("{second}.{n}"), "join"));
+                pending.add(denial(ANONYMOUS_ACTOR, format!("{second}.{n}"), "join"));
                 refused += 1;
             }
-            let notes = gathered.take(Duration::from_secs(second));
+            let notes = pending.take(Duration::from_secs(second));
             written += notes.len();
             counted += notes.iter().map(|note| note.count).sum::<u64>();
-            assert!(gathered.anonymous.kinds.len() <= MAX_DISTINCT_NOTES);
+            assert!(pending.anonymous.kinds.len() <= MAX_DISTINCT_NOTES);
         }
         assert!(written <= 32 + 4 * 12, "{written} records");
-        let waiting = &gathered.anonymous;
+        let waiting = &pending.anonymous;
         let waiting =
             waiting.kinds.iter().map(|kind| kind.note.count).sum::<u64>() + waiting.overflow.note.count;
         assert_eq!(counted + waiting, refused);
@@ -313,20 +313,20 @@ mod tests {
 
     #[test]
     fn anonymous_flood_does_not_hide_authenticated_denial() {
-        let mut gathered = gathered(&[]);
+        let mut pending = pending(&[]);
         for n in 0..10 * MAX_DISTINCT_NOTES {
-            gathered.add(denial(ANONYMOUS_ACTOR, n, "join"));
+            pending.add(denial(ANONYMOUS_ACTOR, n, "join"));
         }
         assert_eq!(
-            gathered.take(Duration::ZERO).len(),
+            pending.take(Duration::ZERO).len(),
             32,
             "the burst for anonymous clients"
         );
         for n in 0..10 * MAX_DISTINCT_NOTES {
-            gathered.add(denial(ANONYMOUS_ACTOR, n, "join"));
+            pending.add(denial(ANONYMOUS_ACTOR, n, "join"));
         }
-        gathered.add(denial("worker/x", "10.0.0.2", "rpc: denied"));
-        let notes = gathered.take(Duration::ZERO);
+        pending.add(denial("worker/x", "10.0.0.2", "rpc: denied"));
+        let notes = pending.take(Duration::ZERO);
         let recorded: Vec<_> = notes
             .iter()
             .map(|note| (note.actor.as_str(), note.detail.as_str()))
@@ -336,21 +336,21 @@ mod tests {
 
     #[test]
     fn unlock_is_recorded_even_if_table_is_full() {
-        let mut gathered = gathered(&[]);
+        let mut pending = pending(&[]);
         for n in 0..2 * MAX_DISTINCT_NOTES {
-            gathered.add(denial(&format!("worker/{n}"), "", "rpc: denied"));
+            pending.add(denial(&format!("worker/{n}"), "", "rpc: denied"));
         }
-        gathered.add(AuditNote {
+        pending.add(AuditNote {
             action: AuditAction::Unlock.into(),
             ..denial("operator/x", "", "with unlock key 2")
         });
-        let mut notes = gathered.take(Duration::ZERO);
+        let mut notes = pending.take(Duration::ZERO);
         assert_eq!(
             (notes[0].action(), notes[0].actor.as_str()),
             (AuditAction::Unlock, "operator/x")
         );
         for n in 1..100 {
-            notes.extend(gathered.take(REFILL_INTERVAL * n));
+            notes.extend(pending.take(REFILL_INTERVAL * n));
         }
         let unlocks = notes.iter().filter(|note| note.action() == AuditAction::Unlock);
         assert_eq!(unlocks.count(), 1);

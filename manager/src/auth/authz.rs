@@ -24,13 +24,13 @@ pub use listing::KeyRegistry;
 pub struct Principal {
     /// The class of caller.
     pub caller: Caller,
-    /// The certificate with which it authenticated; `None` for local and anonymous callers.
+    /// The certificate with which the caller authenticated; `None` for local and anonymous callers.
     pub certificate: Option<Arc<Certificate>>,
     /// The name used in logs: `operator/<id>`, `worker/<id>`, `manager/<id>`, `local/<uid>` or `anonymous`.
     pub actor: String,
     /// The source address; `None` on the local socket.
     pub address: Option<SocketAddr>,
-    /// The time when it connected, in milliseconds since 1970 by this manager's clock.
+    /// The time when the caller connected, in milliseconds since 1970 by this manager's clock.
     pub opened_ms: i64,
 }
 
@@ -100,7 +100,7 @@ pub(crate) fn root_rotated_error() -> Status {
 pub(crate) fn lost_contact_error() -> Status {
     Code::OutcomeUnknown.to_status(
         "this manager lost contact with the cluster while handling this request",
-        "try another manager; `bulkhead cluster status` shows who is up",
+        "try another manager; `bulkhead cluster status` shows which managers are up",
     )
 }
 

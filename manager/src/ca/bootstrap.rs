@@ -117,8 +117,8 @@ impl InitialMembers {
         now_ms: i64,
     ) -> Result<Vec<Node>, BootstrapError> {
         let admit = |node, role, name, key| {
-            let order = node_template(cluster, node, role, key, Validity::of_role(role, cluster, now_ms))?;
-            let signed = issue_locally(&self.ring, cluster, &order)?;
+            let template = node_template(cluster, node, role, key, Validity::of_role(role, cluster, now_ms))?;
+            let signed = issue_locally(&self.ring, cluster, &template)?;
             Ok::<_, CaError>(record(node, role, name, signed, now_ms))
         };
         let name = names::name_for_machine(state, &self.name, &self.description, Role::Manager);

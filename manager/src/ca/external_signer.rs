@@ -50,12 +50,12 @@ pub enum SignerError {
     #[error("the signer's response is not valid HTTP/1.1")]
     Http(#[from] hyper::Error),
     /// The signer rejected the request.
-    #[error("the signer rejected the request with status {status}: {said}")]
+    #[error("the signer rejected the request with status {status}: {message}")]
     Rejected {
         /// The HTTP status. Redirects count as rejections and are not followed.
         status: u16,
         /// The signer's error message, escaped and truncated.
-        said: String,
+        message: String,
     },
     /// The response is too large.
     #[error(
@@ -101,9 +101,9 @@ impl SignerError {
 /// The urgency with which a signer is needed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Urgency {
-    /// At the next regular renewal.
+    /// The signer is needed at the next regular renewal.
     Later,
-    /// At a rotation's next step, when every node renews.
+    /// The signer is needed at a rotation's next step, when every node renews.
     Soon,
 }
 
@@ -125,8 +125,8 @@ impl Health {
     }
 
     /// Returns whether the next probe is due.
-    fn is_due(&self, need: Urgency, now_ms: i64) -> bool {
-        let pause = match (self.is_healthy(), need) {
+    fn is_due(&self, urgency: Urgency, now_ms: i64) -> bool {
+        let pause = match (self.is_healthy(), urgency) {
             (true, Urgency::Later) => limits::SIGNER_CHECK_INTERVAL,
             (false, _) | (true, Urgency::Soon) => limits::SIGNER_RETRY_INTERVAL,
         };
@@ -181,17 +181,17 @@ impl SignerClient {
         &self,
         signer: &ExternalSigner,
         root: &[u8],
-        order: &CertificateTemplate,
+        template: &CertificateTemplate,
     ) -> Result<Vec<u8>, SignerError> {
         let root = Root::from_der(root)?;
         let exchange = async {
             // Limits one manager's concurrent requests to a signer. The semaphore is never closed.
             let _permit = self.exchanges.acquire().await.ok();
-            exchange::exchange(&self.identity, signer, &root, order).await
+            exchange::exchange(&self.identity, signer, &root, template).await
         };
         let response = timeout(self.request_timeout, exchange).await;
         let checked = response.unwrap_or(Err(SignerError::Timeout)).and_then(|der| {
-            order.check(&root, &der)?;
+            template.check(&root, &der)?;
             Ok(der)
         });
         self.record_result(root.key_id(), &checked);

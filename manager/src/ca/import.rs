@@ -15,10 +15,10 @@ pub(crate) enum ImportRootError {
     #[error(transparent)]
     Root(#[from] RootError),
     /// The certificate is for another cluster.
-    #[error("the certificate's O= names cluster {given}, but this is cluster {own}")]
+    #[error("the certificate's O= names cluster {imported}, but this is cluster {own}")]
     Cluster {
         /// The cluster id in the certificate.
-        given: String,
+        imported: String,
         /// This cluster's id.
         own: String,
     },
@@ -86,14 +86,14 @@ pub(crate) fn import_root(
     pkcs8: &[u8],
     now_ms: i64,
 ) -> Result<Authority, ImportRootError> {
-    let given = validate_root(cluster, root, now_ms)?;
+    let imported = validate_root(cluster, root, now_ms)?;
     let authority = Authority::from_parts(root, pkcs8).map_err(|error| match error {
         IssueError::Key => ImportRootError::Key,
         other => ImportRootError::Sign(other),
     })?;
     // Names are compared byte by byte, so the authority must be able to reproduce its own subject.
     authority
-        .cross_sign(&given, backdated(now_ms))
+        .cross_sign(&imported, backdated(now_ms))
         .map_err(ImportRootError::Sign)?;
     Ok(authority)
 }
@@ -104,11 +104,13 @@ pub(crate) fn import_root(
 /// # Errors
 /// Returns [`ImportRootError::Certified`] for such a root.
 pub(crate) fn check_not_predecessor(cluster: &Cluster, root: &[u8]) -> Result<(), ImportRootError> {
-    let given = Root::from_der(root)?.key_id();
-    let led = |former: &PreviousRoot| trust::key_id(&former.root) == Ok(given) && !former.cross.is_empty();
-    match cluster.previous_roots.iter().any(led) {
-        true => Err(ImportRootError::Certified),
-        false => Ok(()),
+    let imported = Root::from_der(root)?.key_id();
+    let is_predecessor =
+        |previous: &PreviousRoot| trust::key_id(&previous.root) == Ok(imported) && !previous.cross.is_empty();
+    if cluster.previous_roots.iter().any(is_predecessor) {
+        Err(ImportRootError::Certified)
+    } else {
+        Ok(())
     }
 }
 
@@ -117,39 +119,39 @@ pub(crate) fn check_not_predecessor(cluster: &Cluster, root: &[u8]) -> Result<()
 /// # Errors
 /// Returns an [`ImportRootError`] for the first failed check.
 pub(crate) fn validate_root(cluster: &Cluster, root: &[u8], now_ms: i64) -> Result<Root, ImportRootError> {
-    let given = Root::from_der(root)?;
-    let present = Root::from_der(&cluster.root_certificate)?;
-    if given.cluster() != present.cluster() {
+    let imported = Root::from_der(root)?;
+    let current = Root::from_der(&cluster.root_certificate)?;
+    if imported.cluster() != current.cluster() {
         return Err(ImportRootError::Cluster {
-            given: given.cluster().to_string(),
-            own: present.cluster().to_string(),
+            imported: imported.cluster().to_string(),
+            own: current.cluster().to_string(),
         });
     }
-    if given.not_before_ms() > now_ms {
+    if imported.not_before_ms() > now_ms {
         return Err(ImportRootError::NotYetValid);
     }
-    let left = given.not_after_ms().saturating_sub(now_ms);
+    let left = imported.not_after_ms().saturating_sub(now_ms);
     if left < millis(limits::MIN_IMPORTED_ROOT_VALIDITY) {
         return Err(ImportRootError::ExpiresTooSoon {
             days: left.max(0) / 86_400_000,
         });
     }
-    if given.key_id() == present.key_id() {
+    if imported.key_id() == current.key_id() {
         return Err(ImportRootError::AlreadyCurrent);
     }
-    let root_of = |former: &PreviousRoot| Root::from_der(&former.root).ok();
+    let root_of = |previous: &PreviousRoot| Root::from_der(&previous.root).ok();
     let mut compromised = cluster
         .previous_roots
         .iter()
         .filter(|previous| previous.cross.is_empty());
-    if compromised.any(|previous| root_of(previous).is_some_and(|old| old.key_id() == given.key_id())) {
+    if compromised.any(|previous| root_of(previous).is_some_and(|old| old.key_id() == imported.key_id())) {
         return Err(ImportRootError::Compromised);
     }
-    let mut known = cluster.previous_roots.iter().filter_map(root_of).chain([present]);
-    if known.any(|other| other.has_same_subject(&given) && other.key_id() != given.key_id()) {
+    let mut known = cluster.previous_roots.iter().filter_map(root_of).chain([current]);
+    if known.any(|other| other.has_same_subject(&imported) && other.key_id() != imported.key_id()) {
         return Err(ImportRootError::Name);
     }
-    Ok(given)
+    Ok(imported)
 }
 
 #[cfg(test)]
@@ -164,14 +166,14 @@ mod tests {
     use super::*;
 
     const CLUSTER: ClusterId = ClusterId::from_bytes([9; 16]);
-    /// In 2026.
+    /// A time in 2026, in milliseconds since 1970.
     const NOW: i64 = 1_780_000_000_000;
 
     fn cluster() -> Cluster {
-        let present = Authority::generate(CLUSTER, NOW - 1_000).expect("a root");
+        let current = Authority::generate(CLUSTER, NOW - 1_000).expect("a root");
         Cluster {
             id: CLUSTER.as_bytes().to_vec(),
-            root_certificate: present.root_der().to_vec(),
+            root_certificate: current.root_der().to_vec(),
             ..Default::default()
         }
     }
@@ -326,15 +328,15 @@ mod tests {
     #[test]
     fn previous_root_can_be_reused_only_if_not_compromised() {
         let mut cluster = cluster();
-        let present = Authority::generate(CLUSTER, NOW - 1_000).expect("a root");
-        cluster.root_certificate = present.root_der().to_vec();
-        let again = (present.root_der().to_vec(), present.key_pkcs8().to_vec());
+        let current = Authority::generate(CLUSTER, NOW - 1_000).expect("a root");
+        cluster.root_certificate = current.root_der().to_vec();
+        let again = (current.root_der().to_vec(), current.key_pkcs8().to_vec());
         assert!(matches!(
             import_error(&cluster, &again),
             ImportRootError::AlreadyCurrent
         ));
 
-        let (former, key) = generate_root(|_| {});
+        let (previous, key) = generate_root(|_| {});
         let other = PreviousRoot {
             root: Authority::generate(CLUSTER, NOW - 1_000)
                 .expect("a root")
@@ -344,24 +346,24 @@ mod tests {
             until: NOW + 1_000,
         };
         let wanted = PreviousRoot {
-            root: former.clone(),
+            root: previous.clone(),
             ..other.clone()
         };
         cluster.previous_roots = vec![other, wanted];
-        import_root(&cluster, &former, &key, NOW).expect("a previous root can be reused");
+        import_root(&cluster, &previous, &key, NOW).expect("a previous root can be reused");
         assert!(matches!(
             import_error(&cluster, &generate_root(|_| {})),
             ImportRootError::Name
         ));
         assert!(matches!(
-            check_not_predecessor(&cluster, &former),
+            check_not_predecessor(&cluster, &previous),
             Err(ImportRootError::Certified)
         ));
         check_not_predecessor(&cluster, &generate_root(|_| {}).0).expect("another one");
         cluster.previous_roots[1].cross.clear();
-        let back = (former, key);
+        let reused = (previous, key);
         assert!(matches!(
-            import_error(&cluster, &back),
+            import_error(&cluster, &reused),
             ImportRootError::Compromised
         ));
     }

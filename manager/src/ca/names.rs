@@ -56,9 +56,10 @@ pub(super) fn name_for_machine(
 /// Returns an unused name for a cluster's first operator that differs from the name `manager`.
 pub(crate) fn name_for_first_operator(state: &State, requested: &str, manager: &str) -> String {
     let name = unique_name(state, requested, Role::Operator);
-    match name == manager {
-        true => unique_name(state, &format!("operator-{name}"), Role::Operator),
-        false => name,
+    if name == manager {
+        unique_name(state, &format!("operator-{name}"), Role::Operator)
+    } else {
+        name
     }
 }
 
@@ -73,9 +74,9 @@ fn looks_like_id(state: &State, name: &str) -> bool {
     if starts.is_empty() {
         return false;
     }
-    let begins = |id: String| starts.iter().any(|start| id.starts_with(start));
-    let is_node = |id: &[u8]| begins(base32_lower().encode(id));
-    let is_key = |id: &[u8]| begins(HEXLOWER.encode(id));
+    let matches_prefix = |id: String| starts.iter().any(|start| id.starts_with(start));
+    let is_node = |id: &[u8]| matches_prefix(base32_lower().encode(id));
+    let is_key = |id: &[u8]| matches_prefix(HEXLOWER.encode(id));
     let mut nodes = state.nodes();
     let mut join_tokens = state.join_tokens();
     let mut waiting = state.join_tokens().flat_map(|token| &token.pending_joins);

@@ -56,12 +56,12 @@ mod tests {
     const NOW: i64 = 1_700_000_000_000;
 
     /// Returns a cluster with a local root, and an external root.
-    fn founded() -> (InitialCluster, Cluster, Authority) {
-        let founded = InitialCluster::new(NOW);
-        let cluster = founded.state.cluster().expect("begun").clone();
+    fn initial() -> (InitialCluster, Cluster, Authority) {
+        let initial = InitialCluster::new(NOW);
+        let cluster = initial.state.cluster().expect("initialized").clone();
         let id = ClusterId::try_from(cluster.id.as_slice()).expect("its id");
-        let outside = Authority::generate(id, NOW).expect("a root");
-        (founded, cluster, outside)
+        let external_root = Authority::generate(id, NOW).expect("a root");
+        (initial, cluster, external_root)
     }
 
     fn signer() -> Option<ExternalSigner> {
@@ -72,40 +72,40 @@ mod tests {
     }
 
     /// Returns the issuing root, after checking that its key can be decrypted.
-    fn issuer(founded: &InitialCluster, cluster: &Cluster) -> Vec<u8> {
+    fn issuer(initial: &InitialCluster, cluster: &Cluster) -> Vec<u8> {
         let issuer = trust::issuer(cluster);
-        let place = cluster_object_key(cluster).expect("its id");
-        let pkcs8 = founded.ring.open(cluster, place, issuer.key.expect("a key"));
-        Authority::from_parts(issuer.root, &pkcs8.expect("it opens")).expect("its own key");
+        let object_key = cluster_object_key(cluster).expect("its id");
+        let pkcs8 = initial.ring.open(cluster, object_key, issuer.key.expect("a key"));
+        Authority::from_parts(issuer.root, &pkcs8.expect("the key can be decrypted")).expect("its own key");
         issuer.root.to_vec()
     }
 
     #[test]
     fn local_root_is_kept() {
-        let (founded, cluster, outside) = founded();
-        let refounded = |cluster: &Cluster| with_local_root(cluster, &founded.ring, NOW).expect("a root");
-        assert_eq!(refounded(&cluster), cluster);
-        let leads_outside = |phase: RotationPhase| Cluster {
+        let (initial, cluster, external_root) = initial();
+        let restored = |cluster: &Cluster| with_local_root(cluster, &initial.ring, NOW).expect("a root");
+        assert_eq!(restored(&cluster), cluster);
+        let rotating_to_external = |phase: RotationPhase| Cluster {
             rotation: Some(Rotation {
                 phase: phase.into(),
-                root: outside.root_der().to_vec(),
+                root: external_root.root_der().to_vec(),
                 external_signer: signer(),
                 ..Default::default()
             }),
             ..cluster.clone()
         };
         for phase in [RotationPhase::Bundle, RotationPhase::Issue] {
-            let back = refounded(&leads_outside(phase));
-            assert_eq!(issuer(&founded, &back), cluster.root_certificate, "{phase:?}");
-            assert_eq!(back, leads_outside(RotationPhase::Bundle), "{phase:?}");
+            let back = restored(&rotating_to_external(phase));
+            assert_eq!(issuer(&initial, &back), cluster.root_certificate, "{phase:?}");
+            assert_eq!(back, rotating_to_external(RotationPhase::Bundle), "{phase:?}");
         }
     }
 
     #[test]
     fn rotation_away_from_external_signer_continues_with_new_root() {
-        let (founded, cluster, outside) = founded();
+        let (initial, cluster, external_root) = initial();
         let away = Cluster {
-            root_certificate: outside.root_der().to_vec(),
+            root_certificate: external_root.root_der().to_vec(),
             root_key: None,
             external_signer: signer(),
             rotation: Some(Rotation {
@@ -117,28 +117,28 @@ mod tests {
             }),
             ..cluster.clone()
         };
-        let on = with_local_root(&away, &founded.ring, NOW).expect("a root");
+        let on = with_local_root(&away, &initial.ring, NOW).expect("a root");
         assert_eq!(on.root_certificate, away.root_certificate);
-        assert_eq!(issuer(&founded, &on), cluster.root_certificate);
+        assert_eq!(issuer(&initial, &on), cluster.root_certificate);
     }
 
     #[test]
     fn new_root_is_generated_if_all_keys_are_external() {
-        let (founded, cluster, outside) = founded();
-        let all_outside = Cluster {
-            root_certificate: outside.root_der().to_vec(),
+        let (initial, cluster, external_root) = initial();
+        let all_external = Cluster {
+            root_certificate: external_root.root_der().to_vec(),
             root_key: None,
             external_signer: signer(),
             ..cluster.clone()
         };
-        let new = with_local_root(&all_outside, &founded.ring, NOW).expect("a root");
-        assert_ne!(new.root_certificate, all_outside.root_certificate);
-        let root = issuer(&founded, &new);
+        let new = with_local_root(&all_external, &initial.ring, NOW).expect("a root");
+        assert_ne!(new.root_certificate, all_external.root_certificate);
+        let root = issuer(&initial, &new);
         assert_eq!(
             Root::from_der(&root).expect("a root").cluster(),
-            outside.cluster()
+            external_root.cluster()
         );
-        assert_ne!(root, outside.root_der());
+        assert_ne!(root, external_root.root_der());
         assert_eq!(
             trust::latest_previous_root(&new),
             None,

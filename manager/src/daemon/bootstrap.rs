@@ -33,12 +33,12 @@ use crate::recovery::backup::{Backup, ReadError, Reader};
 use crate::recovery::new_epoch;
 use crate::status_error::{invalid, malformed};
 
-/// A single manager elects itself within one election timeout.
+/// Time limit for the first manager to become the leader. A single voter needs only one election timeout.
 const SELF_ELECTION_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// A manager with new keys that is about to become the only voter of a cluster.
 pub(super) struct Bootstrap {
-    program: Arc<ManagerDaemon>,
+    daemon: Arc<ManagerDaemon>,
     initial_members: InitialMembers,
     key: Key,
     /// The manager's part of the key file. Its member id and epoch are set once the initial state exists.
@@ -48,16 +48,16 @@ pub(super) struct Bootstrap {
 impl Bootstrap {
     /// Generates the manager's node id and keys.
     pub(super) fn new(
-        program: &Arc<ManagerDaemon>,
+        daemon: &Arc<ManagerDaemon>,
         name: String,
         addresses: StandbyRecord,
         operator: Option<FirstOperator>,
     ) -> Result<Self, StartClusterError> {
-        let machine = &program.machine;
+        let environment = &daemon.environment;
         let key = Key::generate()?;
-        let part = machine.new_part(MemberId(0), 0, addresses)?;
-        let founders = InitialMembers {
-            ring: machine.key_ring(NodeId::from_bytes(random(&*machine.entropy)?), &part),
+        let part = environment.new_part(MemberId(0), 0, addresses)?;
+        let initial_members = InitialMembers {
+            ring: environment.key_ring(NodeId::from_bytes(random(&*environment.entropy)?), &part),
             name,
             advertise: part.advertise.clone(),
             key: PublicKey::from_spki(&key.public())?,
@@ -65,8 +65,8 @@ impl Bootstrap {
             operator,
         };
         Ok(Self {
-            program: program.clone(),
-            initial_members: founders,
+            daemon: daemon.clone(),
+            initial_members,
             key,
             part,
         })
@@ -80,8 +80,8 @@ impl Bootstrap {
         actor: &str,
     ) -> Result<InitResponse, StartClusterError> {
         let (entropy, now) = (
-            &*self.program.machine.entropy,
-            self.program.machine.clock.now_ms(),
+            &*self.daemon.environment.entropy,
+            self.daemon.environment.clock.now_ms(),
         );
         let transaction = Transaction {
             feature_version: FEATURE_VERSION,
@@ -112,7 +112,7 @@ impl Bootstrap {
     ) -> Result<RestoreResponse, StartClusterError> {
         self.initial_members.ring = self.initial_members.ring.with_keys(backup.keys);
         let ring = &self.initial_members.ring;
-        let now_ms = self.program.machine.clock.now_ms();
+        let now_ms = self.daemon.environment.clock.now_ms();
         let before = backup.state.cluster();
         let before = before.ok_or(StartClusterError::EmptyBackup)?;
         let mut cluster = restore::with_local_root(before, ring, now_ms)?;
@@ -124,9 +124,9 @@ impl Bootstrap {
             now_ms,
             actor,
         };
-        let founders = |state: &State| self.initial_members.records(state, &cluster, now_ms);
+        let initial_members = |state: &State| self.initial_members.records(state, &cluster, now_ms);
         let new_epoch::NewEpoch { state, report } =
-            new_epoch::start_new_epoch(&backup.state, options, founders)?;
+            new_epoch::start_new_epoch(&backup.state, options, initial_members)?;
         let (member, operator) = self.start(entering, state).await?;
         tracing::warn!(
             target: "audit",
@@ -152,7 +152,7 @@ impl Bootstrap {
         entering: StageGuard,
         state: State,
     ) -> Result<(Arc<Member>, Option<EnrollResponse>), StartClusterError> {
-        let machine = &self.program.machine;
+        let environment = &self.daemon.environment;
         let ring = &self.initial_members.ring;
         let operator = self.initial_members.operator.as_ref();
         let operator = operator
@@ -174,13 +174,13 @@ impl Bootstrap {
             standby: None,
         };
         let started = async {
-            election_timeout::store(machine, queries::timeouts(&state).election)?;
-            machine
+            election_timeout::store(environment, queries::timeouts(&state).election)?;
+            environment
                 .bootstrap_store(&mut self.part, ring.node(), state)
                 .await?;
             keys.manager = Some(self.part);
-            keys.save(&machine.key_file_path())?;
-            let member = self.program.start(keys).await?;
+            keys.save(&environment.key_file_path())?;
+            let member = self.daemon.start(keys).await?;
             let mut leadership = member.replica.leadership();
             let elected = timeout(
                 SELF_ELECTION_TIMEOUT,
@@ -197,8 +197,8 @@ impl Bootstrap {
         let member = started.await.inspect_err(|_| {
             // No credentials were handed out yet, so nothing is lost. If a removal fails, the next attempt
             // reports it.
-            let _ = std::fs::remove_file(machine.key_file_path());
-            let _ = machine.remove_store(own.epoch);
+            let _ = std::fs::remove_file(environment.key_file_path());
+            let _ = environment.remove_store(own.epoch);
         })?;
         entering.done(Stage::Member(member.clone()));
         Ok((member, operator))

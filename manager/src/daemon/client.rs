@@ -33,11 +33,11 @@ const DENIED_RETRY_DELAY: Duration = Duration::from_secs(15);
 pub(super) type ManagerTarget = (String, ExpectedServer);
 
 /// Returns the other managers in the Raft configuration. A new member's store is empty, and stays empty while
-/// the others reject its certificate, so it falls back to `kept`, the managers in its key file.
+/// the others reject its certificate, so it falls back to `saved_managers`, the managers in its key file.
 pub(super) fn other_managers(
     members: &Members,
     own: NodeId,
-    kept: &[ManagerAddress],
+    saved_managers: &[ManagerAddress],
     known: &PinnedKeys,
 ) -> Vec<ManagerTarget> {
     let mut all: Vec<(NodeId, &String)> = members
@@ -48,7 +48,8 @@ pub(super) fn other_managers(
     if all.is_empty() {
         let node = |manager: &ManagerAddress| NodeId::try_from(manager.node_id.as_slice()).ok();
         all.extend(
-            kept.iter()
+            saved_managers
+                .iter()
                 .filter_map(|manager| Some((node(manager)?, &manager.address))),
         );
     }
@@ -89,7 +90,7 @@ pub(super) async fn try_each<T, E: Into<MaintenanceError>, F: Future<Output = Re
     Err(last)
 }
 
-/// No manager issued new credentials.
+/// The error of a re-enrollment in which no manager issued new credentials.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct ReenrollFailedError {
     /// Delay before the next attempt.
@@ -190,7 +191,7 @@ mod tests {
             node: node(n),
             address: address(n),
         };
-        let kept = [1, 9].map(|n| ManagerAddress {
+        let saved_managers = [1, 9].map(|n| ManagerAddress {
             node_id: node(n).to_wire(),
             address: address(n),
             ..Default::default()
@@ -200,7 +201,12 @@ mod tests {
                 nodes: nodes.iter().map(|n| (u64::from(*n), member(*n))).collect(),
                 ..Members::default()
             };
-            let others = other_managers(&members, node(1), &kept, &PinnedKeys::from_list(Vec::new()));
+            let others = other_managers(
+                &members,
+                node(1),
+                &saved_managers,
+                &PinnedKeys::from_list(Vec::new()),
+            );
             others.into_iter().map(|(address, _)| address).collect::<Vec<_>>()
         };
         assert_eq!(known(&[1, 2, 3]), [address(2), address(3)]);

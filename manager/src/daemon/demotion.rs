@@ -1,5 +1,6 @@
-//! Turns this manager into a standby when an operator demotes it. It gets a standby's certificate while the others still accept it,
-//! leaves the quorum, and stops being a manager once the cluster lists it as a standby.
+//! Turns this manager into a standby when an operator demotes it. It gets a standby's certificate while the
+//! others still accept it, leaves the quorum, and stops being a manager once the cluster lists it as a
+//! standby.
 //!
 //! The standby's key file is stored next to the manager's from the first step on, so the demotion resumes
 //! after a crash at any point.
@@ -30,7 +31,7 @@ pub(super) async fn follow(member: Arc<Member>) {
     let mut ticker = Ticker::new(CHECK_INTERVAL, &member.stop);
     let mut pending = None;
     while ticker.next().await {
-        let prepared = member.machine.standby_key_file_path().exists();
+        let prepared = member.environment.standby_key_file_path().exists();
         let state = member.replica.state();
         let record = state.node(member.node).filter(|_| member.fresh.is_fresh());
         let done = match decide(record, prepared) {
@@ -41,9 +42,8 @@ pub(super) async fn follow(member: Arc<Member>) {
                 .await
                 .map_err(MaintenanceError::from),
             DemotionStep::PollRole => poll_role(&member).await,
-            DemotionStep::Cancel => {
-                std::fs::remove_file(member.machine.standby_key_file_path()).map_err(MaintenanceError::from)
-            }
+            DemotionStep::Cancel => std::fs::remove_file(member.environment.standby_key_file_path())
+                .map_err(MaintenanceError::from),
         };
         if let Err(error) = done {
             tracing::warn!(
@@ -108,7 +108,7 @@ async fn prepare(member: &Member, pending: &mut Option<Renewal>) -> Result<(), M
         lock: None,
         standby: Some(member.addresses.clone()),
     };
-    keys.save(&member.machine.standby_key_file_path())?;
+    keys.save(&member.environment.standby_key_file_path())?;
     *pending = None;
     tracing::info!(target: "audit", node = %member.node, "this manager obtained a standby certificate and is leaving the quorum");
     Ok(())
@@ -117,10 +117,10 @@ async fn prepare(member: &Member, pending: &mut Option<Renewal>) -> Result<(), M
 /// Polls this node's role with its standby credentials. Gets no response if it restarts while the other
 /// managers are down.
 async fn poll_role(member: &Member) -> Result<(), MaintenanceError> {
-    let keys = KeyFile::load(&member.machine.standby_key_file_path());
+    let keys = KeyFile::load(&member.environment.standby_key_file_path());
     if let Err(StoreError::Corrupt { .. }) = keys {
         // The certificate is requested again if the demotion is still pending.
-        std::fs::remove_file(member.machine.standby_key_file_path())?;
+        std::fs::remove_file(member.environment.standby_key_file_path())?;
     }
     let keys = keys?;
     let managers = trusted_targets(TrustedManagers::of(keys.managers));
@@ -162,9 +162,14 @@ mod tests {
                 Some(&wanted),
                 false,
                 DemotionStep::Prepare,
-                "first the certificate",
+                "the standby certificate comes first",
             ),
-            (Some(&wanted), true, DemotionStep::Leave, "then out of the quorum"),
+            (
+                Some(&wanted),
+                true,
+                DemotionStep::Leave,
+                "then the manager leaves the quorum",
+            ),
             (
                 Some(&leaving),
                 true,

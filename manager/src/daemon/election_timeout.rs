@@ -1,7 +1,7 @@
 //! Applies the cluster's election timeout to this manager's replica.
 //!
-//! openraft reads its timeouts once, before the replicated state is available. The manager therefore keeps a copy of the
-//! setting in its data directory, and restarts its replica when the setting changes.
+//! openraft reads its timeouts once, before the replicated state is available. The manager therefore keeps a
+//! copy of the setting in its data directory, and restarts its replica when the setting changes.
 
 use std::io;
 use std::sync::Arc;
@@ -24,39 +24,40 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The delay between the restarts of two managers, so that the others keep the quorum.
 const RESTART_SPACING: Duration = Duration::from_secs(3);
 
-/// Returns the timing for the next start of the replica. If the copy is missing or corrupt, [`follow`] writes it again.
-pub(super) fn timing(machine: &ManagerEnvironment) -> Timing {
-    let text = read_text(&machine.data.join(FILE_NAME)).ok();
+/// Returns the timing for the next start of the replica. If the copy is missing or corrupt, [`follow`] writes
+/// it again.
+pub(super) fn timing(environment: &ManagerEnvironment) -> Timing {
+    let text = read_text(&environment.data.join(FILE_NAME)).ok();
     match text.and_then(|text| text.trim().parse().ok()) {
         Some(millis) => {
             let timeout = timeouts::clamp(millis, &ELECTION_TIMEOUTS);
-            machine.timing.clone().with_election_timeout(timeout)
+            environment.timing.clone().with_election_timeout(timeout)
         }
-        None => machine.timing.clone(),
+        None => environment.timing.clone(),
     }
 }
 
 /// Stores the election timeout for the next start of the replica.
-pub(super) fn store(machine: &ManagerEnvironment, timeout: Duration) -> io::Result<()> {
-    if timing(machine).election_timeout() == timeout {
+pub(super) fn store(environment: &ManagerEnvironment, timeout: Duration) -> io::Result<()> {
+    if timing(environment).election_timeout() == timeout {
         return Ok(());
     }
     let line = format!("{}\n", timeouts::as_millis(timeout));
-    replace(&machine.data.join(FILE_NAME), line.as_bytes())
+    replace(&environment.data.join(FILE_NAME), line.as_bytes())
 }
 
 /// Requests a restart of the replica whenever the cluster's election timeout differs from the one in use.
-pub(super) async fn follow(program: Arc<ManagerDaemon>, member: Arc<Member>) {
+pub(super) async fn follow(daemon: Arc<ManagerDaemon>, member: Arc<Member>) {
     let mut ticks = Ticker::new(CHECK_INTERVAL, &member.stop);
     while ticks.next().await {
         let wanted = Timeouts::of(member.replica.state().cluster()).election;
         let running = Timing::default().with_election_timeout(wanted).election_timeout();
         // A manager that is still joining, or whose replica is stale, may see an outdated setting.
-        let is_settled = matches!(program.stage(), Stage::Member(_)) && member.fresh.is_fresh();
+        let is_settled = matches!(daemon.stage(), Stage::Member(_)) && member.fresh.is_fresh();
         if running == member.replica.election_timeout() || !is_settled {
             continue;
         }
-        if let Err(error) = store(&member.machine, wanted) {
+        if let Err(error) = store(&member.environment, wanted) {
             tracing::warn!(%error, "cannot store the new election timeout");
             continue;
         }

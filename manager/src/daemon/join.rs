@@ -37,10 +37,10 @@ pub(super) const PROGRESS_CAPACITY: usize = 32;
 
 /// Resumes a join that was waiting for approval when the daemon exited. Otherwise joins as soon as the token
 /// file exists, and retries until it succeeds.
-pub(super) async fn join_unattended(program: Arc<ManagerDaemon>, join: Option<UnattendedJoin>) {
+pub(super) async fn join_unattended(daemon: Arc<ManagerDaemon>, join: Option<UnattendedJoin>) {
     let mut token_file = TokenFile::default();
     loop {
-        let request = match (program.attempts.pending(), &join) {
+        let request = match (daemon.attempts.pending(), &join) {
             (Some(pending), _) => Some(pending),
             (None, Some(join)) => token_file.poll(&join.token_file).map(|token| JoinRequest {
                 join_token: token.to_string(),
@@ -49,16 +49,16 @@ pub(super) async fn join_unattended(program: Arc<ManagerDaemon>, join: Option<Un
             (None, None) => return,
         };
         if let Some(request) = request {
-            let enrollment = match build_enrollment(&program, request) {
+            let enrollment = match build_enrollment(&daemon, request) {
                 Ok(enrollment) => enrollment,
                 Err(status) => return tracing::error!(reason = status.message(), "cannot join"),
             };
-            let Ok(entering) = program.enter() else { return };
-            if join_cluster(&program, enrollment, entering, None).await {
+            let Ok(entering) = daemon.enter() else { return };
+            if join_cluster(&daemon, enrollment, entering, None).await {
                 return;
             }
         }
-        if program
+        if daemon
             .stop
             .run_until_cancelled(sleep(RETRY_INTERVAL))
             .await
@@ -70,7 +70,7 @@ pub(super) async fn join_unattended(program: Arc<ManagerDaemon>, join: Option<Un
 }
 
 /// Builds the enrollment parameters from a join request.
-pub(super) fn build_enrollment(program: &ManagerDaemon, request: JoinRequest) -> Result<JoinOptions, Status> {
+pub(super) fn build_enrollment(daemon: &ManagerDaemon, request: JoinRequest) -> Result<JoinOptions, Status> {
     let addresses = parse_addresses(&request.listen, &request.advertise)?;
     let hint =
         "copy the whole join token, or create a new one: bulkhead cluster join-token create --role manager";
@@ -79,7 +79,7 @@ pub(super) fn build_enrollment(program: &ManagerDaemon, request: JoinRequest) ->
     Ok(JoinOptions {
         join_token,
         addresses: request.addresses,
-        role: program.role,
+        role: daemon.role,
         description: describe_host(),
         listen: addresses.listen,
         advertise: addresses.advertise,
@@ -92,7 +92,7 @@ pub(super) fn build_enrollment(program: &ManagerDaemon, request: JoinRequest) ->
 /// succeeded, which the last progress message also reports. Progress goes to `caller`, or to the log if there
 /// is none.
 pub(super) async fn join_cluster(
-    program: &Arc<ManagerDaemon>,
+    daemon: &Arc<ManagerDaemon>,
     enrollment: JoinOptions,
     entering: StageGuard,
     caller: Option<mpsc::Sender<JoinProgress>>,
@@ -109,11 +109,11 @@ pub(super) async fn join_cluster(
         ),
     };
     let (steps, mut enrolling) = mpsc::channel(PROGRESS_CAPACITY);
-    let enroll = join::enroll(enrollment, &program.attempts, &*program.machine.clock, steps);
+    let enroll = join::enroll(enrollment, &daemon.attempts, &*daemon.environment.clock, steps);
     let forward_progress = async {
         while let Some(step) = enrolling.recv().await {
             // Also show in the status what the join is waiting for.
-            *program.stage_mut() = Stage::Entering(match step.state() {
+            *daemon.stage_mut() = Stage::Entering(match step.state() {
                 StepState::Waiting => format!("waiting {}", step.detail),
                 _ => String::new(),
             });
@@ -122,7 +122,7 @@ pub(super) async fn join_cluster(
     };
     // Enrollment may wait days for an operator's approval.
     let enrolled = match tokio::join!(
-        program.stop.run_until_cancelled(Box::pin(enroll)),
+        daemon.stop.run_until_cancelled(Box::pin(enroll)),
         forward_progress
     )
     .0
@@ -142,17 +142,17 @@ pub(super) async fn join_cluster(
         ..JoinProgress::default()
     };
     let started = async {
-        let keys = save_keys(program, enrolled, StandbyRecord { listen, advertise })?;
+        let keys = save_keys(daemon, enrolled, StandbyRecord { listen, advertise })?;
         let node = Some(keys.subject().node);
-        if program.role.is_promotable() {
+        if daemon.role.is_promotable() {
             let detail = format!("waiting for 'bulkhead node promote {}'", keys.name);
-            let standby = program.start_standby(keys)?;
+            let standby = daemon.start_standby(keys)?;
             report(step("standby", StepState::Done, &detail, node)).await;
             return Ok(Stage::Standby(standby));
         }
         let detail = "receiving the log and the key ring";
         report(step("raft", StepState::Started, detail, None)).await;
-        let member = program.start(keys).await?;
+        let member = daemon.start(keys).await?;
         voting::become_voter(&member).await;
         member.wait_until_fresh().await;
         report(step("raft", StepState::Done, "this manager is a voter", node)).await;
@@ -174,15 +174,18 @@ pub(super) async fn join_cluster(
 
 /// Writes the key file of the newly enrolled node.
 fn save_keys(
-    program: &ManagerDaemon,
+    daemon: &ManagerDaemon,
     enrolled: Enrolled,
     addresses: StandbyRecord,
 ) -> Result<KeyFile, DaemonError> {
-    let machine = &program.machine;
-    election_timeout::store(machine, enrolled.election_timeout)
-        .map_err(|error| disk_error(&machine.data, error))?;
+    let environment = &daemon.environment;
+    election_timeout::store(environment, enrolled.election_timeout)
+        .map_err(|error| disk_error(&environment.data, error))?;
     let (manager, standby) = match enrolled.member {
-        Some(member) => (Some(machine.new_part(member, enrolled.epoch, addresses)?), None),
+        Some(member) => (
+            Some(environment.new_part(member, enrolled.epoch, addresses)?),
+            None,
+        ),
         None => (None, Some(addresses)),
     };
     let keys = KeyFile {
@@ -193,7 +196,7 @@ fn save_keys(
         standby,
         lock: enrolled.lock,
     };
-    keys.save(&machine.key_file_path())?;
-    program.attempts.forget();
+    keys.save(&environment.key_file_path())?;
+    daemon.attempts.forget();
     Ok(keys)
 }

@@ -70,9 +70,10 @@ impl KeyStore {
 
     /// Saves the managers' addresses, for a start with an empty store.
     pub(super) fn save_managers(&self, managers: &[ManagerAddress]) -> Result<(), DaemonError> {
-        match self.file().managers == managers {
-            true => Ok(()),
-            false => self.update(|file| file.managers = managers.to_vec()),
+        if self.file().managers == managers {
+            Ok(())
+        } else {
+            self.update(|file| file.managers = managers.to_vec())
         }
     }
 

@@ -30,8 +30,8 @@ use crate::status_error::{denied, error_status, failed_precondition, internal, i
 /// The local service. The kernel admits only root and the daemon's own user to the socket.
 pub(super) struct LocalService(Arc<ManagerDaemon>);
 
-pub(super) fn server(program: &Arc<ManagerDaemon>) -> LocalServer<LocalService> {
-    LocalServer::new(LocalService(program.clone())).max_decoding_message_size(limits::MAX_MESSAGE_BYTES)
+pub(super) fn server(daemon: &Arc<ManagerDaemon>) -> LocalServer<LocalService> {
+    LocalServer::new(LocalService(daemon.clone())).max_decoding_message_size(limits::MAX_MESSAGE_BYTES)
 }
 
 type RpcResult<T> = Result<Response<T>, Status>;
@@ -47,9 +47,10 @@ impl local_server::Local for LocalService {
             Stage::Standby(standby) => {
                 fill_identity(&mut status, &standby.key_store);
                 status.ready = standby.is_connected();
-                let detail = match status.ready {
-                    true => format!("waiting for 'bulkhead node promote {}'", status.name),
-                    false => "no manager accepts this standby at the moment".to_owned(),
+                let detail = if status.ready {
+                    format!("waiting for 'bulkhead node promote {}'", status.name)
+                } else {
+                    "no manager accepts this standby at the moment".to_owned()
                 };
                 (Phase::Member, detail)
             }
@@ -122,12 +123,12 @@ impl local_server::Local for LocalService {
 
     async fn join(&self, request: Request<wire::JoinRequest>) -> RpcResult<Self::JoinStream> {
         let enrollment = join::build_enrollment(&self.0, request.into_inner())?;
-        let program = self.0.clone();
+        let daemon = self.0.clone();
         let entering = self.0.enter()?;
         let (steps, progress) = mpsc::channel(PROGRESS_CAPACITY);
         // Continue even if the caller disconnects, because the token is consumed. The last progress message
         // reports the result.
-        let joining = async move { join::join_cluster(&program, enrollment, entering, Some(steps)).await };
+        let joining = async move { join::join_cluster(&daemon, enrollment, entering, Some(steps)).await };
         self.0.work.spawn(joining);
         Ok(Response::new(ReceiverStream::new(progress).map(Ok).boxed()))
     }
@@ -138,17 +139,17 @@ impl local_server::Local for LocalService {
             Err(error) if !force => Err(error),
             done => Ok(done.is_ok()),
         };
-        let (told, name) = match self.0.stage() {
+        let (deregistered, name) = match self.0.stage() {
             Stage::Member(member) => {
-                let told = check_result(voting::leave(&member).await)?;
+                let deregistered = check_result(voting::leave(&member).await)?;
                 // The response is still sent, because the servers drain their requests in flight.
                 let _ending = member.end.try_send(StopReason::Left); // a full queue already holds a reason to stop
-                (told, member.key_store.name())
+                (deregistered, member.key_store.name())
             }
             Stage::Standby(standby) => {
-                let told = check_result(standby.withdraw().await)?;
+                let deregistered = check_result(standby.withdraw().await)?;
                 standby.left.cancel();
-                (told, standby.key_store.name())
+                (deregistered, standby.key_store.name())
             }
             Stage::Locked(locked) if force => {
                 self.0.forget_cluster();
@@ -160,11 +161,8 @@ impl local_server::Local for LocalService {
                 return Err(failed_precondition(Code::NotMember, why, "no action is needed"));
             }
         };
-        tracing::info!(target: "audit", deregistered = told, "this manager has left its cluster");
-        Ok(Response::new(wire::LeaveResponse {
-            deregistered: told,
-            name,
-        }))
+        tracing::info!(target: "audit", deregistered, "this manager has left its cluster");
+        Ok(Response::new(wire::LeaveResponse { deregistered, name }))
     }
 
     async fn restore(
@@ -174,21 +172,21 @@ impl local_server::Local for LocalService {
         let actor = actor(&request);
         let mut messages = request.into_inner();
         let first = messages.message().await?.and_then(|first| first.message);
-        let Some(wire::restore_request::Message::Options(order)) = first else {
+        let Some(wire::restore_request::Message::Options(options)) = first else {
             let why = "the first message must contain the restore options";
             return Err(invalid(why, "use a CLI version that matches the manager"));
         };
-        let key = RecoveryKey::from_wire(&Zeroizing::new(order.recovery_key))
+        let key = RecoveryKey::from_wire(&Zeroizing::new(options.recovery_key))
             .map_err(|error| invalid(error.to_string(), "send the 32-byte private key"))?;
-        let addresses = parse_addresses(&order.listen, &order.advertise)?;
-        check_forget_count(&order.forget)?;
-        let operator = first_operator(&order.operator_csr, &order.operator_id, order.operator_name)?;
+        let addresses = parse_addresses(&options.listen, &options.advertise)?;
+        check_forget_count(&options.forget)?;
+        let operator = first_operator(&options.operator_csr, &options.operator_id, options.operator_name)?;
         let entering = self.0.enter()?;
         let backup = bootstrap::receive(&mut messages, &key).await?;
-        let bootstrap = Bootstrap::new(&self.0, order.name, addresses, Some(operator));
+        let bootstrap = Bootstrap::new(&self.0, options.name, addresses, Some(operator));
         let bootstrap = bootstrap.map_err(recover::recovery_error)?;
         self.run_to_completion(async move {
-            let restored = bootstrap.restore(entering, backup, &order.forget, &actor).await;
+            let restored = bootstrap.restore(entering, backup, &options.forget, &actor).await;
             restored.map_err(recover::recovery_error)
         })
         .await
@@ -208,9 +206,9 @@ impl local_server::Local for LocalService {
         };
         let (actor, wire::RecoverRequest { forget, dry_run }) = (actor(&request), request.into_inner());
         check_forget_count(&forget)?;
-        let order = recover::RecoveryOptions { forget, actor };
+        let options = recover::RecoveryOptions { forget, actor };
         let response = wire::RecoverResponse {
-            summary: Some(recover::preview(&member, &order)?),
+            summary: Some(recover::preview(&member, &options)?),
             name: member.key_store.name(),
             cluster_id: member.key_store.identity.subject().cluster.to_wire(),
         };
@@ -227,7 +225,7 @@ impl local_server::Local for LocalService {
                     hint,
                 )
             };
-            member.end.try_send(StopReason::Recover(order)).map_err(busy)?;
+            member.end.try_send(StopReason::Recover(options)).map_err(busy)?;
         }
         Ok(Response::new(response))
     }
@@ -241,21 +239,21 @@ impl local_server::Local for LocalService {
             let why = "this manager is not locked";
             return Err(failed_precondition(Code::Invalid, why, "no action is needed"));
         };
-        let keys = KeyFile::open(&self.0.machine.key_file_path(), Some(&key)).map_err(|error| {
+        let keys = KeyFile::open(&self.0.environment.key_file_path(), Some(&key)).map_err(|error| {
             tracing::warn!(target: "audit", actor, reason = error_chain(&error), "unlock denied");
             unlock_error(&error, key.generation())
         })?;
         let entering = self.0.enter_from(locked)?;
         tracing::info!(target: "audit", actor, generation = key.generation(), "unlocked");
-        let program = self.0.clone();
+        let daemon = self.0.clone();
         self.run_to_completion(async move {
-            let member = program.resume_member(keys).await.map_err(|error| {
+            let member = daemon.resume_member(keys).await.map_err(|error| {
                 // As with an unlocked start, the daemon exits, and its exit code gives the reason.
                 let why = format!(
                     "the manager was unlocked but failed to start: {}",
                     error_chain(&error)
                 );
-                program.fail(error);
+                daemon.fail(error);
                 error_status(
                     Code::Internal,
                     tonic::Code::Internal,
@@ -276,7 +274,8 @@ impl local_server::Local for LocalService {
 impl LocalService {
     /// Runs an operation that starts the replica and its listener, even if the client disconnects.
     ///
-    /// The server drops a handler when its client goes away. That would leave a running replica in an uninitialized daemon.
+    /// The server drops a handler when its client goes away. That would leave a running replica in an
+    /// uninitialized daemon.
     async fn run_to_completion<T: Send + 'static>(
         &self,
         operation: impl Future<Output = Result<T, Status>> + Send + 'static,
@@ -288,11 +287,13 @@ impl LocalService {
     }
 }
 
-fn unlock_error(error: &StoreError, given: u32) -> Status {
+fn unlock_error(error: &StoreError, given_generation: u32) -> Status {
     match error {
-        StoreError::WrongUnlockKey { generation, .. } if *generation != given => denied(
+        StoreError::WrongUnlockKey { generation, .. } if *generation != given_generation => denied(
             Code::WrongUnlockKey,
-            format!("this is unlock key {given}; the manager is locked with unlock key {generation}"),
+            format!(
+                "this is unlock key {given_generation}; the manager is locked with unlock key {generation}"
+            ),
             format!(
                 "run this against another manager: `bulkhead cluster unlock-key show --generation {generation}`"
             ),
@@ -337,7 +338,7 @@ fn actor<T>(request: &Request<T>) -> String {
 pub(super) fn parse_addresses(listen: &str, advertise: &str) -> Result<StandbyRecord, Status> {
     let listen = match listen {
         "" => format!("0.0.0.0:{}", limits::MANAGER_PORT),
-        given => given.to_owned(),
+        given_generation => given_generation.to_owned(),
     };
     let Ok(address) = listen.parse::<std::net::SocketAddr>() else {
         let why = format!("{listen} is not a valid listen address");
@@ -345,7 +346,7 @@ pub(super) fn parse_addresses(listen: &str, advertise: &str) -> Result<StandbyRe
     };
     let advertise = match advertise {
         "" => listen.clone(),
-        given => given.to_owned(),
+        given_generation => given_generation.to_owned(),
     };
     let hint = "use --advertise HOST:PORT with an address that other nodes can reach";
     if address.ip().is_unspecified() && advertise == listen {

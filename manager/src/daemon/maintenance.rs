@@ -43,7 +43,7 @@ pub(super) async fn persist_watermarks(member: Arc<Member>) {
     while running {
         running = ticker.next().await;
         let detector = member.rollback_detector.clone();
-        if let Err(error) = member.machine.blocking.run(move || detector.persist()).await {
+        if let Err(error) = member.environment.blocking.run(move || detector.persist()).await {
             tracing::warn!(%error, "failed to save the other managers' watermarks");
         }
     }
@@ -120,8 +120,8 @@ pub(super) async fn follow_trust(member: Arc<Member>) {
             }
         }
         let expired = member.now_ms() > member.key_store.identity.current().certificate.not_after_ms();
-        let alone = is_due && (expired || member.fresh.stale_for() > ISOLATION_TIMEOUT);
-        if (alone || behind) && Instant::now() >= not_before {
+        let is_isolated = is_due && (expired || member.fresh.stale_for() > ISOLATION_TIMEOUT);
+        if (is_isolated || behind) && Instant::now() >= not_before {
             let reenrolled =
                 client::reenroll_and_store(&member.key_store, &member.others(), &*member.entropy).await;
             not_before = client::next_try(&reenrolled);
@@ -233,7 +233,7 @@ fn pending_reseal(member: &Member) -> Option<u32> {
 /// unfinished rotation with its key. Discards the previous key once nothing on disk needs it.
 async fn reseal(member: &Member) -> Result<(), MaintenanceError> {
     if !has_previous_data_key(member) {
-        let key = member.machine.new_key()?;
+        let key = member.environment.new_key()?;
         update_part(member, |part| {
             part.former_data_key = Some(std::mem::replace(&mut part.data_key, key.clone()));
         })?;

@@ -52,7 +52,7 @@ const FRESH_TIMEOUT: Duration = Duration::from_secs(3);
 /// A running member.
 #[derive(Debug)]
 pub(super) struct Member {
-    pub(super) machine: ManagerEnvironment,
+    pub(super) environment: ManagerEnvironment,
     pub(super) key_store: KeyStore,
     components: ManagerComponents,
     pub(super) addresses: StandbyRecord,
@@ -94,11 +94,11 @@ impl Member {
 
     /// Returns why this manager is not ready, and what to do about it.
     pub(super) fn why_not_ready(&self) -> String {
-        let alone = "it has no contact with a leader that has a quorum, or is not a voter yet";
+        let no_contact = "it has no contact with a leader that has a quorum, or is not a voter yet";
         match &*self.reenroll_error.borrow() {
-            None => alone.to_owned(),
+            None => no_contact.to_owned(),
             Some(why) => format!(
-                "{alone}; the other managers do not readmit it ({why}). If it was removed, or its data \
+                "{no_contact}; the other managers do not readmit it ({why}). If it was removed, or its data \
                  directory is outdated, run `bulkhead cluster leave --force` here, and join it again with \
                  a new join token"
             ),
@@ -142,48 +142,55 @@ impl Member {
         mut keys: KeyFile,
         end: mpsc::Sender<StopReason>,
     ) -> Result<(Arc<Member>, TaskGroup), DaemonError> {
-        let machine = daemon.machine.clone();
-        let part = ensure_store(&machine, &mut keys).await?;
-        let key_store = KeyStore::new(machine.key_file_path(), keys)?;
+        let environment = daemon.environment.clone();
+        let part = ensure_store(&environment, &mut keys).await?;
+        let key_store = KeyStore::new(environment.key_file_path(), keys)?;
         let identity = key_store.identity.clone();
-        let clock = machine.clock.clone();
+        let clock = environment.clock.clone();
         let trusted_peers =
             TrustedPeers::new(identity.clone(), clock.clone(), key_store.file().managers.clone());
         let known = trusted_peers.known();
         let dialer = Dialer::new(identity.clone(), known.clone());
         let marks = WatermarkKey::new(&part.envelope_key, &part.store, part.epoch, part.member.0);
-        let witness = RollbackDetector::open(&*machine.fs, &machine.watermarks_path(), marks);
-        let witness = witness.map_err(|error| disk_error(&machine.watermarks_path(), error))?;
+        let rollback_detector =
+            RollbackDetector::open(&*environment.fs, &environment.watermarks_path(), marks);
+        let rollback_detector =
+            rollback_detector.map_err(|error| disk_error(&environment.watermarks_path(), error))?;
         let binding = Binding {
             cluster: identity.subject().cluster,
             epoch: part.epoch,
             member: part.member.0,
         };
-        let mut store = machine.store(&part);
+        let mut store = environment.store(&part);
         store.log.must_exist = true;
-        let replica = start_replica(&machine, &store, &dialer, binding, &witness).await?;
-        if let Some(ReplicaObserver(observe)) = &machine.observer {
+        let replica = start_replica(&environment, &store, &dialer, binding, &rollback_detector).await?;
+        if let Some(ReplicaObserver(observe)) = &environment.observer {
             observe(replica.clone());
         }
         let address = &part.listen;
         let listener = Listener::bind(address).await;
         let listener = listener.map_err(|error| DaemonError::Listen(address.clone(), error))?;
         let peers = Peers::new(replica.clone(), dialer);
-        let registry = Registry::open(&machine.images_path(), Arc::new(peers.clone()));
-        let registry = registry.map_err(|error| DaemonError::ImageStore(machine.images_path(), error))?;
+        let registry = Registry::open(&environment.images_path(), Arc::new(peers.clone()));
+        let registry = registry.map_err(|error| DaemonError::ImageStore(environment.images_path(), error))?;
 
-        let key_ring = machine.key_ring(identity.subject().node, &part);
+        let key_ring = environment.key_ring(identity.subject().node, &part);
         let stop = CancellationToken::new();
         let mut tasks = TaskGroup::new(stop.clone());
-        let common = ManagerComponents::start(&identity, peers, registry, key_ring, &machine, &mut tasks);
+        let common = ManagerComponents::start(&identity, peers, registry, key_ring, &environment, &mut tasks);
         trusted_peers.attach_replica(replica.clone(), common.fresh.clone());
-        let raft = RaftService::new(replica.raft(), binding, trusted_peers.clone(), witness.clone());
+        let raft = RaftService::new(
+            replica.raft(),
+            binding,
+            trusted_peers.clone(),
+            rollback_detector.clone(),
+        );
         let services = common.services(&identity, &mut tasks)?;
         let listing = common.listing.clone();
         let is_listed = move |presented: &Certificate| {
             listing.lookup(&presented.subject(), presented.key_id(), clock.now_ms()) == KeyState::Listed
         };
-        let incoming = tls::incoming(listener, identity, machine.clock.clone(), is_listed);
+        let incoming = tls::incoming(listener, identity, environment.clock.clone(), is_listed);
         let routes = services.network.add_service(raft.into_server());
         let served = serve(services.authz.clone(), routes, incoming, stop.clone());
         tasks.spawn("the server for managers, workers and operators", served);
@@ -195,12 +202,12 @@ impl Member {
         common.spawn_controllers(&mut tasks);
         tasks.spawn("peer discovery", trusted_peers.follow(stop.clone()));
         let member = Arc::new(Member {
-            machine,
+            environment,
             key_store,
             components: common,
             addresses: addresses_of(&part),
             data_keys: store.sealing.keys,
-            rollback_detector: witness,
+            rollback_detector,
             known,
             local: sender,
             end,
@@ -214,15 +221,18 @@ impl Member {
 /// Creates the store if needed, and returns the manager's part of the key file. A new member's store is
 /// created before anything is acknowledged, and is recorded in the key file afterwards. From then on, an
 /// empty directory means data loss.
-async fn ensure_store(machine: &ManagerEnvironment, keys: &mut KeyFile) -> Result<ManagerPart, DaemonError> {
+async fn ensure_store(
+    environment: &ManagerEnvironment,
+    keys: &mut KeyFile,
+) -> Result<ManagerPart, DaemonError> {
     if let Some(part) = keys.manager.as_mut().filter(|part| !part.store_created) {
-        let store = machine.store(part);
-        let created = machine.blocking.run(move || Ok(store.create())).await;
+        let store = environment.store(part);
+        let created = environment.blocking.run(move || Ok(store.create())).await;
         created.map_err(StartError::Thread)?.map_err(StartError::Log)?;
         part.store_created = true;
-        keys.save(&machine.key_file_path())?;
+        keys.save(&environment.key_file_path())?;
     }
-    keys.manager.clone().ok_or_else(|| machine.not_a_manager())
+    keys.manager.clone().ok_or_else(|| environment.not_a_manager())
 }
 
 /// Serves `routes` on these connections until `stop` is canceled.
@@ -245,20 +255,20 @@ async fn serve<T>(
 }
 
 async fn start_replica(
-    machine: &ManagerEnvironment,
+    environment: &ManagerEnvironment,
     store: &Store,
     dialer: &Dialer,
     binding: Binding,
-    witness: &RollbackDetector,
+    rollback_detector: &RollbackDetector,
 ) -> Result<Replica, StartError> {
     let until = Instant::now() + LOG_LOCK_TIMEOUT;
     loop {
         let parts = ReplicaConfig {
             store: store.clone(),
-            network: Network::new(dialer.clone(), binding, witness.clone()),
-            timing: election_timeout::timing(machine),
-            blocking: machine.blocking,
-            rollback_detector: witness.clone(),
+            network: Network::new(dialer.clone(), binding, rollback_detector.clone()),
+            timing: election_timeout::timing(environment),
+            blocking: environment.blocking,
+            rollback_detector: rollback_detector.clone(),
         };
         match Replica::start(parts).await {
             Err(StartError::Log(OpenError::Locked { .. })) if Instant::now() < until => {

@@ -22,14 +22,14 @@ use super::error::DaemonError;
 use crate::replication::peers;
 use crate::status_error::{self};
 
-/// Readmission fails after this long without responses from a majority, so that an operator is alerted.
+/// Time without responses from a majority after which readmission fails, so that an operator is alerted.
 /// Responding managers extend the wait, because they may be electing a leader or still consider the old
 /// member alive.
 const QUORUM_TIMEOUT: Duration = Duration::from_secs(15);
 /// Overall timeout regardless of responses, because another process with this manager's key may keep the old
 /// member alive.
 const TOTAL_TIMEOUT: Duration = Duration::from_secs(120);
-/// Delay between rounds.
+/// Delay between two rounds of readmission requests.
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 /// Timeout for one RPC.
 const RPC_TIMEOUT: Duration = Duration::from_secs(12);
@@ -40,7 +40,7 @@ const RPC_TIMEOUT: Duration = Duration::from_secs(12);
 /// Returns [`DaemonError::Lost`] if no leader readmitted this manager. Nothing is changed in that case, so it
 /// can be retried.
 pub(super) async fn readmit(
-    machine: &ManagerEnvironment,
+    environment: &ManagerEnvironment,
     mut keys: KeyFile,
     lost: String,
 ) -> Result<KeyFile, DaemonError> {
@@ -48,28 +48,29 @@ pub(super) async fn readmit(
         lost,
         "this manager's store is lost; requesting readmission as a new member"
     );
-    let mut part = machine.next_part(keys.manager.as_ref().ok_or_else(|| machine.not_a_manager())?)?;
-    part.member = request_member_id(machine, &mut keys, &part, lost).await?;
-    let aside = machine.archive_lost_store(part.epoch);
-    let aside = aside.map_err(|error| disk_error(&machine.store_directory(part.epoch), error))?;
+    let mut part =
+        environment.next_part(keys.manager.as_ref().ok_or_else(|| environment.not_a_manager())?)?;
+    part.member = request_member_id(environment, &mut keys, &part, lost).await?;
+    let aside = environment.archive_lost_store(part.epoch);
+    let aside = aside.map_err(|error| disk_error(&environment.store_directory(part.epoch), error))?;
     let node = keys.subject().node;
     let member = part.member.0;
     keys.manager = Some(part);
-    keys.save(&machine.key_file_path())?;
+    keys.save(&environment.key_file_path())?;
     tracing::warn!(target: "audit", %node, raft.member = member, aside = %aside.display(), "this manager is a new member, with an empty store");
     Ok(keys)
 }
 
 /// Polls the other managers until their leader registers the store of `part` as a new member.
 async fn request_member_id(
-    machine: &ManagerEnvironment,
+    environment: &ManagerEnvironment,
     keys: &mut KeyFile,
     part: &ManagerPart,
     lost: String,
 ) -> Result<MemberId, DaemonError> {
     let request = ReadmitRequest {
         store: part.store.to_vec(),
-        request_id: random::<16>(&*machine.entropy)?.to_vec(),
+        request_id: random::<16>(&*environment.entropy)?.to_vec(),
     };
     let own = keys.subject().node;
     let started = Instant::now();
@@ -137,11 +138,12 @@ async fn request_member_id(
         if (codes.contains(&Code::NotReady) || started.elapsed() > ISOLATION_TIMEOUT)
             && Instant::now() >= not_before
         {
-            let reenrolled = client::request_credentials(&keys.credentials, &others, &*machine.entropy).await;
+            let reenrolled =
+                client::request_credentials(&keys.credentials, &others, &*environment.entropy).await;
             not_before = client::next_try(&reenrolled);
             if let Ok(new) = reenrolled {
                 keys.credentials = new.into();
-                keys.save(&machine.key_file_path())?;
+                keys.save(&environment.key_file_path())?;
             }
         }
         sleep(RETRY_INTERVAL).await;

@@ -99,7 +99,7 @@ fn plan_recovery(
 
 /// Replaces the stopped member's store with one of the next epoch. Changes nothing on failure.
 pub(super) async fn rebuild(
-    machine: &ManagerEnvironment,
+    environment: &ManagerEnvironment,
     options: &RecoveryOptions,
     mut keys: KeyFile,
 ) -> Result<(), StartClusterError> {
@@ -108,20 +108,20 @@ pub(super) async fn rebuild(
     // Log readers of the member that just stopped may hold the lock briefly.
     let until = Instant::now() + LOG_LOCK_TIMEOUT;
     let contents = loop {
-        let store = machine.store(&before);
-        match machine.blocking.run(move || Ok(store.read())).await? {
+        let store = environment.store(&before);
+        match environment.blocking.run(move || Ok(store.read())).await? {
             Err(OfflineError::Open(OpenError::Locked { .. })) if Instant::now() < until => {
                 sleep(LOG_LOCK_RETRY_INTERVAL).await
             }
             read => break read?,
         }
     };
-    let ring = machine.key_ring(node, &before);
-    let outcome = plan_recovery(machine.clock.now_ms(), &ring, &contents.state, options)?;
-    let part = keys.manager.insert(machine.next_part(&before)?);
-    machine.bootstrap_store(part, node, outcome.state).await?;
+    let ring = environment.key_ring(node, &before);
+    let outcome = plan_recovery(environment.clock.now_ms(), &ring, &contents.state, options)?;
+    let part = keys.manager.insert(environment.next_part(&before)?);
+    environment.bootstrap_store(part, node, outcome.state).await?;
     keys.managers.clear(); // none of the known managers belongs to the new epoch
-    keys.save(&machine.key_file_path())?;
+    keys.save(&environment.key_file_path())?;
     tracing::warn!(
         target: "audit",
         actor = options.actor,
@@ -131,7 +131,7 @@ pub(super) async fn rebuild(
         managers = ?outcome.report.managers,
         "the cluster was recovered with this manager as its only voter"
     );
-    if let Err(error) = machine.remove_store(before.epoch) {
+    if let Err(error) = environment.remove_store(before.epoch) {
         // The store is unreadable, because its key was in the old key file.
         tracing::warn!(%error, "failed to remove the store of the previous epoch");
     }

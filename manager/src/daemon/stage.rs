@@ -73,11 +73,8 @@ impl ManagerDaemon {
             return Err(stage.conflict_error());
         }
         *stage = Stage::Entering(String::new());
-        let program = self.clone();
-        Ok(StageGuard {
-            daemon: program,
-            next: from,
-        })
+        let daemon = self.clone();
+        Ok(StageGuard { daemon, next: from })
     }
 }
 

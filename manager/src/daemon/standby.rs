@@ -35,7 +35,7 @@ const RETRY_DELAY: Duration = Duration::from_secs(2);
 /// A running standby.
 #[derive(Debug)]
 pub(super) struct Standby {
-    machine: ManagerEnvironment,
+    environment: ManagerEnvironment,
     pub(super) key_store: KeyStore,
     addresses: StandbyRecord,
     connected: AtomicBool,
@@ -46,18 +46,18 @@ pub(super) struct Standby {
 
 impl Standby {
     /// Creates a standby from its key file, after removing any data left from a time as manager.
-    pub(super) fn new(machine: ManagerEnvironment, keys: KeyFile) -> Result<Self, DaemonError> {
-        let addresses = keys.standby.clone().ok_or_else(|| machine.not_a_manager())?;
-        machine
+    pub(super) fn new(environment: ManagerEnvironment, keys: KeyFile) -> Result<Self, DaemonError> {
+        let addresses = keys.standby.clone().ok_or_else(|| environment.not_a_manager())?;
+        environment
             .remove_manager_data()
-            .map_err(|error| disk_error(&machine.data, error))?;
+            .map_err(|error| disk_error(&environment.data, error))?;
         Ok(Standby {
-            key_store: KeyStore::new(machine.key_file_path(), keys)?,
+            key_store: KeyStore::new(environment.key_file_path(), keys)?,
             addresses,
             connected: AtomicBool::new(false),
             manager_directory: ManagerDirectory::default(),
             left: CancellationToken::new(),
-            machine,
+            environment,
         })
     }
 
@@ -95,7 +95,8 @@ impl Standby {
                 None if last.elapsed() > ISOLATION_TIMEOUT && now >= not_before => {
                     let managers = self.trusted_managers().await;
                     let reenrolled =
-                        client::reenroll_and_store(&self.key_store, &managers, &*self.machine.entropy).await;
+                        client::reenroll_and_store(&self.key_store, &managers, &*self.environment.entropy)
+                            .await;
                     not_before = client::next_try(&reenrolled);
                 }
                 None => {}
@@ -131,7 +132,7 @@ impl Standby {
     ) -> Option<StandbyHeartbeatResponse> {
         let current = self.key_store.identity.current();
         let key = current.key.key_id();
-        let ask = |manager: Channel| async {
+        let send = |manager: Channel| async {
             let trusts = current.bundle.key_ids();
             let response = client(manager.clone())
                 .standby_heartbeat(StandbyHeartbeatRequest { trusts })
@@ -142,9 +143,9 @@ impl Standby {
         let cached = connection
             .take()
             .and_then(|(of, manager)| (of == key).then_some(manager));
-        let mut result = try_each(cached.into_iter().collect(), RPC_TIMEOUT, ask).await;
+        let mut result = try_each(cached.into_iter().collect(), RPC_TIMEOUT, send).await;
         if result.is_err() {
-            result = try_each(self.managers().await, RPC_TIMEOUT, ask).await;
+            result = try_each(self.managers().await, RPC_TIMEOUT, send).await;
         }
         let result = result.inspect_err(|error| tracing::debug!(%error, "no manager accepts this standby"));
         let (manager, response) = result.ok()?;
@@ -177,15 +178,15 @@ impl Standby {
         // If the certificate of a promotion was lost in transit, the role is already manager, and it is
         // requested again.
         let promoted = response.wanted_role().is_raft_member() || response.role().is_raft_member();
-        let renews = key_store.is_renewal_due(self.machine.clock.now_ms())
+        let renews = key_store.is_renewal_due(self.environment.clock.now_ms())
             || next_action(&key_store.identity.current(), &trust).is_some();
         if !may_request || !(promoted || renews) {
             return Ok(None);
         }
         let role = if promoted { Role::Manager } else { Role::Standby };
-        let renewal = Renewal::new(&*self.machine.entropy)?.with_role(role);
-        let ask = |manager| renewal.send_with_response(manager);
-        let (credentials, response) = try_each(self.managers().await, RENEWAL_TIMEOUT, ask).await?;
+        let renewal = Renewal::new(&*self.environment.entropy)?.with_role(role);
+        let send = |manager| renewal.send_with_response(manager);
+        let (credentials, response) = try_each(self.managers().await, RENEWAL_TIMEOUT, send).await?;
         if !promoted {
             key_store.renew(credentials)?;
             tracing::info!(target: "audit", %node, "certificate renewed");
@@ -196,12 +197,12 @@ impl Standby {
             credentials: credentials.into(),
             name: key_store.name(),
             managers: managers.clone(),
-            manager: Some(self.machine.new_part(member, response.epoch, addresses)?),
+            manager: Some(self.environment.new_part(member, response.epoch, addresses)?),
             standby: None,
             // With autolock, a manager's keys are never written to disk in plaintext.
             lock: UnlockKey::from_bytes(response.unlock_generation, &response.unlock_key),
         };
-        keys.save(&self.machine.key_file_path())?;
+        keys.save(&self.environment.key_file_path())?;
         tracing::info!(target: "audit", %node, raft.member = member.0, "promoted to manager");
         Ok(Some(keys))
     }

@@ -1,4 +1,4 @@
-//! Decides which managers this one trusts as Raft peers: those that the cluster lists, identified by their
+//! Decides which managers this manager trusts as Raft peers: those that the cluster lists, identified by their
 //! current keys.
 //!
 //! While this manager is in contact with a quorum, the list comes from its own state. After losing contact,
@@ -165,19 +165,19 @@ impl TrustedPeers {
     /// Returns the member id of `node` if its proven keys, newest first, identify a trusted manager.
     fn member(&self, node: NodeId, keys: &[KeyId], opened_ms: i64) -> Option<u64> {
         let (replica, fresh) = self.running.get()?;
-        let silence = fresh.time_since_fresh();
-        if !silence.is_zero()
+        let since_fresh = fresh.time_since_fresh();
+        if !since_fresh.is_zero()
             && let Some(discovered) = &*self.lock_discovered()
         {
             let age = self.clock.monotonic().saturating_sub(discovered.at);
-            if age < silence.min(TRUST_TTL) {
+            if age < since_fresh.min(TRUST_TTL) {
                 let managers = discovered.managers.iter();
                 let mut known = managers
                     .filter(|manager| manager.node_id == node.as_bytes() && has_any_key(manager, keys));
                 return known.next().map(|manager| manager.member_id);
             }
         }
-        (silence < TRUST_TTL).then(|| listed_member(&replica.state(), node, keys, opened_ms))?
+        (since_fresh < TRUST_TTL).then(|| listed_member(&replica.state(), node, keys, opened_ms))?
     }
 
     fn lock_discovered(&self) -> MutexGuard<'_, Option<DiscoveredList>> {

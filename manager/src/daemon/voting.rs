@@ -31,13 +31,13 @@ const LEAVE_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Runs until this manager is a voter or stops.
 pub(super) async fn become_voter(member: &Member) {
-    let walk = async {
+    let steps = async {
         while !advance(member).await {
             sleep(POLL_INTERVAL).await;
         }
         tracing::info!(raft.member = member.replica.member(), "this manager is a voter");
     };
-    member.stop.run_until_cancelled(walk).await;
+    member.stop.run_until_cancelled(steps).await;
 }
 
 /// Takes this manager's next step toward voting, if there is one. Returns whether it is a voter.
@@ -60,13 +60,13 @@ async fn advance(member: &Member) -> bool {
             }
             Ok(_) => return votes,
             Err(error) => {
-                tracing::debug!(%error, "cannot open the key ring yet");
+                tracing::debug!(%error, "cannot decrypt the key ring yet");
                 true
             }
         },
     };
     if needs_help && let Err(error) = request_join(member).await {
-        tracing::debug!(%error, "no other manager has admitted this one yet");
+        tracing::debug!(%error, "no other manager has admitted this manager yet");
         sleep(JOIN_RETRY_DELAY).await;
     }
     false
@@ -82,7 +82,7 @@ async fn request_join(member: &Member) -> Result<(), MaintenanceError> {
         member_id: member.replica.member(),
         address: member.addresses.advertise.clone(),
     };
-    let ask = |manager| async move {
+    let send = |manager| async move {
         let mut client = peers::client(manager);
         client.register_envelope_key(register.clone()).await?;
         client.join_raft(join.clone()).await.map(drop)
@@ -90,7 +90,7 @@ async fn request_join(member: &Member) -> Result<(), MaintenanceError> {
     try_each(
         channels(&member.key_store.identity, member.others()),
         JOIN_RPC_TIMEOUT,
-        ask,
+        send,
     )
     .await
 }

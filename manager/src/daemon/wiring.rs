@@ -59,13 +59,13 @@ impl ManagerComponents {
         peers: Peers,
         registry: Registry,
         key_ring: KeyRing,
-        machine: &ManagerEnvironment,
+        environment: &ManagerEnvironment,
         tasks: &mut TaskGroup,
     ) -> Self {
         let node = identity.subject().node;
         let replica = peers.replica.clone();
-        let clock = machine.clock.clone();
-        let entropy = machine.entropy.clone();
+        let clock = environment.clock.clone();
+        let entropy = environment.entropy.clone();
         let proposer = Proposer::new(peers.clone(), clock.clone(), entropy.clone(), node);
         let (reports, committer) = dispatcher::reports(proposer.clone());
         let sessions = Sessions::default();

@@ -1,4 +1,5 @@
-//! Removes blobs that no image refers to, after a grace period in which an image that is being loaded can still claim them.
+//! Removes blobs that no image refers to, after a grace period in which an image that is being loaded can
+//! still claim them.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

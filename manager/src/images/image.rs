@@ -74,9 +74,10 @@ fn unsupported_platform<'a>(platforms: impl IntoIterator<Item = &'a Platform>) -
 
 /// Rejects a document that exceeds the size limit.
 pub(super) fn check_size(what: &'static str, size: u64) -> Result<(), ImageError> {
-    match size > limits::MAX_MANIFEST_BYTES as u64 {
-        true => Err(ImageError::TooLarge { what, size }),
-        false => Ok(()),
+    if size > limits::MAX_MANIFEST_BYTES as u64 {
+        Err(ImageError::TooLarge { what, size })
+    } else {
+        Ok(())
     }
 }
 

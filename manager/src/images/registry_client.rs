@@ -152,9 +152,10 @@ impl RemoteRegistry {
         plain_http: bool,
         login: Option<Login>,
     ) -> Result<Self, TrustAnchorError> {
-        let (anchor, beyond) = match ca.is_empty() {
-            true => (TrustAnchor::public(), TrustAnchor::public()),
-            false => (TrustAnchor::from_der(ca)?, TrustAnchor::public_and(ca)?),
+        let (anchor, beyond) = if ca.is_empty() {
+            (TrustAnchor::public(), TrustAnchor::public())
+        } else {
+            (TrustAnchor::from_der(ca)?, TrustAnchor::public_and(ca)?)
         };
         Ok(Self {
             base_url: HttpUrl {
@@ -228,17 +229,19 @@ impl RemoteRegistry {
         missing: &'static str,
     ) -> Result<HttpUrl, RemoteError> {
         let url = from.resolve(reply.header(LOCATION).ok_or(RemoteError::Format(missing))?)?;
-        match url.tls || self.is_own(&url) {
-            true => Ok(url),
-            false => Err(RemoteError::Redirect(url.address)),
+        if url.tls || self.is_own(&url) {
+            Ok(url)
+        } else {
+            Err(RemoteError::Redirect(url.address))
         }
     }
 
     /// Returns the trust anchor for a URL.
     fn anchor(&self, url: &HttpUrl) -> &TrustAnchor {
-        match self.is_own(url) {
-            true => &self.anchor,
-            false => &self.redirect_anchor,
+        if self.is_own(url) {
+            &self.anchor
+        } else {
+            &self.redirect_anchor
         }
     }
 

@@ -347,14 +347,18 @@ async fn replication_fails_without_majority() {
 
 #[tokio::test]
 async fn corrupt_blob_from_peer_is_rejected() {
-    let (one, liar) = (manager(), manager());
-    let digest = stored(&liar.registry, b"hello").await;
+    let (one, corrupt_peer) = (manager(), manager());
+    let digest = stored(&corrupt_peer.registry, b"hello").await;
     std::fs::write(
-        liar.directory.path().join("blobs/sha256").join(digest.hex()),
+        corrupt_peer
+            .directory
+            .path()
+            .join("blobs/sha256")
+            .join(digest.hex()),
         b"evil!",
     )
     .expect("written");
-    join(&one, 2, serve(&liar).await);
+    join(&one, 2, serve(&corrupt_peer).await);
     let error = one.registry.ensure(digest).await.expect_err("not the content");
     assert!(matches!(error, BlobError::NotFound(_)));
     assert_eq!(files(&one), [""; 0]);
@@ -464,9 +468,9 @@ fn unsupported_image_is_rejected_with_reason() {
     );
     check(
         |m, _| {
-            let mut twin = m["layers"][0].clone();
-            twin["size"] = 6.into();
-            m["layers"].as_array_mut().expect("an array").push(twin);
+            let mut duplicate = m["layers"][0].clone();
+            duplicate["size"] = 6.into();
+            m["layers"].as_array_mut().expect("an array").push(duplicate);
         },
         "expected 6 bytes",
     );

@@ -1,4 +1,5 @@
-//! Blobs over gRPC: receiving one from an operator, sending one to a worker or peer, and fetching one from a peer.
+//! Blobs over gRPC: receiving one from an operator, sending one to a worker or peer, and fetching one from a
+//! peer.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -30,7 +30,7 @@ pub(crate) enum AutolockError {
     #[error("a manager may still be locked with unlock key {0}, the oldest of {KEYS} that are kept")]
     Behind(u32),
     /// The key ring failed to encrypt or decrypt.
-    #[error("this manager cannot open the key ring")]
+    #[error("this manager cannot decrypt the key ring")]
     KeyRing(#[from] KeyRingError),
 }
 
@@ -185,17 +185,27 @@ mod tests {
     #[test]
     fn keys_are_unique_and_readable_while_kept() {
         let mut cluster = cluster();
-        assert!(active_key(&cluster, &ring()).expect("nothing to open").is_none());
+        assert!(
+            active_key(&cluster, &ring())
+                .expect("nothing to decrypt")
+                .is_none()
+        );
         assert_eq!((renew(&mut cluster), renew(&mut cluster)), (1, 2));
-        let first = key(&cluster, &ring(), 1).expect("opens").expect("kept");
-        let newest = active_key(&cluster, &ring()).expect("opens").expect("it is on");
+        let first = key(&cluster, &ring(), 1).expect("decrypts").expect("kept");
+        let newest = active_key(&cluster, &ring())
+            .expect("decrypts")
+            .expect("autolock is on");
         assert_eq!(newest.generation(), 2);
         assert_ne!(first.expose(), newest.expose());
-        assert!(key(&cluster, &ring(), 3).expect("nothing to open").is_none());
+        assert!(key(&cluster, &ring(), 3).expect("nothing to decrypt").is_none());
         cluster.autolock = disable(&cluster);
-        assert!(active_key(&cluster, &ring()).expect("nothing to open").is_none());
         assert!(
-            key(&cluster, &ring(), 2).expect("opens").is_some(),
+            active_key(&cluster, &ring())
+                .expect("nothing to decrypt")
+                .is_none()
+        );
+        assert!(
+            key(&cluster, &ring(), 2).expect("decrypts").is_some(),
             "kept for managers that are down"
         );
         assert_eq!(disable(&cluster), None);

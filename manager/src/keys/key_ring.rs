@@ -366,7 +366,7 @@ mod tests {
     fn second_manager_needs_envelope_to_decrypt() {
         let first = ring(1);
         let mut cluster = cluster(&first);
-        let sealed = first.seal(&cluster, SECRET, b"hunter2").expect("opened");
+        let sealed = first.seal(&cluster, SECRET, b"hunter2").expect("encrypted");
         assert_eq!(ring(2).newest(&cluster), Err(KeyRingError::NoEnvelope(1)));
         for _ in 0..2 {
             cluster.key_ring = first
@@ -377,7 +377,7 @@ mod tests {
         assert_eq!(
             ring(2)
                 .open(&cluster, SECRET, &sealed)
-                .expect("enveloped")
+                .expect("has an envelope")
                 .as_slice(),
             b"hunter2"
         );
@@ -387,14 +387,14 @@ mod tests {
     fn exported_keys_let_another_manager_decrypt() {
         let first = ring(1);
         let mut cluster = cluster(&first);
-        let sealed = first.seal(&cluster, SECRET, b"hunter2").expect("opened");
-        let keys = first.keys(&cluster).expect("all open");
+        let sealed = first.seal(&cluster, SECRET, b"hunter2").expect("encrypted");
+        let keys = first.keys(&cluster).expect("all epochs can be decrypted");
         assert_eq!(ring(2).keys(&cluster).map(drop), Err(KeyRingError::NoEnvelope(1)));
         let second = ring(2).with_keys(keys);
         cluster.key_ring = second
             .with_envelopes_for(&cluster, node(2), &second.public())
-            .expect("all open");
-        let opened = ring(2).open(&cluster, SECRET, &sealed).expect("enveloped");
+            .expect("all epochs can be decrypted");
+        let opened = ring(2).open(&cluster, SECRET, &sealed).expect("has an envelope");
         assert_eq!(opened.as_slice(), b"hunter2");
     }
 
@@ -402,7 +402,7 @@ mod tests {
     fn sealed_value_is_bound_to_object_and_cluster() {
         let ring = ring(1);
         let cluster = cluster(&ring);
-        let sealed = ring.seal(&cluster, SECRET, b"hunter2").expect("opened");
+        let sealed = ring.seal(&cluster, SECRET, b"hunter2").expect("encrypted");
         let elsewhere = [Key::new(Kind::Secret, [3; 16]), Key::new(Kind::Cluster, [2; 16])];
         for object in elsewhere {
             assert_eq!(

@@ -114,7 +114,7 @@ fn locked_managers_wait_for_their_key_and_catch_up() {
     assert!(
         cluster
             .ok("cluster status --format json")
-            .contains("epoch 2, opened by 3 of 3 managers")
+            .contains("epoch 2, decrypted by 3 of 3 managers")
     );
     for manager in managers {
         let keys = open(&cluster, manager, Some(&second)).expect("the newest key decrypts the key file");

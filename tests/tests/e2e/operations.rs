@@ -210,7 +210,7 @@ fn manager_leaves_and_rejoins(cluster: &TestCluster) {
         let (phase, issuer) = root(cluster);
         let renewed = phase.is_null() && issuer != before;
         let status = cluster.ok("cluster status --format json");
-        (renewed && status.contains("epoch 2, opened by 2 of 2 managers"))
+        (renewed && status.contains("epoch 2, decrypted by 2 of 2 managers"))
             .then_some(())
             .ok_or(format!("{phase} {issuer}\n{status}"))
     });

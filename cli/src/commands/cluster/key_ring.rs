@@ -78,7 +78,7 @@ mod tests {
             ..Default::default()
         };
         let status = |epochs, resealed| ClusterStatus {
-            key_ring: "epoch 2, opened by 2 of 2 managers".into(),
+            key_ring: "epoch 2, decrypted by 2 of 2 managers".into(),
             key_ring_epochs: epochs,
             key_ring_stale_values: 5,
             reseal: 3,

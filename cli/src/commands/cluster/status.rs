@@ -348,7 +348,7 @@ mod tests {
             oldest_certificate_not_after: 90 * 86_400_000,
             running_tasks: 3,
             node_id: vec![2; 16],
-            key_ring: "epoch 1, opened by 2 of 2".into(),
+            key_ring: "epoch 1, decrypted by 2 of 2".into(),
             ..Default::default()
         };
         let want = "\

@@ -4,8 +4,8 @@ use bulkhead_proto::limits;
 use bulkhead_proto::wire::{AuditRecord, ListAuditResponse};
 use bulkhead_raft::state::State;
 
-/// Returns one page of the retained records after `after`. Even with all texts at their limit, a page is only
-/// half a message.
+/// Returns one page of the retained records after `after`. Even if every text has its maximum length, a page
+/// takes only half of the gRPC message size limit.
 pub(super) fn list(state: &State, after: u64) -> ListAuditResponse {
     let log = state.audit();
     let records = log.since(after).take(limits::MAX_LIST_ENTRIES);

@@ -70,9 +70,12 @@ pub(super) fn create(
     let fresh = context.fresh.clone();
     // Although encrypted, a backup holds the whole cluster, so the caller must stay authorized until the last
     // chunk is sent.
-    let sent = move |data| match fresh.is_fresh() {
-        true => Ok(BackupChunk { data }),
-        false => Err(crate::auth::authz::stale_replica_error()),
+    let sent = move |data| {
+        if fresh.is_fresh() {
+            Ok(BackupChunk { data })
+        } else {
+            Err(crate::auth::authz::stale_replica_error())
+        }
     };
     Ok(stream::iter(parts).map(sent).boxed())
 }
@@ -112,7 +115,7 @@ mod tests {
         let first = set_key(&cluster(None), &request(&one, false), 5);
         assert_eq!(public(first), (one.clone(), 5));
         let again = set_key(&cluster(Some(&one)), &request(&one, false), 5);
-        assert_eq!(public(again), (one.clone(), 3), "it stays as it is");
+        assert_eq!(public(again), (one.clone(), 3), "the key is unchanged");
         let status = set_key(&cluster(Some(&one)), &request(&two, false), 5).expect_err("another");
         assert_error(
             &status,

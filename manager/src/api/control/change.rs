@@ -68,9 +68,10 @@ impl Plan {
     /// Plans to replace `old` with `new`, unless `old` changes concurrently. The plan is empty if they are
     /// equal.
     pub(super) fn change<T: Stored + PartialEq>(old: &T, new: T) -> Self {
-        match *old == new {
-            true => Self::done(old),
-            false => Self::about(old.id()).unless_changed(old).replace(new),
+        if *old == new {
+            Self::done(old)
+        } else {
+            Self::about(old.id()).unless_changed(old).replace(new)
         }
     }
 

@@ -95,12 +95,12 @@ mod tests {
 
     #[test]
     fn all_validation_errors_are_reported_together() {
-        let wrong = ServiceSpec {
+        let invalid_spec = ServiceSpec {
             name: "Not A Name".into(),
             replicas: limits::MAX_REPLICAS + 1,
             ..Default::default()
         };
-        let status = spec(&wrong).expect_err("two validation errors");
+        let status = spec(&invalid_spec).expect_err("two validation errors");
         super::super::testing::assert_error(&status, Code::BadField, "name: ", "a-z");
         super::super::testing::assert_error(&status, Code::BadField, "replicas: ", "");
     }

@@ -34,9 +34,10 @@ pub(super) fn change(
     new: impl FnOnce(&Cluster) -> Result<Cluster, Status>,
 ) -> Result<Plan, Status> {
     let old = cluster(state)?;
-    match is_retry(old, request) {
-        true => Ok(Plan::done(old)),
-        false => Ok(Plan::change(old, new(old)?)),
+    if is_retry(old, request) {
+        Ok(Plan::done(old))
+    } else {
+        Ok(Plan::change(old, new(old)?))
     }
 }
 
@@ -112,11 +113,11 @@ pub(super) fn confirm_unlock_key(cluster: &Cluster, generation: u32) -> Result<C
     })
 }
 
-/// Starts a key ring epoch. `begun` returns the ring with the new epoch. The leader then re-encrypts
+/// Starts a key ring epoch. `with_new_epoch` returns the ring with the new epoch. The leader then re-encrypts
 /// everything and removes the old epochs.
 pub(super) fn rotate_key_ring(
     cluster: &Cluster,
-    begun: impl Fn() -> Result<Vec<KeyRingEpoch>, KeyRingError>,
+    with_new_epoch: impl Fn() -> Result<Vec<KeyRingEpoch>, KeyRingError>,
 ) -> Result<Cluster, Status> {
     if cluster.key_ring.len() > 1 {
         return Err(failed_precondition(
@@ -126,7 +127,7 @@ pub(super) fn rotate_key_ring(
         ));
     }
     Ok(Cluster {
-        key_ring: begun().map_err(|error| internal("cannot start a new key ring epoch", &error))?,
+        key_ring: with_new_epoch().map_err(|error| internal("cannot start a new key ring epoch", &error))?,
         ..cluster.clone()
     })
 }
@@ -237,8 +238,8 @@ pub(super) fn next_root(
         if request.root.is_empty() && key.is_empty() {
             return NextRoot::generate(cluster, now_ms).map_err(|error| root_creation_error(&error));
         }
-        let given = import::import_root(cluster, &request.root, key, now_ms).map_err(rejected)?;
-        return Ok(NextRoot::Local(Box::new(given)));
+        let imported = import::import_root(cluster, &request.root, key, now_ms).map_err(rejected)?;
+        return Ok(NextRoot::Local(Box::new(imported)));
     };
     if !key.is_empty() {
         return Err(check::invalid(
@@ -333,7 +334,7 @@ mod tests {
     use super::super::testing::{apply_plan, assert_error, plan, state};
     use super::*;
 
-    /// In 2026.
+    /// A time in 2026, in milliseconds since 1970.
     const NOW: i64 = 1_780_000_000_000;
 
     fn cluster() -> Cluster {
@@ -375,9 +376,9 @@ mod tests {
             let status = update(validity).expect_err("out of bounds");
             assert_error(&status, Code::BadField, "5 minutes to 365 days", "");
         }
-        let set = update(minutes(5)).expect("within them").settings;
+        let set = update(minutes(5)).expect("within the bounds").settings;
         assert_eq!(set.expect("set").node_certificate_validity_ms, 300_000);
-        assert_eq!(update(Duration::ZERO).expect("nothing asked for"), cluster());
+        assert_eq!(update(Duration::ZERO).expect("no change requested"), cluster());
     }
 
     #[test]
@@ -415,18 +416,18 @@ mod tests {
         assert!(!off.autolock.expect("a lock").on);
         assert_eq!(set(&cluster(), Some(false), || panic!("no new key")), cluster());
 
-        let status = rotate_unlock_key(&cluster(), || Ok(locked(1))).expect_err("it is off");
+        let status = rotate_unlock_key(&cluster(), || Ok(locked(1))).expect_err("autolock is off");
         assert_error(&status, Code::Invalid, "autolock is off", "--autolock on");
         let next = rotate_unlock_key(&on, || Ok(locked(2)));
-        assert_eq!(next.expect("it is on"), with(locked(2)));
-        let seen_by_none = with(Autolock {
+        assert_eq!(next.expect("autolock is on"), with(locked(2)));
+        let unconfirmed = with(Autolock {
             generation: 2,
             ..locked(1)
         });
-        let confirmed = confirm_unlock_key(&seen_by_none, 2).expect("the newest");
+        let confirmed = confirm_unlock_key(&unconfirmed, 2).expect("the newest");
         assert_eq!(confirmed.autolock, Some(locked(2)));
-        assert_eq!(confirm_unlock_key(&on, 1).expect("it is so"), on);
-        let status = confirm_unlock_key(&seen_by_none, 3).expect_err("there is none");
+        assert_eq!(confirm_unlock_key(&on, 1).expect("already confirmed"), on);
+        let status = confirm_unlock_key(&unconfirmed, 3).expect_err("there is none");
         assert_error(&status, Code::Conflict, "unlock key 3", "unlock-key show");
         let behind = rotate_unlock_key(&on, || Err(AutolockError::Behind(1))).expect_err("behind");
         assert_error(&behind, Code::Unsafe, "unlock key 1", "cluster status");
@@ -440,26 +441,26 @@ mod tests {
         };
         let status = validate_rotation(&cluster(), &request(9_999), None).expect_err("too short");
         assert_error(&status, Code::BadField, "10 seconds", "");
-        let usual = validate_rotation(&cluster(), &request(0), None).expect("allowed");
-        assert_eq!(usual.deadline, limits::ROTATION_DEADLINE);
-        let under_way = Cluster {
+        let defaults = validate_rotation(&cluster(), &request(0), None).expect("allowed");
+        assert_eq!(defaults.deadline, limits::ROTATION_DEADLINE);
+        let rotating = Cluster {
             rotation: Some(Rotation::default()),
             ..cluster()
         };
-        let status = validate_rotation(&under_way, &request(0), None).expect_err("the second");
+        let status = validate_rotation(&rotating, &request(0), None).expect_err("the second");
         assert_error(&status, Code::Conflict, "in progress", "cluster ca status");
-        let status = validate_rotation(&cluster(), &request(0), Some("m2")).expect_err("it would be lost");
+        let status = validate_rotation(&cluster(), &request(0), Some("m2")).expect_err("m2 could not rejoin");
         assert_error(&status, Code::Unsafe, "manager m2", "node rm --force");
         let compromised = RotateRootRequest {
             compromised: true,
             ..request(0)
         };
-        let order = validate_rotation(&cluster(), &compromised, Some("m2"));
-        assert!(order.expect("allowed").compromised);
+        let options = validate_rotation(&cluster(), &compromised, Some("m2"));
+        assert!(options.expect("allowed").compromised);
         assert_error(&root_creation_error(&CaError::NoRoot), Code::Internal, "", "");
     }
 
-    fn rooted() -> (Cluster, Authority) {
+    fn cluster_with_root() -> (Cluster, Authority) {
         let authority = Authority::generate(ClusterId::from_bytes([9; 16]), NOW).expect("a root");
         let cluster = Cluster {
             root_certificate: authority.root_der().to_vec(),
@@ -470,12 +471,13 @@ mod tests {
 
     #[test]
     fn invalid_imported_root_is_rejected_with_hint() {
-        let (cluster, present) = rooted();
+        let (cluster, current_root) = cluster_with_root();
         let mut request = RotateRootRequest {
-            root: present.root_der().to_vec(),
+            root: current_root.root_der().to_vec(),
             ..Default::default()
         };
-        let status = next_root(&cluster, &request, present.key_pkcs8(), NOW).expect_err("the same again");
+        let status = next_root(&cluster, &request, current_root.key_pkcs8(), NOW)
+            .expect_err("already the current root");
         assert_error(
             &status,
             Code::BadRoot,
@@ -483,30 +485,30 @@ mod tests {
             "supply a different root",
         );
         request.external_signer = Some(signer("https://signer.example:8443"));
-        let status = next_root(&cluster, &request, &[], NOW).expect_err("the same again");
+        let status = next_root(&cluster, &request, &[], NOW).expect_err("already the current root");
         assert_error(&status, Code::BadRoot, "already the cluster's root", "");
     }
 
     fn signer(url: &str) -> ExternalSigner {
         ExternalSigner {
             url: url.to_owned(),
-            ca: rooted().1.root_der().to_vec(),
+            ca: cluster_with_root().1.root_der().to_vec(),
         }
     }
 
     #[test]
     fn external_signer_requires_valid_address_and_no_key() {
-        let (cluster, _) = rooted();
-        let outside = rooted().1;
+        let (cluster, _) = cluster_with_root();
+        let external = cluster_with_root().1;
         let request = |signer| RotateRootRequest {
-            root: outside.root_der().to_vec(),
+            root: external.root_der().to_vec(),
             external_signer: Some(signer),
             ..Default::default()
         };
         let good = request(signer("https://signer.example:8443/sign"));
         let next = next_root(&cluster, &good, &[], NOW).expect("good");
-        assert!(matches!(next, NextRoot::External { .. }) && next.root() == outside.root_der());
-        let status = next_root(&cluster, &good, outside.key_pkcs8(), NOW).expect_err("its key");
+        assert!(matches!(next, NextRoot::External { .. }) && next.root() == external.root_der());
+        let status = next_root(&cluster, &good, external.key_pkcs8(), NOW).expect_err("its key");
         assert_error(&status, Code::BadField, "stays with the signer", "");
         for url in ["http://signer.example:8443", "https://a:b@signer.example:1", ""] {
             let status = next_root(&cluster, &request(signer(url)), &[], NOW).expect_err("no address");
@@ -525,7 +527,7 @@ mod tests {
 
     #[test]
     fn cross_signing_failure_suggests_compromised_rotation() {
-        let (mut cluster, _) = rooted();
+        let (mut cluster, _) = cluster_with_root();
         let error = CaError::Signer {
             url: String::new(),
             source: Box::new(external_signer::SignerError::Timeout),
@@ -546,23 +548,23 @@ mod tests {
         let here = signer("https://signer.example:8443");
         let status = validate_signer_update(&cluster(), Some(&here)).expect_err("there is none");
         assert_error(&status, Code::Conflict, "no external signer", "ca rotate");
-        let outside = Cluster {
+        let external = Cluster {
             external_signer: Some(here.clone()),
-            ..rooted().0
+            ..cluster_with_root().0
         };
-        let status = validate_signer_update(&outside, Some(&signer("ftp://a:1"))).expect_err("no address");
+        let status = validate_signer_update(&external, Some(&signer("ftp://a:1"))).expect_err("no address");
         assert_error(&status, Code::BadField, "https://", "");
         let there = signer("https://other.example:8443");
-        let moved = validate_signer_update(&outside, Some(&there)).expect("it moves");
-        let new = with_signer(&outside, &outside.root_certificate, moved);
+        let moved = validate_signer_update(&external, Some(&there)).expect("the address can change");
+        let new = with_signer(&external, &external.root_certificate, moved);
         assert_eq!(new.external_signer, Some(there));
     }
 
     #[test]
     fn rotation_can_be_cancelled_only_while_old_root_signs() {
-        let status = cancel(&cluster(), || false).expect_err("none is under way");
+        let status = cancel(&cluster(), || false).expect_err("no rotation is in progress");
         assert_error(&status, Code::Conflict, "no root rotation", "nothing to cancel");
-        let under_way = |phase: RotationPhase, exposed| Cluster {
+        let rotating = |phase: RotationPhase, exposed| Cluster {
             rotation: Some(Rotation {
                 phase: phase.into(),
                 exposed,
@@ -576,10 +578,10 @@ mod tests {
                 root_exposed: exposed,
                 ..cluster()
             };
-            let back = cancel(&under_way(RotationPhase::Bundle, exposed), || true);
-            assert_eq!(back.expect("the old root signs"), want);
+            let canceled = cancel(&rotating(RotationPhase::Bundle, exposed), || true);
+            assert_eq!(canceled.expect("the old root signs"), want);
         }
-        let status = cancel(&under_way(RotationPhase::Issue, false), || false).expect_err("too late");
+        let status = cancel(&rotating(RotationPhase::Issue, false), || false).expect_err("too late");
         assert_error(&status, Code::Conflict, "already signing", "let it finish");
     }
 }

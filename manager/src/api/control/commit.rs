@@ -61,11 +61,11 @@ impl Control {
         request: Request<R>,
         kind: Kind,
         id: impl Fn(&R) -> &[u8],
-        make: impl Fn(&State, &R) -> Result<Plan, Status>,
+        plan_new: impl Fn(&State, &R) -> Result<Plan, Status>,
     ) -> ControlResult<ChangeResponse> {
         let decide = |state: &State, request: &R| {
             let retry = plan_if_retry(state, kind, id(request), request.request_id())?;
-            retry.map_or_else(|| make(state, request), Ok)
+            retry.map_or_else(|| plan_new(state, request), Ok)
         };
         self.change(request, kind, decide).await
     }
@@ -95,9 +95,10 @@ impl Control {
             let state = self.state();
             let plan = decide(state.clone()).await?;
             let id = plan.id.clone();
-            let (index, state) = match plan.changes.is_empty() {
-                true => (Some(state.index()), state),
-                false => (self.commit(actor, request, kind, plan).await?, self.state()),
+            let (index, state) = if plan.changes.is_empty() {
+                (Some(state.index()), state)
+            } else {
+                (self.commit(actor, request, kind, plan).await?, self.state())
             };
             if let Some(index) = index {
                 let version = meta(&state, kind, &id).map_or(index, |meta| meta.version);

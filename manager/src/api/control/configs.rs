@@ -61,7 +61,7 @@ mod tests {
     }
 
     #[test]
-    fn new_value_takes_name_and_old_value_is_kept() {
+    fn replacement_config_takes_over_name_and_old_value_is_kept() {
         let mut state = state([]);
         let first = request(1, "a");
         let planned = plan(create(&state, &first).expect("good"));

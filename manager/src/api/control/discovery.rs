@@ -86,8 +86,8 @@ fn redact_item(listed: &mut ListItem) {
 /// API.
 fn may_discover(state: &State, node: NodeId, task: &[u8]) -> bool {
     let task = state.by_id::<Task>(task);
-    let own = task.filter(|task| task.node_id == node.as_bytes() && may_still_run(task));
-    let spec = own.and_then(|task| queries::spec_of(state, task));
+    let local_task = task.filter(|task| task.node_id == node.as_bytes() && may_still_run(task));
+    let spec = local_task.and_then(|task| queries::spec_of(state, task));
     spec.is_some_and(|spec| spec.cluster_api)
 }
 
@@ -101,12 +101,13 @@ impl Control {
     fn authorized_state(&self, request: &Request<DiscoveryRequest>) -> Result<State, Status> {
         let (subject, _) = Principal::of(request)?.node_and_key()?;
         let state = self.state();
-        match may_discover(&state, subject.node, &request.get_ref().task_id) {
-            true => Ok(state),
-            false => Err(Code::Denied.to_status(
+        if may_discover(&state, subject.node, &request.get_ref().task_id) {
+            Ok(state)
+        } else {
+            Err(Code::Denied.to_status(
                 "this node has no such task with access to the discovery API",
                 "`service update --cluster-api` lets a service's tasks read the cluster's state",
-            )),
+            ))
         }
     }
 }
@@ -180,8 +181,8 @@ mod tests {
         ]);
         let may = |node: u8, task: u8| may_discover(&state, NodeId::from_bytes([node; 16]), &[task; 16]);
         assert!(may(1, 4));
-        assert!(!may(2, 4), "it is another node's");
-        assert!(!may(1, 5), "its service may not");
+        assert!(!may(2, 4), "the task runs on another node");
+        assert!(!may(1, 5), "the service does not enable the API");
         assert!(!may(1, 9) && !may_discover(&state, NodeId::from_bytes([1; 16]), b"x"));
     }
 
@@ -197,8 +198,8 @@ mod tests {
             command: vec!["canary".into()],
             ..Default::default()
         };
-        let shown = public_spec(&spec);
-        assert!(shown.labels == spec.labels && !format!("{shown:?}").contains("canary"));
+        let redacted = public_spec(&spec);
+        assert!(redacted.labels == spec.labels && !format!("{redacted:?}").contains("canary"));
         let mut other = ListItem {
             object: Some(secret(1, "canary")),
             services: vec!["canary".into()],

@@ -120,9 +120,9 @@ fn task<'a>(state: &'a State, selector: &str) -> Result<&'a Task, Status> {
 /// operators may want to debug.
 fn is_running(task: &Task) -> bool {
     let state = task.state();
-    let begun = task.status.as_ref().is_some_and(|status| status.pid != 0);
+    let has_process = task.status.as_ref().is_some_and(|status| status.pid != 0);
     task.desired() <= DesiredState::Running
-        && (state == TaskState::Running || state == TaskState::Starting && begun)
+        && (state == TaskState::Running || state == TaskState::Starting && has_process)
 }
 
 fn not_running_error(selector: &str) -> Status {
@@ -209,7 +209,7 @@ mod tests {
     use super::super::testing::{assert_error, image, node, service, state, task, volume};
     use super::*;
 
-    fn world() -> State {
+    fn fixture() -> State {
         let running = |id: u8, slot: u32, observed: TaskState| {
             task(id, 9, |task| {
                 task.slot = slot;
@@ -230,7 +230,7 @@ mod tests {
 
     #[test]
     fn task_is_selected_by_service_slot_or_id() {
-        let state = world();
+        let state = fixture();
         let id = id_text(&[22; 16]);
         for (selector, expected) in [
             ("shop", 21),
@@ -271,7 +271,7 @@ mod tests {
                 task.volumes = vec![vec![21; 16]];
             }),
         ]);
-        let ask = |name: &str, way| {
+        let resolve = |name: &str, way| {
             let command = ExecCommand {
                 copy: Some(CopyFiles { way: Some(way) }),
                 ..Default::default()
@@ -282,10 +282,10 @@ mod tests {
             };
             target(&state, &requested, &command).map(|found| found.node_id().to_vec())
         };
-        assert_eq!(ask("free", Way::All(true)).expect("free"), [4; 16]);
-        assert_eq!(ask("soon", Way::Out("/".into())).expect("only read"), [4; 16]);
+        assert_eq!(resolve("free", Way::All(true)).expect("free"), [4; 16]);
+        assert_eq!(resolve("soon", Way::Out("/".into())).expect("only read"), [4; 16]);
         assert_error(
-            &ask("soon", Way::All(true)).expect_err("in use"),
+            &resolve("soon", Way::All(true)).expect_err("in use"),
             Code::InUse,
             "shop",
             "stop it",
@@ -298,7 +298,7 @@ mod tests {
             command: vec!["mysql".into(), "-psecret".into()],
             ..Default::default()
         };
-        let state = world();
+        let state = fixture();
         let task = super::task(&state, "shop").expect("it runs");
         assert_eq!(
             audit_detail(&state, ExecTarget::Task(task), &command),

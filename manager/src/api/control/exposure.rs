@@ -26,7 +26,7 @@ pub(super) fn exposure(state: &State, request: &GetExposureRequest) -> Result<Ex
         .flat_map(|task| of_task(state, task))
         .filter(|exposed| secret.is_none_or(|secret| secret.id == exposed.secret_id))
         .collect();
-    let order = |exposed: &ExposedSecret| {
+    let sort_key = |exposed: &ExposedSecret| {
         (
             exposed.until != 0,
             exposed.secret_name.clone(),
@@ -34,7 +34,7 @@ pub(super) fn exposure(state: &State, request: &GetExposureRequest) -> Result<Ex
             exposed.since,
         )
     };
-    secrets.sort_by_key(order);
+    secrets.sort_by_key(sort_key);
     Ok(Exposure {
         index: state.index(),
         secrets,
@@ -70,11 +70,11 @@ fn grant(state: &State, secret: &[u8], service: &[u8]) -> Option<AuditRecord> {
 fn of_task<'a>(state: &'a State, task: &'a Task) -> impl Iterator<Item = ExposedSecret> + 'a {
     let secrets = queries::spec_of(state, task).map_or(&[][..], |spec| &spec.secrets);
     let service = queries::newest_spec_of(state, task);
-    let ended = task
+    let stopped = task
         .status
         .as_ref()
         .map_or(task.desired_since, |status| status.at);
-    let until = if may_still_run(task) { 0 } else { ended };
+    let until = if may_still_run(task) { 0 } else { stopped };
     secrets.iter().map(move |reference| ExposedSecret {
         secret_id: reference.secret_id.clone(),
         secret_name: state
@@ -98,22 +98,30 @@ mod tests {
     use super::super::testing::{assert_error, node, secret, service, state, task};
     use super::*;
 
-    fn placed(id: u8, service: u8, slot: u32, node: u8, ended: bool) -> bulkhead_proto::wire::Object {
+    fn assigned_task(
+        id: u8,
+        service: u8,
+        slot: u32,
+        node: u8,
+        stopped: bool,
+    ) -> bulkhead_proto::wire::Object {
         task(id, service, |task| {
             task.node_id = vec![node; 16];
             task.slot = slot;
             task.spec_version = 1;
-            task.set_desired(match ended {
-                true => DesiredState::Shutdown,
-                false => DesiredState::Running,
+            task.set_desired(if stopped {
+                DesiredState::Shutdown
+            } else {
+                DesiredState::Running
             });
             let mut status = TaskStatus {
                 at: 77,
                 ..Default::default()
             };
-            status.set_state(match ended {
-                true => TaskState::Shutdown,
-                false => TaskState::Running,
+            status.set_state(if stopped {
+                TaskState::Shutdown
+            } else {
+                TaskState::Running
             });
             task.status = Some(status);
         })
@@ -139,12 +147,12 @@ mod tests {
             secret(12, "other"),
             service(21, "web", 2, uses(&[11])),
             service(22, "db", 1, uses(&[11, 12])),
-            placed(31, 21, 1, 1, false),
-            placed(32, 21, 2, 2, true),
-            placed(33, 22, 1, 2, false),
+            assigned_task(31, 21, 1, 1, false),
+            assigned_task(32, 21, 2, 2, true),
+            assigned_task(33, 22, 1, 2, false),
             task(34, 22, |task| task.spec_version = 1),
         ]);
-        let ask = |secret: &str, node: &str| {
+        let query = |secret: &str, node: &str| {
             let request = GetExposureRequest {
                 secret: secret.into(),
                 node: node.into(),
@@ -173,7 +181,7 @@ mod tests {
             )
         };
         assert_eq!(
-            ask("password", ""),
+            query("password", ""),
             [
                 line("password", "one", "web", 1, 0),
                 line("password", "two", "db", 1, 0),
@@ -194,9 +202,9 @@ mod tests {
         let by = |service: &str| (service.to_owned(), Some(service.to_owned()));
         assert_eq!(used("password"), [by("web"), by("db")]);
         assert_eq!(used("other"), [by("db")]);
-        assert_eq!(ask("other", "one"), []);
+        assert_eq!(query("other", "one"), []);
         assert_eq!(
-            ask("", "two"),
+            query("", "two"),
             [
                 line("other", "two", "db", 1, 0),
                 line("password", "two", "db", 1, 0),

@@ -141,9 +141,9 @@ mod tests {
         check(&state, &spec).expect("granted");
         let grant = state.all::<Grant>().next().expect("made");
         assert_eq!((grant.expires_at, &grant.node_id[..]), (1_007, &[1; 16][..]));
-        let shown = to_list_item(&state, &grant.clone().into_any(), 0);
+        let item = to_list_item(&state, &grant.clone().into_any(), 0);
         assert_eq!(
-            (&*shown.node_name, &shown.services[..]),
+            (&*item.node_name, &item.services[..]),
             ("nas", &["web".to_owned()][..])
         );
     }

@@ -32,9 +32,10 @@ pub(crate) fn health(
         let mut ticker = Ticker::new(CHECK_INTERVAL, &stop);
         let mut reported = None;
         while ticker.next().await {
-            let status = match fresh.is_fresh() {
-                true => ServingStatus::Serving,
-                false => ServingStatus::NotServing,
+            let status = if fresh.is_fresh() {
+                ServingStatus::Serving
+            } else {
+                ServingStatus::NotServing
             };
             if reported.replace(status) != Some(status) {
                 set_status(&reporter, status).await;

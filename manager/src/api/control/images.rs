@@ -25,9 +25,10 @@ pub(super) fn find_existing(state: &State, request: &CreateImageRequest) -> Resu
         return Ok(Some(Plan::done(created)));
     }
     let Some(taken) = state.named::<Image>(&name) else {
-        return match selector::is_id(untagged(Image::KIND, &name)) {
-            true => Err(check::bad_name(&NameError::Id(name))),
-            false => Ok(None),
+        return if selector::is_id(untagged(Image::KIND, &name)) {
+            Err(check::bad_name(&NameError::Id(name)))
+        } else {
+            Ok(None)
         };
     };
     if taken.manifest_digest == request.manifest_digest {
@@ -98,7 +99,7 @@ mod tests {
 
     use super::super::object::find;
     use super::super::remove::remove;
-    use super::super::testing::{apply_plan, assert_error as is_refused, image, service, state};
+    use super::super::testing::{apply_plan, assert_error, image, service, state};
     use super::*;
 
     fn request(name: &str, digest: u8) -> CreateImageRequest {
@@ -126,7 +127,7 @@ mod tests {
         let same = find_existing(&state, &request("web:1", 1)).expect("the same again");
         assert!(matches!(same, Some(Plan { id, changes, .. }) if id == [1; 16] && changes.is_empty()));
         let status = find_existing(&state, &request("web:1", 2)).expect_err("other content");
-        is_refused(&status, Code::NameTaken, "different content", "image rm web:1");
+        assert_error(&status, Code::NameTaken, "different content", "image rm web:1");
     }
 
     #[test]
@@ -141,13 +142,14 @@ mod tests {
     #[test]
     fn image_name_cannot_shadow_an_id() {
         let id = bulkhead_proto::ImageId::from_bytes([2; 16]);
-        let called = |name: String| state([image(1, &format!("{name}:latest")), image(2, "db:1")]);
-        let found = find::<Image>(&called(id.to_string()), &id.to_string()).map(|found| found.name.clone());
+        let state_with_name = |name: String| state([image(1, &format!("{name}:latest")), image(2, "db:1")]);
+        let found =
+            find::<Image>(&state_with_name(id.to_string()), &id.to_string()).map(|found| found.name.clone());
         assert_eq!(found.expect("an id"), "db:1");
-        let status = find::<Image>(&called(id.short()), &id.short()).map(|_| ());
-        is_refused(&status.expect_err("either"), Code::Ambiguous, "db:1", "whole id");
+        let status = find::<Image>(&state_with_name(id.short()), &id.short()).map(|_| ());
+        assert_error(&status.expect_err("either"), Code::Ambiguous, "db:1", "whole id");
         let status = find_existing(&state([]), &request(&id.to_string(), 1)).expect_err("no name");
-        is_refused(&status, Code::BadField, "the format of an id", "add a '-'");
+        assert_error(&status, Code::BadField, "the format of an id", "add a '-'");
         assert!(find_existing(&state([]), &request(&format!("{id}:1"), 1)).is_ok());
     }
 
@@ -163,7 +165,7 @@ mod tests {
             ..Default::default()
         };
         let status = remove(&state, &request, &Members::default(), 0).expect_err("in use");
-        is_refused(&status, Code::InUse, "service shop", "");
+        assert_error(&status, Code::InUse, "service shop", "");
         let other = image(3, "old:1");
         apply_plan(
             &mut state,

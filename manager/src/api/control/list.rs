@@ -9,7 +9,7 @@ use tonic::Status;
 use super::object::{all_from, current_spec, find_any, node_name, resolve_kind};
 use super::{grants, services, tasks, volumes};
 
-/// Maximum size of a page: half a message, so that one more large object still fits.
+/// Maximum size of a page: half of the gRPC message size limit, so that one more large object still fits.
 const MAX_PAGE_BYTES: usize = limits::MAX_MESSAGE_BYTES / 2;
 
 /// Returns one page of the requested objects, or the single object that the selector names.
@@ -43,18 +43,18 @@ pub(super) fn page<'a>(
     after: &[u8],
     show: impl Fn(&Any) -> ListItem,
 ) -> (Vec<ListItem>, Vec<u8>) {
-    let mut shown = Vec::new();
+    let mut items = Vec::new();
     let (mut bytes, mut last) = (0, Vec::new());
     for object in objects.filter(|object| object.id() > after) {
         let message = show(object);
         bytes += message.encoded_len();
-        if !shown.is_empty() && (shown.len() >= limits::MAX_LIST_ENTRIES || bytes > MAX_PAGE_BYTES) {
-            return (shown, last);
+        if !items.is_empty() && (items.len() >= limits::MAX_LIST_ENTRIES || bytes > MAX_PAGE_BYTES) {
+            return (items, last);
         }
         last = object.id().to_vec();
-        shown.push(message);
+        items.push(message);
     }
-    (shown, Vec::new())
+    (items, Vec::new())
 }
 
 /// Builds an object's list item, with the names of its node and of the services that use it. Both normally
@@ -108,10 +108,10 @@ mod tests {
             object: Some(object.clone().into_object()),
             ..Default::default()
         };
-        let (shown, next) = page(large.iter(), &[], show);
-        assert_eq!((shown.len(), next), (2, vec![2; 16]));
-        let (shown, next) = page(large.iter(), &[7; 16], show);
-        assert_eq!((shown.len(), next), (2, vec![]));
+        let (items, next) = page(large.iter(), &[], show);
+        assert_eq!((items.len(), next), (2, vec![2; 16]));
+        let (items, next) = page(large.iter(), &[7; 16], show);
+        assert_eq!((items.len(), next), (2, vec![]));
     }
 
     #[test]
@@ -127,18 +127,18 @@ mod tests {
                 .map(|n| secret(n, &format!("s{n}")))
                 .chain([config.into_object()]),
         );
-        let ask = |kind, selector: &str| {
+        let query = |kind, selector: &str| {
             let request = ListRequest {
                 selector: selector.into(),
                 ..ListRequest::of(kind)
             };
             list(&state, &request, 0).expect("listed").objects
         };
-        assert_eq!(ask(Kind::Secret, "").len(), 9);
-        let one = ask(Kind::Secret, "s4");
+        assert_eq!(query(Kind::Secret, "").len(), 9);
+        let one = query(Kind::Secret, "s4");
         assert_eq!(one[0].of::<Secret>().expect("a secret").name, "s4");
         for (selector, value) in [("", &b""[..]), ("site", b"long")] {
-            let found = ask(Kind::Config, selector);
+            let found = query(Kind::Config, selector);
             assert_eq!(found[0].of::<Config>().expect("a config").value, value);
         }
     }

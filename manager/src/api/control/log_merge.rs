@@ -9,12 +9,13 @@ use futures::stream::{self, BoxStream};
 use futures::{FutureExt as _, StreamExt as _};
 use tokio::time::{Instant, timeout};
 
-/// Time to wait for an idle log while others may have lines. Its later lines are passed on when they arrive.
+/// Time to wait for an idle log while other logs may have lines. Lines that it sends later are forwarded on
+/// arrival.
 const IDLE_LOG_TIMEOUT: Duration = Duration::from_millis(200);
 /// Maximum time that lines are held back for older ones, when following and otherwise (a backlog may be
 /// long). Without a limit, a worker could starve the others by sending very old timestamps.
 const MAX_HOLD_TIMES: [Duration; 2] = [Duration::from_secs(2), Duration::from_secs(60)];
-/// Size of the lines after which a response is sent.
+/// Total size of buffered lines at which a response is sent.
 const MAX_RESPONSE_BYTES: usize = 64 << 10;
 
 /// One input of the merge.
@@ -55,9 +56,10 @@ impl LogSource {
         let Some(parts) = self.parts.as_mut().filter(|_| self.lines.is_empty()) else {
             return Vec::new();
         };
-        let part = match self.is_late {
-            true => parts.next().now_or_never(),
-            false => timeout(IDLE_LOG_TIMEOUT, next_nonempty(parts)).await.ok(),
+        let part = if self.is_late {
+            parts.next().now_or_never()
+        } else {
+            timeout(IDLE_LOG_TIMEOUT, next_nonempty(parts)).await.ok()
         };
         self.is_late = part.is_none();
         part.map_or_else(Vec::new, |part| self.receive(part))

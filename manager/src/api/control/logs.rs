@@ -125,10 +125,10 @@ pub(super) fn logs(
     request: &LogsRequest,
     workers: &impl Workers,
 ) -> Result<BoxStream<'static, Result<LogsResponse, Status>>, Status> {
-    let each = select_tasks(state, request)?.into_iter().map(|question| {
+    let each = select_tasks(state, request)?.into_iter().map(|query| {
         let log = TaskLog {
             workers: workers.clone(),
-            query: question,
+            query,
             parts: None,
             attempts: 0,
         };
@@ -190,9 +190,10 @@ impl<W: Workers> TaskLog<W> {
     /// Returns the worker's next message, or the reason why its stream broke.
     async fn read(&mut self) -> Result<Option<LogUp>, String> {
         let mut parts = self.parts.take().ok_or(WORKER_UNREACHABLE)?;
-        let next = match self.query.request.follow {
-            true => Ok(parts.next().await),
-            false => timeout(IDLE_TIMEOUT, parts.next()).await,
+        let next = if self.query.request.follow {
+            Ok(parts.next().await)
+        } else {
+            timeout(IDLE_TIMEOUT, parts.next()).await
         };
         let next = next.map_err(|_| "its worker stopped responding")?.transpose();
         let part = next.map_err(|status| status.message().to_owned())?;
@@ -257,7 +258,7 @@ mod tests {
         }
     }
 
-    fn world() -> State {
+    fn fixture() -> State {
         let on = |id: u8, node: u8| task(id, 9, |task| task.node_id = vec![node; 16]);
         state([
             node(4, "here", Role::Worker),
@@ -279,7 +280,7 @@ mod tests {
 
     #[tokio::test]
     async fn unreachable_logs_are_reported_and_others_delivered() {
-        let parts = logs(&world(), &request("shop"), &FakeWorkers).expect("a stream");
+        let parts = logs(&fixture(), &request("shop"), &FakeWorkers).expect("a stream");
         let parts: Vec<LogsResponse> = parts.map(|part| part.expect("no error")).collect().await;
         let lines: Vec<_> = parts.iter().flat_map(|part| &part.lines).collect();
         assert_eq!((lines.len(), &lines[0].text[..]), (1, &b"hello"[..]));
@@ -327,14 +328,14 @@ mod tests {
 
     #[tokio::test]
     async fn followed_log_resumes_in_next_session_until_task_stops() {
-        let restless = ReconnectingWorker::default();
+        let worker = ReconnectingWorker::default();
         let one = LogsRequest {
             task: id_text(&[20; 16]),
             follow: true,
             tail: Some(2),
             ..Default::default()
         };
-        let parts = logs(&world(), &one, &restless).expect("a stream");
+        let parts = logs(&fixture(), &one, &worker).expect("a stream");
         let parts: Vec<LogsResponse> = parts.map(|part| part.expect("no error")).collect().await;
         let lines: Vec<i64> = parts
             .iter()
@@ -342,7 +343,7 @@ mod tests {
             .map(|line| line.at)
             .collect();
         assert_eq!(lines, [10, 20, 30]);
-        let requests = restless.0.lock().expect("no panic");
+        let requests = worker.0.lock().expect("no panic");
         let requests: Vec<_> = requests
             .iter()
             .map(|request| (request.tail, request.since))
@@ -358,7 +359,7 @@ mod tests {
                 ..request(service)
             };
             assert_error(
-                &select_tasks(&world(), &logs_request).expect_err("refused"),
+                &select_tasks(&fixture(), &logs_request).expect_err("refused"),
                 code,
                 "",
                 "",
@@ -368,7 +369,7 @@ mod tests {
         check("shop", "x", Code::BadField);
         check("nope", "", Code::NotFound);
         assert_eq!(
-            select_tasks(&world(), &request("shop"))
+            select_tasks(&fixture(), &request("shop"))
                 .expect("two placed")
                 .len(),
             2

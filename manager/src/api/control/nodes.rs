@@ -17,14 +17,15 @@ use crate::controllers::orchestrator::removal;
 use crate::replication::membership;
 use crate::status_error::failed_precondition;
 
-/// Returns the worker's record of a machine, or its only record.
+/// Returns the worker record of the machine that `node` belongs to, or `node` if the machine has only one role.
 fn worker_record<'a>(state: &'a State, node: &'a Node) -> &'a Node {
     companion(state, node)
         .filter(|other| other.holds_name())
         .unwrap_or(node)
 }
 
-/// Returns the manager's or standby's record of a machine, or its only record.
+/// Returns the manager or standby record of the machine that `node` belongs to, or `node` if the machine has
+/// only one role.
 fn manager_record<'a>(state: &'a State, node: &'a Node) -> &'a Node {
     companion(state, node)
         .filter(|other| !other.holds_name())
@@ -451,21 +452,22 @@ mod tests {
         let (up, down) = (NodeStatus::Ready, NodeStatus::Down);
         assert!(demoted(&[(1, up), (2, up), (3, up)], "m3").is_ok());
         assert!(demoted(&[(1, up), (2, up)], "m2").is_ok());
-        let refusal = |managers: &[(u8, NodeStatus)], name: &str| demoted(managers, name).expect_err(name);
+        let demotion_error =
+            |managers: &[(u8, NodeStatus)], name: &str| demoted(managers, name).expect_err(name);
         assert_error(
-            &refusal(&[(1, up), (2, up), (3, down)], "m1"),
+            &demotion_error(&[(1, up), (2, up), (3, down)], "m1"),
             Code::Unsafe,
             "only 1 of the 2 remaining managers are reachable; a quorum needs 2",
             "promote a standby first",
         );
         assert_error(
-            &refusal(&[(1, up)], "m1"),
+            &demotion_error(&[(1, up)], "m1"),
             Code::Unsafe,
             "it is the last manager",
             "promote",
         );
         assert_error(
-            &refusal(&[(1, up), (2, up), (3, down)], "m3"),
+            &demotion_error(&[(1, up), (2, up), (3, down)], "m3"),
             Code::NotReady,
             "is not responding",
             "node rm --force m3",
@@ -586,15 +588,15 @@ mod tests {
         let request = request_for("one");
         let decided = plan(quarantine(&state, &request, &Members::default(), 7).expect("planned"));
         apply_plan(&mut state, &request.request_id, decided);
-        let kept = find::<Node>(&state, "one").expect("it stays").clone();
+        let kept = find::<Node>(&state, "one").expect("the record is kept").clone();
         assert_eq!((kept.quarantined_at, kept.keys.len()), (7, 0));
         assert_eq!(kept.availability(), Availability::Drain);
         let again = quarantine(&state, &request, &Members::default(), 8).expect("done");
         assert!(again.changes.is_empty());
-        let mut back = update_of("one");
-        back.request_id = vec![8; 16];
-        back.set_availability(Availability::Active);
-        let status = update(&state, &back).expect_err("quarantine is permanent");
+        let mut reactivate = update_of("one");
+        reactivate.request_id = vec![8; 16];
+        reactivate.set_availability(Availability::Active);
+        let status = update(&state, &reactivate).expect_err("quarantine is permanent");
         assert_error(&status, Code::Invalid, "in quarantine", "node rm one");
         let member = find::<Node>(&state, "boss").expect("there").member_id;
         let at = bulkhead_raft::Member {
@@ -624,7 +626,7 @@ mod tests {
             address: String::new(),
         };
         let boss = find::<Node>(&state, "boss").expect("there").member_id;
-        // (alive, force, may go)
+        // (alive, force, may be removed)
         for (alive, force, may_go) in [
             (vec![91, 92], true, true),
             (vec![91, 92], false, false),
@@ -654,7 +656,8 @@ mod tests {
             alive: [boss, 91, 92].into(),
             ..Default::default()
         };
-        let status = remove(&state, &removal_of("boss", true), &leads, 7).expect_err("it leads");
+        let status =
+            remove(&state, &removal_of("boss", true), &leads, 7).expect_err("the manager is the leader");
         assert_error(&status, Code::Unsafe, "is the leader", "node demote boss");
         assert!(remove(&state, &removal_of("boss", true), &Members::default(), 7).is_ok());
         assert!(remove(&state, &removal_of("ops", true), &Members::default(), 7).is_err());

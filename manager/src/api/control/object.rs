@@ -130,14 +130,15 @@ fn not_found_hint(state: &State, what: KindInfo, selector: &str) -> String {
     let mut near: Vec<&str> = names.take(MAX_CANDIDATES).collect();
     near.sort_unstable();
     let all = format!("`bulkhead {listing}` lists the existing ones");
-    match near.is_empty() {
-        true => all,
-        false => format!("did you mean {}? {all}", near.join(", ")),
+    if near.is_empty() {
+        all
+    } else {
+        format!("did you mean {}? {all}", near.join(", "))
     }
 }
 
-/// Returns an object's name, or `None` if its kind has no names. The name is empty if it has passed to
-/// another object.
+/// Returns an object's name, or `None` if its kind has no names. The name is empty if a newer object
+/// has taken it over.
 fn selectable_name(object: &Any) -> Option<&str> {
     match (object.name(), object.kind()) {
         (None, Kind::Secret | Kind::Config | Kind::Node) => Some(""),
@@ -147,9 +148,10 @@ fn selectable_name(object: &Any) -> Option<&str> {
 
 /// Returns a name as users type it: an image's name without `:latest`.
 pub(super) fn untagged(kind: Kind, name: &str) -> &str {
-    match kind == Kind::Image {
-        true => name.strip_suffix(":latest").unwrap_or(name),
-        false => name,
+    if kind == Kind::Image {
+        name.strip_suffix(":latest").unwrap_or(name)
+    } else {
+        name
     }
 }
 
@@ -160,12 +162,12 @@ pub(super) fn ambiguous(
     candidates: impl ExactSizeIterator<Item = String>,
 ) -> Status {
     let count = candidates.len();
-    let mut shown: Vec<String> = candidates.take(MAX_CANDIDATES).collect();
+    let mut listed: Vec<String> = candidates.take(MAX_CANDIDATES).collect();
     if count > MAX_CANDIDATES {
-        shown.push("…".into());
+        listed.push("…".into());
     }
     Code::Ambiguous.to_status(
-        format!("'{selector}' matches {count} {noun}s: {}", shown.join(", ")),
+        format!("'{selector}' matches {count} {noun}s: {}", listed.join(", ")),
         "use the whole id; `--no-trunc` shows it",
     )
 }

@@ -29,8 +29,8 @@ pub(super) async fn approve(
     };
     let new = admission::approve(state, join_token, pending, now_ms);
     let new = new.map_err(|error| failed_precondition(error.code(), error.to_string(), error.hint()))?;
-    let key =
-        csr::public_key(&pending.csr).map_err(|error| internal("holds a bad certificate request", &error))?;
+    let key = csr::public_key(&pending.csr)
+        .map_err(|error| internal("has stored an invalid certificate request", &error))?;
     let validity = Validity::of_role(new.role, cluster, now_ms);
     let signed = ca
         .issue(cluster, new.node, new.role, &key, validity)
@@ -56,12 +56,12 @@ pub(super) fn reject(state: &State, request: &NodeRequest) -> Result<Plan, Statu
             ));
         }
     };
-    let judgement = Step::DecidePendingJoin(DecidePendingJoin {
+    let decision = Step::DecidePendingJoin(DecidePendingJoin {
         join_token_id: join_token.id.clone(),
         key_id: pending.key_id.clone(),
         admit: false,
     });
-    Ok(Plan::about(&pending.node_id).with(judgement))
+    Ok(Plan::about(&pending.node_id).with(decision))
 }
 
 #[derive(Clone, Copy)]

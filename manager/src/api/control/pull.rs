@@ -31,9 +31,10 @@ pub(super) fn pull(
 ) -> Result<ProgressStream, Status> {
     request_id(&request.request_id)?;
     let exchange = exchange(&control, &request.reference)?;
-    let name = match request.name.is_empty() {
-        true => check::image_name(&request.reference)?,
-        false => check::image_name(&request.name)?,
+    let name = if request.name.is_empty() {
+        check::image_name(&request.reference)?
+    } else {
+        check::image_name(&request.name)?
     };
     Ok(stream_progress(exchange.progress.clone(), async move {
         let taken = exchange.import().await;
@@ -52,14 +53,15 @@ pub(super) fn pull(
 /// Pushes a stored image to a registry.
 pub(super) fn push(control: Control, request: &PushImageRequest) -> Result<ProgressStream, Status> {
     let image = find::<Image>(&control.state(), &request.image)?.clone();
-    let exchange = match request.reference.is_empty() {
-        true => exchange(&control, &image.name)?,
-        false => exchange(&control, &request.reference)?,
+    let exchange = if request.reference.is_empty() {
+        exchange(&control, &image.name)?
+    } else {
+        exchange(&control, &request.reference)?
     };
     let manifest = parse_digest(&image.manifest_digest)?;
     Ok(stream_progress(exchange.progress.clone(), async move {
-        let given = exchange.export(&image, manifest).await;
-        given.map_err(|error| transfer_error(&exchange, &image.name, error))?;
+        let pushed = exchange.export(&image, manifest).await;
+        pushed.map_err(|error| transfer_error(&exchange, &image.name, error))?;
         Ok(ChangeResponse {
             id: image.id,
             ..ChangeResponse::default()

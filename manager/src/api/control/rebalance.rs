@@ -25,8 +25,8 @@ pub(super) fn plan(
         "" => state.services().collect(),
         name => vec![find::<Service>(state, name)?],
     };
-    let board = SchedulerCache::of(state.clone());
-    let moves = rebalance::plan(&board, services.into_iter(), now_ms);
+    let cache = SchedulerCache::of(state.clone());
+    let moves = rebalance::plan(&cache, services.into_iter(), now_ms);
     let mut left: BTreeMap<&[u8], usize> = BTreeMap::new();
     let (mut plan, mut shown) = (Plan::default(), Vec::new());
     for planned_move in &moves {

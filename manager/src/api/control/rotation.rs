@@ -31,12 +31,11 @@ impl Control {
             let proved = ca.probe(root, signer).await;
             proved.map_err(|error| cluster::root_creation_error(&error))?;
         }
-        let cross = match options.compromised {
-            true => Vec::new(),
-            false => {
-                let crossed = ca.cross(old, next.root(), now).await;
-                crossed.map_err(|error| cluster::cross_signing_error(old, &error))?
-            }
+        let cross = if options.compromised {
+            Vec::new()
+        } else {
+            let cross_signed = ca.cross(old, next.root(), now).await;
+            cross_signed.map_err(|error| cluster::cross_signing_error(old, &error))?
         };
         let rotation = ca::rotation::new_rotation(old, options, &next, cross, ca.ring(), now);
         let rotation = rotation.map_err(|error| cluster::root_creation_error(&error))?;

@@ -1,4 +1,5 @@
-//! Creates and updates services. Names of images, secrets and networks in the operator's spec are resolved to ids, and the result becomes a new version.
+//! Creates and updates services. Names of images, secrets and networks in the operator's spec are resolved to
+//! ids, and the result becomes a new version.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -97,10 +98,10 @@ fn resolve_one(
         ));
     }
     let spec = resolve(state, requested, current, &ResolveContext::default())?;
-    let own = current.map_or(&[][..], |old| &old.ports);
+    let own_ports = current.map_or(&[][..], |old| &old.ports);
     let all = || state.services().filter_map(current_spec);
     let others = || all().filter(|other| other.name != requested.name);
-    check_port_conflicts(others(), &spec, own)?;
+    check_port_conflicts(others(), &spec, own_ports)?;
     networks::check_capacity(others(), std::slice::from_ref(&spec))?;
     Ok(spec)
 }
@@ -196,13 +197,13 @@ pub(super) fn resolve(
 }
 
 /// Checks for port conflicts. A port that is published on every worker belongs to one service; the scheduler
-/// keeps host-mode ports apart. Ports in `own`, which the service already has, are exempt.
+/// keeps host-mode ports apart. Ports in `own_ports`, which the service already has, are exempt.
 pub(super) fn check_port_conflicts<'a>(
     others: impl Iterator<Item = &'a ServiceSpec>,
     spec: &ServiceSpec,
-    own: &[PublishedPort],
+    own_ports: &[PublishedPort],
 ) -> Result<(), Status> {
-    match find_port_conflict(others, spec, own) {
+    match find_port_conflict(others, spec, own_ports) {
         None => Ok(()),
         Some((other, port)) => Err(Code::InUse.to_status(
             format!("service {} already publishes port {port}", other.name),
@@ -246,9 +247,10 @@ pub(super) fn summarize(state: &State, service: &Service, now_ms: i64) -> ListIt
     let tasks: Vec<&Task> = state.users_of(service).collect();
     let running: Vec<&Task> = tasks.iter().copied().filter(|task| task.is_serving()).collect();
     let spec = current_spec(service);
-    let done = match spec.is_some_and(runs_to_completion) {
-        true => replicas_done(&tasks),
-        false => 0,
+    let done = if spec.is_some_and(runs_to_completion) {
+        replicas_done(&tasks)
+    } else {
+        0
     };
     let mut urls = BTreeSet::new();
     for address in running
@@ -398,7 +400,7 @@ mod tests {
     }
 
     #[test]
-    fn versions_of_only_stopped_tasks_are_pruned() {
+    fn spec_versions_used_only_by_stopped_tasks_are_pruned() {
         let mut state = state([image(1, "web:1"), secret(2, "db")]);
         let decided = plan(create(&state, &creation(spec()), 7).expect("planned"));
         apply_plan(&mut state, &[5; 16], decided);
@@ -487,7 +489,7 @@ mod tests {
     }
 
     #[test]
-    fn urls_are_those_of_nodes_that_run_a_replica() {
+    fn service_urls_point_to_nodes_that_run_a_replica() {
         let mut here = node(4, "here", Role::Worker);
         let mut six = node(5, "six", Role::Worker);
         for (object, address) in [(&mut here, "127.77.0.4:555"), (&mut six, "::1")] {
@@ -536,12 +538,12 @@ mod tests {
             mode: mode.into(),
             ..Default::default()
         };
-        let (all, own) = (PublishMode::Unspecified, PublishMode::Host);
+        let (all, own_ports) = (PublishMode::Unspecified, PublishMode::Host);
         for (taken, requested, free) in [
             (all, all, false),
-            (all, own, false),
-            (own, all, false),
-            (own, own, true),
+            (all, own_ports, false),
+            (own_ports, all, false),
+            (own_ports, own_ports, true),
         ] {
             let shop = service(9, "shop", 1, |spec| spec.ports = vec![port(taken)]);
             let state = state([image(1, "web:1"), shop]);
@@ -550,9 +552,9 @@ mod tests {
                 ..Default::default()
             };
             let others = || state.services().filter_map(current_spec);
-            let own = [port(requested)];
+            let own_ports = [port(requested)];
             assert!(
-                check_port_conflicts(others(), &spec, &own).is_ok(),
+                check_port_conflicts(others(), &spec, &own_ports).is_ok(),
                 "the service already has the port"
             );
             spec.name = "other".into();

@@ -56,7 +56,7 @@ pub(super) fn deploy(state: &State, request: &DeployStackRequest, now_ms: i64) -
         dry_run: request.dry_run,
     };
     // Expensive to build, so all services share it.
-    let board = request.dry_run.then(|| SchedulerCache::of(state.clone()));
+    let cache = request.dry_run.then(|| SchedulerCache::of(state.clone()));
     let mut changes = Vec::new();
     let mut written: Vec<(Option<&Service>, Service)> = Vec::new();
     let mut specs: Vec<ServiceSpec> = Vec::new();
@@ -87,9 +87,9 @@ pub(super) fn deploy(state: &State, request: &DeployStackRequest, now_ms: i64) -
         }
         let number = |service: &Service| service.versions.last().map(|version| version.number);
         let replaces_tasks = old.is_none_or(|old| number(old) != number(&new));
-        let board = board.as_ref().filter(|_| replaces_tasks);
+        let cache = cache.as_ref().filter(|_| replaces_tasks);
         changes.push(StackChange {
-            placement: board.and_then(|board| Some(explain(board, &new.id, &spec, None)?.placement())),
+            placement: cache.and_then(|cache| Some(explain(cache, &new.id, &spec, None)?.placement())),
             before: old.and_then(current_spec).cloned(),
             after: Some(spec),
             replaces_tasks,
@@ -136,15 +136,15 @@ fn build_plan(state: &State, networks: Vec<Network>, services: Vec<(Option<&Serv
 /// Returns the networks to create: those that have the stack's prefix, are used by its services, and do not
 /// exist yet.
 fn missing_networks(state: &State, request: &DeployStackRequest) -> Result<Vec<Network>, Status> {
-    let own = format!("{}_", request.stack);
+    let stack_prefix = format!("{}_", request.stack);
     let named = request.services.iter().flat_map(|spec| &spec.networks);
     let names = named
         .map(|network| &*network.name)
-        .filter(|name| name.starts_with(&own));
+        .filter(|name| name.starts_with(&stack_prefix));
     let missing: BTreeSet<&str> = names
         .filter(|name| state.named::<Network>(name).is_none())
         .collect();
-    let make = |name: &str| {
+    let new_network = |name: &str| {
         super::networks::check_name(name)?;
         Ok(Network {
             id: derived_id(&request.request_id, &format!("network {name}")).to_vec(),
@@ -153,7 +153,7 @@ fn missing_networks(state: &State, request: &DeployStackRequest) -> Result<Vec<N
             ..Default::default()
         })
     };
-    missing.into_iter().map(make).collect()
+    missing.into_iter().map(new_network).collect()
 }
 
 /// Checks that no two services publish the same port, including the new services.

@@ -107,12 +107,15 @@ fn format_key_ring_status(ring: &[bulkhead_proto::wire::KeyRingEpoch], managers:
     let Some(newest) = ring.last() else {
         return "none".to_owned();
     };
-    let open = managers
+    let decrypted = managers
         .iter()
         .filter(|manager| manager.decrypted_epoch >= newest.epoch);
-    let open = open.count();
+    let decrypted = decrypted.count();
     let all = managers.len();
-    format!("epoch {}, opened by {open} of {all} managers", newest.epoch)
+    format!(
+        "epoch {}, decrypted by {decrypted} of {all} managers",
+        newest.epoch
+    )
 }
 
 #[cfg(test)]

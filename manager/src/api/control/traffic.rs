@@ -29,11 +29,11 @@ fn has_counted_traffic(spec: &ServiceSpec) -> bool {
 
 /// Returns one query for each node that proxies traffic, addressed through one of its tasks.
 fn queries(state: &State) -> Vec<LogQuery> {
-    let carried = state.tasks().filter(|task| {
+    let proxied = state.tasks().filter(|task| {
         let is_known = task.is_live() && queries::spec_of(state, task).is_some();
         is_known && queries::newest_spec_of(state, task).is_some_and(has_counted_traffic)
     });
-    let by_node: BTreeMap<_, _> = carried.map(|task| (&task.node_id, task)).collect();
+    let by_node: BTreeMap<_, _> = proxied.map(|task| (&task.node_id, task)).collect();
     let request = LogRequest {
         traffic_stats: true,
         ..Default::default()
@@ -71,7 +71,7 @@ pub(super) async fn list(
     let (mut all, mut missing) = (Counts::new(), Vec::new());
     while let Some(response) = responses.next().await {
         match response {
-            Ok(calls) => calls.into_iter().for_each(|call| add(&mut all, call, only)),
+            Ok(calls) => calls.into_iter().for_each(|stats| add(&mut all, stats, only)),
             Err(why) => missing.push(why),
         }
     }
@@ -95,24 +95,24 @@ pub(super) async fn list(
 type Counts = BTreeMap<(String, String, u32, String), TrafficStats>;
 
 /// Adds one worker's counters to the totals.
-fn add(all: &mut Counts, call: TrafficStats, only: Option<&str>) {
-    if only.is_some_and(|only| only != call.source && only != call.destination) {
+fn add(all: &mut Counts, stats: TrafficStats, only: Option<&str>) {
+    if only.is_some_and(|only| only != stats.source && only != stats.destination) {
         return;
     }
-    let caller = call.source.clone();
-    let called = call.destination.clone();
-    match all.entry((caller, called, call.port, call.request.clone())) {
-        Entry::Vacant(free) => drop(free.insert(call)),
+    let caller = stats.source.clone();
+    let called = stats.destination.clone();
+    match all.entry((caller, called, stats.port, stats.request.clone())) {
+        Entry::Vacant(free) => drop(free.insert(stats)),
         Entry::Occupied(mut known) => {
             let known = known.get_mut();
-            known.allowed = known.allowed.saturating_add(call.allowed);
-            known.denied = known.denied.saturating_add(call.denied);
-            known.unlisted = known.unlisted.saturating_add(call.unlisted);
-            known.open = known.open.saturating_add(call.open);
-            known.total_duration_ms = known.total_duration_ms.saturating_add(call.total_duration_ms);
-            if call.last_ms_ago < known.last_ms_ago {
-                known.last_ms_ago = call.last_ms_ago;
-                known.reference = call.reference;
+            known.allowed = known.allowed.saturating_add(stats.allowed);
+            known.denied = known.denied.saturating_add(stats.denied);
+            known.unlisted = known.unlisted.saturating_add(stats.unlisted);
+            known.open = known.open.saturating_add(stats.open);
+            known.total_duration_ms = known.total_duration_ms.saturating_add(stats.total_duration_ms);
+            if stats.last_ms_ago < known.last_ms_ago {
+                known.last_ms_ago = stats.last_ms_ago;
+                known.reference = stats.reference;
             }
         }
     }
@@ -124,7 +124,7 @@ mod tests {
 
     #[test]
     fn counters_of_several_workers_are_summed() {
-        let call = |caller: &str, passed, last_ms_ago, reference: &str| TrafficStats {
+        let stats = |caller: &str, passed, last_ms_ago, reference: &str| TrafficStats {
             source: caller.into(),
             destination: "api".into(),
             port: 80,
@@ -135,13 +135,13 @@ mod tests {
         };
         let mut all = Counts::new();
         for one in [
-            call("web", 3, 90, "old"),
-            call("web", 4, 10, "new"),
-            call("db", 1, 5, ""),
+            stats("web", 3, 90, "old"),
+            stats("web", 4, 10, "new"),
+            stats("db", 1, 5, ""),
         ] {
             add(&mut all, one, Some("web"));
         }
         let all: Vec<_> = all.into_values().collect();
-        assert_eq!(all, [call("web", 7, 10, "new")]);
+        assert_eq!(all, [stats("web", 7, 10, "new")]);
     }
 }

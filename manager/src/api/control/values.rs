@@ -38,27 +38,29 @@ pub(super) fn store<T: Stored>(
 
 /// Checks that a value has between 1 and `most` bytes.
 pub(super) fn check_size(noun: &str, bytes: usize, most: usize) -> Result<(), Status> {
-    match (1..=most).contains(&bytes) {
-        true => Ok(()),
-        false => Err(Code::OverLimit.to_status(
+    if (1..=most).contains(&bytes) {
+        Ok(())
+    } else {
+        Err(Code::OverLimit.to_status(
             format!("a {noun} must have 1 to {most} bytes, got {bytes}"),
             "check the command's input; a larger file belongs in the image, or on a volume",
-        )),
+        ))
     }
 }
 
 /// Checks that the old and the new value fit in one transaction.
 pub(super) fn check_combined_size(old: usize, new: usize) -> Result<(), Status> {
     const MAX_COMBINED_BYTES: usize = limits::MAX_TRANSACTION_BYTES - (8 << 10);
-    match old + new <= MAX_COMBINED_BYTES {
-        true => Ok(()),
-        false => Err(failed_precondition(
+    if old + new <= MAX_COMBINED_BYTES {
+        Ok(())
+    } else {
+        Err(failed_precondition(
             Code::OverLimit,
             format!(
                 "the old and the new value have {} bytes together, but one change can hold at most {MAX_COMBINED_BYTES}",
                 old + new
             ),
             "store the new value under another name, and update the services to use that name",
-        )),
+        ))
     }
 }

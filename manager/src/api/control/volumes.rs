@@ -24,8 +24,8 @@ pub(super) struct NewVolumeKey {
 impl NewVolumeKey {
     pub(super) fn generate(entropy: &dyn Entropy) -> Result<Self, Status> {
         let (mut id, mut value) = ([0; 16], Zeroizing::new([0; limits::VOLUME_KEY_BYTES]));
-        let drawn = entropy.fill(&mut id).and_then(|()| entropy.fill(&mut *value));
-        drawn.map_err(|error| internal("cannot get random numbers", &error))?;
+        let filled = entropy.fill(&mut id).and_then(|()| entropy.fill(&mut *value));
+        filled.map_err(|error| internal("cannot get random bytes", &error))?;
         Ok(Self { id, value })
     }
 
@@ -178,8 +178,8 @@ mod tests {
             node: node.into(),
             ..Default::default()
         };
-        let refusal = create(&state, &request("boss"), key).expect_err("a manager");
-        assert_error(&refusal, Code::Invalid, "is not a worker", "specify a worker");
+        let error = create(&state, &request("boss"), key).expect_err("a manager");
+        assert_error(&error, Code::Invalid, "is not a worker", "specify a worker");
         let decided = plan(create(&state, &request("here"), key).expect("planned"));
         apply_plan(&mut state, &[5; 16], decided);
         let created = find::<Volume>(&state, "shop_db-data").expect("there");
@@ -189,8 +189,8 @@ mod tests {
             size_bytes: 1 << 20,
             ..request("here")
         };
-        let refusal = create(&state, &tiny, key).expect_err("no file system fits");
-        assert_error(&refusal, Code::OverLimit, "16 MiB", "limit");
+        let error = create(&state, &tiny, key).expect_err("no file system fits");
+        assert_error(&error, Code::OverLimit, "16 MiB", "limit");
         let odd = CreateVolumeRequest {
             volume_id: vec![8; 16],
             name: "../x".into(),
@@ -233,15 +233,15 @@ mod tests {
             }),
         ]);
         for (name, by) in [("data-7", "service shop"), ("busy", "task ")] {
-            let refusal = remove_by_name(&state, name, true).expect_err(name);
-            assert_error(&refusal, Code::InUse, by, "first");
+            let error = remove_by_name(&state, name, true).expect_err(name);
+            assert_error(&error, Code::InUse, by, "first");
         }
         let decided = plan(remove_by_name(&state, "data-x", false).expect("planned"));
         apply_plan(&mut state, &[4; 16], decided);
         let marked = find::<Volume>(&state, "data-x").expect("kept until its node confirms the removal");
         assert!(marked.removing);
         assert!(remove_by_name(&state, "data-x", false).is_ok_and(|plan| plan.changes.is_empty()));
-        let decided = plan(remove_by_name(&state, "data-x", true).expect("by force"));
+        let decided = plan(remove_by_name(&state, "data-x", true).expect("forced removal"));
         apply_plan(&mut state, &[6; 16], decided);
         assert!(find::<Volume>(&state, "data-x").is_err());
     }

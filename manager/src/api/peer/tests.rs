@@ -138,19 +138,19 @@ async fn joining_manager_gets_key_ring_only_for_its_own_key() {
         .expect("accepted")
         .into_inner()
         .outcome;
-    assert_eq!(outcome.expect("this one leads").rejection, None);
+    assert_eq!(outcome.expect("this manager is the leader").rejection, None);
     assert!(
         client
             .read_index(ReadIndexRequest { now })
             .await
-            .expect("it leads")
+            .expect("this manager is the leader")
             .into_inner()
             .index
             > 1
     );
 }
 
-/// Two managers agree that this one's clock is a minute behind.
+/// Two other managers agree that the leader's clock is a minute behind.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn leader_with_skewed_clock_does_not_evaluate_expiry() {
     let manager = Manager::start().await;

@@ -92,11 +92,11 @@ fn full_spec_is_valid() {
 
 #[test]
 fn all_errors_are_reported_with_hints() {
-    let mut wrong = valid_spec();
-    wrong.name = "Web".into();
-    wrong.replicas = limits::MAX_REPLICAS + 1;
-    wrong.ports = vec![port(0, 70_000)];
-    let errors = validate_spec(&wrong).expect_err("wrong");
+    let mut invalid = valid_spec();
+    invalid.name = "Web".into();
+    invalid.replicas = limits::MAX_REPLICAS + 1;
+    invalid.ports = vec![port(0, 70_000)];
+    let errors = validate_spec(&invalid).expect_err("wrong");
     let messages: Vec<_> = errors.iter().map(ToString::to_string).collect();
     assert_eq!(
         messages,
@@ -150,14 +150,14 @@ fn tls_requires_published_port_and_one_certificate() {
 #[test]
 fn labels_are_validated_without_a_spec() {
     assert_eq!(validate_labels("labels", &[label("a", "1")]), []);
-    let wrong = [
+    let invalid = [
         label("", "1"),
         label("a b", "1"),
         label("a", "\u{1b}[2J"),
         label("b", "gpj.\u{202e}exe"),
         label("a", &"x".repeat(256)),
     ];
-    let fields: Vec<_> = validate_labels("labels", &wrong)
+    let fields: Vec<_> = validate_labels("labels", &invalid)
         .into_iter()
         .map(|error| error.field)
         .collect();
@@ -216,9 +216,9 @@ fn image_command_environment_and_user_are_validated() {
 
 #[test]
 fn errors_never_contain_environment_values() {
-    let mut wrong = valid_spec();
-    wrong.environment = words(&["A=1", "A=canary-5", "bad name=canary-5", "canary-5"]);
-    let errors = format!("{:?}", validate_spec(&wrong).expect_err("wrong"));
+    let mut invalid = valid_spec();
+    invalid.environment = words(&["A=1", "A=canary-5", "bad name=canary-5", "canary-5"]);
+    let errors = format!("{:?}", validate_spec(&invalid).expect_err("wrong"));
     assert!(!errors.contains("canary-5"), "{errors}");
 }
 
@@ -357,9 +357,9 @@ fn spec_size_and_error_count_are_bounded() {
         |spec| spec.environment = (0..3).map(|n| format!("A{n}={}", "x".repeat(30 << 10))).collect(),
         &["spec"],
     );
-    let mut wrong = valid_spec();
-    wrong.environment = vec![String::new(); 10_000];
-    assert_eq!(validate_spec(&wrong).expect_err("wrong").len(), MAX_ERRORS);
+    let mut invalid = valid_spec();
+    invalid.environment = vec![String::new(); 10_000];
+    assert_eq!(validate_spec(&invalid).expect_err("wrong").len(), MAX_ERRORS);
 }
 
 /// A port is bound to the worker's configured address unless the spec gives one valid address. Malformed

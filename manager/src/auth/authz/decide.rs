@@ -18,7 +18,7 @@ pub enum KeyState {
     Superseded,
 }
 
-/// Whether the replica is recent enough to authorize requests.
+/// The freshness of the replica, which decides whether it may authorize requests.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ReplicaAge {
     /// See [`crate::Freshness`].
@@ -38,7 +38,7 @@ pub enum Decision {
     Unlisted,
     /// Denied because the key is superseded, which means that its node has a clone.
     Clone,
-    /// This replica cannot decide; another one may be able to.
+    /// This replica cannot decide; another manager may be able to.
     Unavailable,
 }
 
@@ -148,9 +148,16 @@ mod tests {
 
     #[test]
     fn cluster_status_is_served_by_stale_replica() {
-        let ask = |caller, key| decide(Method::ControlGetClusterStatus, caller, key, ReplicaAge::Stale);
-        assert_eq!(ask(Caller::Operator, KeyState::Listed), Decision::Allowed);
-        assert_eq!(ask(Caller::Operator, KeyState::Unknown), Decision::Unavailable);
-        assert_eq!(ask(Caller::Local, KeyState::Unknown), Decision::Allowed);
+        let decide_stale =
+            |caller, key| decide(Method::ControlGetClusterStatus, caller, key, ReplicaAge::Stale);
+        assert_eq!(
+            decide_stale(Caller::Operator, KeyState::Listed),
+            Decision::Allowed
+        );
+        assert_eq!(
+            decide_stale(Caller::Operator, KeyState::Unknown),
+            Decision::Unavailable
+        );
+        assert_eq!(decide_stale(Caller::Local, KeyState::Unknown), Decision::Allowed);
     }
 }

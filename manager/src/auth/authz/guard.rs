@@ -41,10 +41,14 @@ pub(super) struct GuardedBody {
 }
 
 impl GuardedBody {
-    pub(super) fn new(body: Body, right: Option<StreamAuthorization>, stop: CancellationToken) -> Self {
+    pub(super) fn new(
+        body: Body,
+        authorization: Option<StreamAuthorization>,
+        stop: CancellationToken,
+    ) -> Self {
         Self {
             body,
-            authorization: right.map(Arc::new),
+            authorization: authorization.map(Arc::new),
             stop,
             waiting: None,
             started: false,
@@ -68,10 +72,10 @@ impl GuardedBody {
 
 /// Resolves with the reason when the authorization ends or the manager stops. The client then reconnects to
 /// another manager.
-async fn until_ended(right: Option<Arc<StreamAuthorization>>, stop: CancellationToken) -> Status {
+async fn until_ended(authorization: Option<Arc<StreamAuthorization>>, stop: CancellationToken) -> Status {
     tokio::select! {
         biased;
-        Some(reason) = OptionFuture::from(right.as_deref().map(StreamAuthorization::until_invalid)) => reason,
+        Some(reason) = OptionFuture::from(authorization.as_deref().map(StreamAuthorization::until_invalid)) => reason,
         () = stop.cancelled() => Code::NoQuorum.to_status("this manager is shutting down", "try another manager"),
     }
 }
@@ -89,7 +93,11 @@ impl HttpBody for GuardedBody {
             return Poll::Ready(None);
         }
         // Check the authorization first, so that nothing is sent after it ends.
-        if let Some(reason) = this.authorization.as_ref().and_then(|right| right.end_reason()) {
+        if let Some(reason) = this
+            .authorization
+            .as_ref()
+            .and_then(|authorization| authorization.end_reason())
+        {
             let had_response = !this.started && Pin::new(&mut this.body).poll_frame(cx).is_ready();
             let reason = if had_response {
                 response_withheld_error(&reason)
@@ -120,7 +128,7 @@ impl HttpBody for GuardedBody {
 /// The conditions for keeping a caller's stream open: a listed key, an unexpired certificate, and a fresh
 /// replica.
 pub(super) struct StreamAuthorization {
-    pub(super) gate: Arc<RpcAuthorizer>,
+    pub(super) authorizer: Arc<RpcAuthorizer>,
     pub(super) principal: Principal,
 }
 
@@ -143,7 +151,7 @@ impl StreamAuthorization {
             .certificate
             .as_ref()
             .map(|certificate| certificate.subject().node);
-        let removed = self.gate.listing.until(node, || self.revocation_reason());
+        let removed = self.authorizer.listing.until(node, || self.revocation_reason());
         tokio::select! {
             biased;
             reason = removed => reason,
@@ -156,11 +164,11 @@ impl StreamAuthorization {
     /// certificate's root was rotated out.
     fn revocation_reason(&self) -> Option<Status> {
         let certificate = self.principal.certificate.as_ref()?; // the kernel authenticates callers on the local socket
-        if self.gate.key(&self.principal) != KeyState::Listed {
+        if self.authorizer.key(&self.principal) != KeyState::Listed {
             tracing::info!(target: "audit", caller = %self.principal.caller, "stream closed: its key was removed");
             return Some(unlisted_key_error(self.principal.caller));
         }
-        self.gate.listing.is_root_retired(certificate).then(|| {
+        self.authorizer.listing.is_root_retired(certificate).then(|| {
             tracing::info!(target: "audit", caller = %self.principal.caller, "stream closed: its root was rotated out");
             root_rotated_error()
         })
@@ -179,7 +187,7 @@ impl StreamAuthorization {
         let certificate = self.principal.certificate.as_ref()?;
         let left = certificate
             .not_after_ms()
-            .saturating_sub(self.gate.clock.now_ms());
+            .saturating_sub(self.authorizer.clock.now_ms());
         Some(Duration::from_millis(u64::try_from(left).unwrap_or(0)))
     }
 
@@ -193,9 +201,10 @@ impl StreamAuthorization {
         }
     }
 
-    /// Returns how much longer a stale replica may serve the stream, out of [`bulkhead_proto::limits::STREAM_GRACE`].
+    /// Returns how much longer a stale replica may serve the stream, out of
+    /// [`bulkhead_proto::limits::STREAM_GRACE`].
     fn freshness_left(&self) -> Duration {
-        limits::STREAM_GRACE.saturating_sub(self.gate.fresh.stale_for())
+        limits::STREAM_GRACE.saturating_sub(self.authorizer.fresh.stale_for())
     }
 
     async fn until_stale(&self) {

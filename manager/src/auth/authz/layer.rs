@@ -1,5 +1,5 @@
-//! The tower layer in front of every service. It reads the connection's authenticated peer, calls [`crate::auth::authz::decide`],
-//! and adds the [`Principal`] to the request.
+//! The tower layer in front of every service. It reads the connection's authenticated peer, calls
+//! [`decide`](super::decide()), and adds the [`Principal`] to the request.
 
 use std::sync::Arc;
 use std::task::{Context, Poll};
@@ -52,7 +52,7 @@ impl<S> Layer<S> for AuthzLayer {
 
     fn layer(&self, inner: S) -> Authz<S> {
         Authz {
-            gate: self.0.clone(),
+            authorizer: self.0.clone(),
             inner,
         }
     }
@@ -61,7 +61,7 @@ impl<S> Layer<S> for AuthzLayer {
 /// A service wrapped by [`AuthzLayer`].
 #[derive(Debug, Clone)]
 pub(crate) struct Authz<S> {
-    gate: Arc<RpcAuthorizer>,
+    authorizer: Arc<RpcAuthorizer>,
     inner: S,
 }
 
@@ -82,7 +82,7 @@ where
     fn call(&mut self, mut request: Request<Body>) -> Self::Future {
         let waiting = self.inner.clone();
         let mut ready = std::mem::replace(&mut self.inner, waiting);
-        let gate = self.gate.clone();
+        let authorizer = self.authorizer.clone();
         async move {
             // Without connection information, the caller is anonymous.
             let principal = match request.extensions().get::<ConnectInfo>() {
@@ -91,19 +91,19 @@ where
             };
             let path = request.uri().path().to_owned();
             let method = Method::from_path(&path);
-            if let Err(status) = gate.authorize(&path, method, &principal).await {
+            if let Err(status) = authorizer.authorize(&path, method, &principal).await {
                 return Ok(status.into_http());
             }
-            let stop = gate.stop.clone();
-            let right = method
+            let stop = authorizer.stop.clone();
+            let authorization = method
                 .is_some_and(needs_stream_guard)
                 .then(|| StreamAuthorization {
-                    gate,
+                    authorizer,
                     principal: principal.clone(),
                 });
             request.extensions_mut().insert(principal);
             let response = ready.call(request).await?;
-            Ok(response.map(|body| Body::new(GuardedBody::new(body, right, stop))))
+            Ok(response.map(|body| Body::new(GuardedBody::new(body, authorization, stop))))
         }
         .boxed()
     }
@@ -125,9 +125,9 @@ impl RpcAuthorizer {
     ) -> Result<(), Status> {
         let actor = &principal.actor;
         let address = principal.address;
-        let standing = method.map(Method::key_check);
+        let key_check = method.map(Method::key_check);
         if let Some(certificate) = &principal.certificate
-            && !matches!(standing, Some(KeyCheck::None | KeyCheck::Member))
+            && !matches!(key_check, Some(KeyCheck::None | KeyCheck::Member))
             && self.listing.is_root_retired(certificate)
         {
             return Err(root_rotated_error());
@@ -135,7 +135,7 @@ impl RpcAuthorizer {
         let error = match method {
             Some(method) => match self.decide(method, principal).await {
                 Decision::Allowed => {
-                    if standing == Some(KeyCheck::Member) {
+                    if key_check == Some(KeyCheck::Member) {
                         self.watch_for_clones(principal);
                     }
                     return Ok(());
@@ -198,9 +198,10 @@ impl RpcAuthorizer {
         let first = self.decide_now(method, principal);
         let known = || self.key(principal) == KeyState::Listed;
         if first == Decision::Allowed && method.is_linearizable_read() {
-            return match self.fresh.catch_up_with_retry(&self.peers).await {
-                true => self.decide_now(method, principal),
-                false => Decision::Unavailable,
+            return if self.fresh.catch_up_with_retry(&self.peers).await {
+                self.decide_now(method, principal)
+            } else {
+                Decision::Unavailable
             };
         }
         if first == Decision::Allowed || !method.callers().contains(principal.caller) || known() {
@@ -212,9 +213,10 @@ impl RpcAuthorizer {
     }
 
     fn decide_now(&self, method: Method, principal: &Principal) -> Decision {
-        let age = match self.fresh.is_fresh() {
-            true => ReplicaAge::Fresh,
-            false => ReplicaAge::Stale,
+        let age = if self.fresh.is_fresh() {
+            ReplicaAge::Fresh
+        } else {
+            ReplicaAge::Stale
         };
         decide(method, principal.caller, self.key(principal), age)
     }

@@ -116,9 +116,10 @@ fn key_state(state: &State, subject: &Subject, key: KeyId, opened_ms: i64) -> Ke
     // may get: being listed here grants neither a manager certificate nor the right to leave the cluster.
     let changes = subject.role.is_promotable() && role.is_raft_member();
     let has_role = role == subject.role.to_wire() || changes;
-    match has_role && node.keys.iter().any(|listed| listed.key_id == key.as_bytes()) {
-        true => KeyState::Listed,
-        false => KeyState::Unknown,
+    if has_role && node.keys.iter().any(|listed| listed.key_id == key.as_bytes()) {
+        KeyState::Listed
+    } else {
+        KeyState::Unknown
     }
 }
 
@@ -154,7 +155,10 @@ mod tests {
             };
             let mut state = State::default();
             let applied = state.apply(1, 1, &transaction.encode_to_vec());
-            assert_eq!(applied.expect("a known level").outcome.rejection, None);
+            assert_eq!(
+                applied.expect("a supported feature version").outcome.rejection,
+                None
+            );
             let subject = Subject {
                 cluster: ClusterId::from_bytes([9; 16]),
                 node: NodeId::from_bytes([1; 16]),
@@ -171,9 +175,10 @@ mod tests {
             for role in Role::ALL {
                 let own = record == role.to_wire();
                 let changes = record == WireRole::Manager && role == Role::Standby;
-                let want = match own || changes {
-                    true => KeyState::Listed,
-                    false => KeyState::Unknown,
+                let want = if own || changes {
+                    KeyState::Listed
+                } else {
+                    KeyState::Unknown
                 };
                 check(record, role, want);
             }

@@ -51,12 +51,12 @@ async fn send_request(layer: &AuthzLayer, peer: Peer, path: &str) -> Option<toni
         .expect("ready")
         .call(request)
         .await
-        .expect("answers");
+        .expect("a response");
     tonic::Status::from_header_map(response.headers()).map(|status| status.code())
 }
 
 /// Returns the manager's authorizer with a different freshness tracker or shutdown token.
-fn gate(manager: &Manager, fresh: FreshnessMonitor, stop: &CancellationToken) -> Arc<RpcAuthorizer> {
+fn authorizer(manager: &Manager, fresh: FreshnessMonitor, stop: &CancellationToken) -> Arc<RpcAuthorizer> {
     Arc::new(RpcAuthorizer {
         cluster: manager.cluster,
         listing: manager.listing.clone(),
@@ -76,7 +76,7 @@ fn peer(identity: &bulkhead_identity::Identity) -> Peer {
 async fn every_method_allows_only_its_listed_callers() {
     let manager = Manager::start().await;
     let worker = manager.add_node(Role::Worker, "worker-1").await;
-    let layer = |fresh| AuthzLayer(gate(&manager, fresh, &manager.stop));
+    let layer = |fresh| AuthzLayer(authorizer(&manager, fresh, &manager.stop));
     let fresh = layer(manager.fresh.clone());
     let stale = layer(FreshnessMonitor::new(
         manager.replica.clone(),
@@ -103,8 +103,8 @@ async fn every_method_allows_only_its_listed_callers() {
             assert_eq!(got, expected, "stale: {caller} {}", method.path());
         }
     }
-    let strange = send_request(&fresh, peer(&manager.operator), "/bulkhead.v1.Control/Nothing").await;
-    assert_eq!(strange, Some(tonic::Code::Unimplemented));
+    let unknown_method = send_request(&fresh, peer(&manager.operator), "/bulkhead.v1.Control/Nothing").await;
+    assert_eq!(unknown_method, Some(tonic::Code::Unimplemented));
 
     // The same certificate after its key was removed.
     manager.remove(worker.subject().node).await;
@@ -149,7 +149,7 @@ impl http_body::Body for PendingBody {
 async fn shutdown_closes_every_open_stream() {
     let manager = Manager::start().await;
     let stop = CancellationToken::new();
-    let layer = AuthzLayer(gate(&manager, manager.fresh.clone(), &stop));
+    let layer = AuthzLayer(authorizer(&manager, manager.fresh.clone(), &stop));
     let service = layer.layer(service_fn(|_: Request<Body>| async {
         Ok::<_, Infallible>(Response::new(Body::new(PendingBody)))
     }));
@@ -167,7 +167,7 @@ async fn shutdown_closes_every_open_stream() {
             address: None,
             opened_ms: 0,
         });
-        let response = service.clone().oneshot(request).await.expect("answers");
+        let response = service.clone().oneshot(request).await.expect("a response");
         // Methods that a manager may not call are denied in the headers.
         if tonic::Status::from_header_map(response.headers()).is_none() {
             open.push((path, response.into_body()));
@@ -202,8 +202,8 @@ async fn completed_response_survives_shutdown_and_withheld_one_is_outcome_unknow
         Body::new(CompletedBody(Some(trailers)))
     };
     let manager = Manager::start().await;
-    let right = |fresh: &FreshnessMonitor| StreamAuthorization {
-        gate: gate(&manager, fresh.clone(), &manager.stop),
+    let authorization = |fresh: &FreshnessMonitor| StreamAuthorization {
+        authorizer: authorizer(&manager, fresh.clone(), &manager.stop),
         principal: Principal::new(&Peer::Local { uid: 0 }, None, 0),
     };
     let (ended, lost) = (
@@ -211,9 +211,9 @@ async fn completed_response_survives_shutdown_and_withheld_one_is_outcome_unknow
         FreshnessMonitor::new(manager.replica.clone(), Arc::new(HourLaterClock)),
     );
     ended.cancel();
-    let answered = GuardedBody::new(done(), Some(right(&manager.fresh)), ended.clone());
+    let answered = GuardedBody::new(done(), Some(authorization(&manager.fresh)), ended.clone());
     assert_eq!(last_status(Body::new(answered)).await.code(), tonic::Code::Ok);
-    let lost = GuardedBody::new(done(), Some(right(&lost)), CancellationToken::new());
+    let lost = GuardedBody::new(done(), Some(authorization(&lost)), CancellationToken::new());
     let lost = last_status(Body::new(lost)).await;
     assert_eq!(
         code(&lost),
@@ -225,7 +225,7 @@ async fn completed_response_survives_shutdown_and_withheld_one_is_outcome_unknow
     manager.remove(removed.subject().node).await;
     let gone = || StreamAuthorization {
         principal: Principal::new(&peer(&removed), None, 0),
-        ..right(&manager.fresh)
+        ..authorization(&manager.fresh)
     };
     let withheld = GuardedBody::new(done(), Some(gone()), CancellationToken::new());
     let withheld = last_status(Body::new(withheld)).await;
@@ -288,7 +288,7 @@ fn code(status: &tonic::Status) -> &str {
 }
 
 fn now(manager: &Manager) -> i64 {
-    i64::try_from(manager.clock.wall_millis()).expect("this age")
+    i64::try_from(manager.clock.wall_millis()).expect("the time fits in i64")
 }
 
 /// Returns the number of audit records with this action.
@@ -328,7 +328,7 @@ async fn superseded_key_is_denied_and_audited_once() {
         request_id: vec![7; 16],
         ..Default::default()
     });
-    let error = renewed.await.expect_err("not by this key");
+    let error = renewed.await.expect_err("a superseded key cannot renew");
     assert_eq!(code(&error), Code::SupersededKey.as_str());
     assert_eq!(
         audit_count(&manager, AuditAction::Clone),
@@ -346,7 +346,7 @@ async fn superseded_key_is_denied_and_audited_once() {
         assert!(dead || code(&error) == Code::SupersededKey.as_str(), "{error:?}");
     }
     wait_until(|| audit_count(&manager, AuditAction::Clone) > 0).await;
-    let come_back = || async {
+    let try_reenroll = || async {
         let current = clone.current();
         reenroll(
             &current,
@@ -356,13 +356,15 @@ async fn superseded_key_is_denied_and_audited_once() {
         )
         .await
     };
-    let error = come_back().await.expect_err("nor this way");
+    let error = try_reenroll()
+        .await
+        .expect_err("a superseded key cannot re-enroll");
     let RenewError::Rpc(status) = error else {
         panic!("{error}")
     };
     assert_eq!(code(&status), Code::SupersededKey.as_str());
     let state = manager.replica.state();
-    let record = state.node(clone.subject().node).expect("it stays");
+    let record = state.node(clone.subject().node).expect("the record is kept");
     assert!(record.quarantined_at != 0 && record.keys.is_empty());
     assert_eq!(
         record.clone_alarm.as_ref().map(|seen| seen.address.as_str()),
@@ -416,6 +418,6 @@ async fn reenroll_with_superseded_key_raises_alarm_only_if_signed() {
     // The request with the invalid signature came first, so it would already have been recorded.
     assert_eq!(audit_count(&manager, AuditAction::Clone), 1);
     let state = manager.replica.state();
-    let record = state.node(worker.subject().node).expect("it stays");
+    let record = state.node(worker.subject().node).expect("the record is kept");
     assert!(record.quarantined_at != 0);
 }

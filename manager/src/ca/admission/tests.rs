@@ -84,13 +84,13 @@ fn decide(state: &State, request: EnrollRequest) -> Result<Admission, AdmissionE
 
 /// Admits a node without signing anything, because planning does not inspect the certificate.
 fn admit(state: &mut State, request: EnrollRequest) -> NodeId {
-    let ask = AdmissionRequest::from_wire(request, None).expect("well formed");
-    let Ok(Admission::New(new)) = plan(state, &ask, NOW) else {
+    let join_request = AdmissionRequest::from_wire(request, None).expect("well formed");
+    let Ok(Admission::New(new)) = plan(state, &join_request, NOW) else {
         panic!("admitted");
     };
     let node = new.node;
     let key = NodeKey {
-        key_id: ask.key().key_id().to_wire(),
+        key_id: join_request.key().key_id().to_wire(),
         ..Default::default()
     };
     commit(state, new.changes(key, NOW));
@@ -133,11 +133,11 @@ fn managers_get_distinct_member_ids_and_names() {
 #[test]
 fn test_cluster_accepts_simulated_workers() {
     let mut state = state();
-    let lab = Cluster {
+    let test_cluster = Cluster {
         allow_fault_injection: true,
         ..state.cluster().expect("one").clone()
     };
-    commit(&mut state, vec![replace(lab)]);
+    commit(&mut state, vec![replace(test_cluster)]);
     admit(&mut state, simulated());
 }
 
@@ -147,9 +147,9 @@ fn invalid_joins_are_denied_with_specific_errors() {
     let csr = csr();
     admit(&mut state, request(2, WireRole::Manager, csr.clone()));
     commit(&mut state, vec![join_token_of(6, WireRole::Manager, 1, NOW + 1)]);
-    let role = |join_token, asked: &str| AdmissionError::Role {
+    let role = |join_token, requested: &str| AdmissionError::Role {
         join_token,
-        asked: asked.into(),
+        requested: requested.into(),
     };
     let worker = |n| request(n, WireRole::Worker, self::csr());
     let short = EnrollRequest {
@@ -220,7 +220,7 @@ fn node_bound_token_sets_name_and_rejects_others() {
     };
     let other = AdmissionError::Name {
         join_token: "db".into(),
-        asked: "web".into(),
+        requested: "web".into(),
     };
     assert_eq!(decide(&state, named("web")), Err(other));
     let node = admit(&mut state, named(""));
@@ -236,12 +236,12 @@ fn join_is_pending_until_approved() {
     let mut state = state();
     commit(&mut state, vec![join_token_with(7, |token| token.approve = true)]);
     let csr = csr();
-    let ask = |csr: &[u8]| request(7, WireRole::Worker, csr.to_vec());
-    let Ok(Admission::NeedsApproval(change, _)) = decide(&state, ask(&csr)) else {
+    let join_request = |csr: &[u8]| request(7, WireRole::Worker, csr.to_vec());
+    let Ok(Admission::NeedsApproval(change, _)) = decide(&state, join_request(&csr)) else {
         panic!("the join needs approval");
     };
     commit(&mut state, vec![*change]);
-    let Ok(Admission::Pending { pending_join, until }) = decide(&state, ask(&csr)) else {
+    let Ok(Admission::Pending { pending_join, until }) = decide(&state, join_request(&csr)) else {
         panic!("the join is still pending");
     };
     assert_eq!((pending_join.name.as_str(), until), ("web", NOW + 1));
@@ -263,18 +263,18 @@ fn join_is_pending_until_approved() {
         ..Default::default()
     };
     commit(&mut state, new.changes(key, NOW));
-    assert_eq!(decide(&state, ask(&csr)), Ok(Admission::Known(node)));
+    assert_eq!(decide(&state, join_request(&csr)), Ok(Admission::Known(node)));
 }
 
 #[test]
 fn admitted_node_can_retry_after_token_is_deleted() {
     let mut state = state();
     let csr = csr();
-    let ask = |role| request(1, role, csr.clone());
-    let node = admit(&mut state, ask(WireRole::Worker));
+    let join_request = |role| request(1, role, csr.clone());
+    let node = admit(&mut state, join_request(WireRole::Worker));
     let another = EnrollRequest {
         join_token_secret: vec![99; 16],
-        ..ask(WireRole::Worker)
+        ..join_request(WireRole::Worker)
     };
     assert_eq!(
         decide(&state, another),
@@ -288,9 +288,12 @@ fn admitted_node_can_retry_after_token_is_deleted() {
         .expect("there")
         .clone();
     commit(&mut state, vec![delete(&join_token)]);
-    assert_eq!(decide(&state, ask(WireRole::Worker)), Ok(Admission::Known(node)));
     assert_eq!(
-        decide(&state, ask(WireRole::Manager)),
+        decide(&state, join_request(WireRole::Worker)),
+        Ok(Admission::Known(node))
+    );
+    assert_eq!(
+        decide(&state, join_request(WireRole::Manager)),
         Err(AdmissionError::Unknown)
     );
     let other_key = request(1, WireRole::Worker, self::csr());
@@ -298,7 +301,7 @@ fn admitted_node_can_retry_after_token_is_deleted() {
 }
 
 #[test]
-fn rejected_key_gets_rejected_error() {
+fn join_with_key_that_operator_rejected_is_denied() {
     let mut state = state();
     commit(&mut state, vec![join_token_with(7, |token| token.approve = true)]);
     let csr = csr();
@@ -308,15 +311,15 @@ fn rejected_key_gets_rejected_error() {
         panic!("the join needs approval");
     };
     commit(&mut state, vec![*change]);
-    let judgement = DecidePendingJoin {
+    let decision = DecidePendingJoin {
         join_token_id: join_token.to_wire(),
         key_id: csr::public_key(&csr).expect("a key").key_id().to_wire(),
         admit: false,
     };
-    let judgement = Change {
-        change: Some(Step::DecidePendingJoin(judgement)),
+    let decision = Change {
+        change: Some(Step::DecidePendingJoin(decision)),
     };
-    commit(&mut state, vec![judgement]);
+    commit(&mut state, vec![decision]);
     let refused = decide(&state, request(7, WireRole::Worker, csr));
     assert_eq!(refused, Err(AdmissionError::Rejected));
 }

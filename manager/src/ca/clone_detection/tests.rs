@@ -55,10 +55,15 @@ fn used_key_supersedes_older_keys_of_same_role() {
             &[W, W, W],
             2,
             &[0, 1],
-            "and one that was never used is superseded, too",
+            "an older key that was never used is also superseded",
         ),
-        (&[S, M], 1, &[], "a manager's key supersedes no standby's"),
-        (&[S, M, S], 2, &[0], "nor a standby's a manager's"),
+        (&[S, M], 1, &[], "a manager key does not supersede a standby key"),
+        (
+            &[S, M, S],
+            2,
+            &[0],
+            "a standby key does not supersede a manager key",
+        ),
         (&[M, M], 1, &[0], "a manager's"),
         (
             &[Role::Operator; 2],
@@ -151,15 +156,15 @@ fn cloned(role: WireRole) -> (State, CloneReport) {
         at: AT,
         until: AT + HOUR,
     });
-    let mut founded = InitialCluster::new(AT);
-    apply(&mut founded.state, 9, vec![create(record)]);
+    let mut initial = InitialCluster::new(AT);
+    apply(&mut initial.state, 9, vec![create(record)]);
     let report = CloneReport {
         node: NODE,
         key: id(&listed[0]),
         address: Some([10, 0, 0, 9].into()),
         opened_ms: AT + 2 * millis(limits::SUPERSEDED_GRACE),
     };
-    (founded.state, report)
+    (initial.state, report)
 }
 
 #[test]
@@ -198,10 +203,10 @@ fn cloned_worker_is_quarantined_and_cloned_manager_only_reported() {
 }
 
 #[test]
-fn non_clone_raises_no_alarm() {
+fn report_not_confirmed_by_state_raises_no_alarm() {
     let (state, report) = cloned(WireRole::Worker);
-    let ask = |state: &State, report: CloneReport| alarm(state, &report, AT + HOUR).is_some();
-    assert!(ask(&state, report.clone()));
+    let raises_alarm = |state: &State, report: CloneReport| alarm(state, &report, AT + HOUR).is_some();
+    assert!(raises_alarm(&state, report.clone()));
     for (what, report) in [
         (
             "an earlier connection",
@@ -232,8 +237,8 @@ fn non_clone_raises_no_alarm() {
             },
         ),
     ] {
-        assert!(!ask(&state, report), "{what}");
+        assert!(!raises_alarm(&state, report), "{what}");
     }
     let (state, report) = cloned(WireRole::Operator);
-    assert!(!ask(&state, report), "an operator's");
+    assert!(!raises_alarm(&state, report), "an operator's");
 }

@@ -69,8 +69,8 @@ struct ErrorResponseBody {
     error: String,
 }
 
-fn request_body(root: &Root, order: &CertificateTemplate) -> SignRequestBody {
-    let what = match order.kind() {
+fn request_body(root: &Root, template: &CertificateTemplate) -> SignRequestBody {
+    let what = match template.kind() {
         CertificateKind::Leaf { subject, key } => RequestedCertificate::Leaf {
             node: subject.node.to_string(),
             role: subject.role.as_str(),
@@ -84,9 +84,9 @@ fn request_body(root: &Root, order: &CertificateTemplate) -> SignRequestBody {
         version: VERSION,
         cluster: root.cluster().to_string(),
         root: root.key_id().to_string(),
-        serial: HEXLOWER.encode(&order.serial()),
-        not_before: order.not_before_ms() / 1_000,
-        not_after: order.not_after_ms() / 1_000,
+        serial: HEXLOWER.encode(&template.serial()),
+        not_before: template.not_before_ms() / 1_000,
+        not_after: template.not_after_ms() / 1_000,
         what,
     }
 }
@@ -97,11 +97,11 @@ pub(super) async fn exchange(
     identity: &Identity,
     signer: &ExternalSigner,
     root: &Root,
-    order: &CertificateTemplate,
+    template: &CertificateTemplate,
 ) -> Result<Vec<u8>, SignerError> {
     let url: Url = signer.url.parse()?;
     let anchor = TrustAnchor::from_der(&signer.ca)?;
-    let body = serde_json::to_vec(&request_body(root, order))
+    let body = serde_json::to_vec(&request_body(root, template))
         .map_err(|_| SignerError::Format("the request cannot be encoded"))?;
     let request = Request::post(url.path())
         .header(HOST, url.address())
@@ -119,7 +119,7 @@ pub(super) async fn exchange(
         StatusCode::OK => certificate(&body),
         other => Err(SignerError::Rejected {
             status: other.as_u16(),
-            said: error_message(&body),
+            message: error_message(&body),
         }),
     }
 }
@@ -149,8 +149,9 @@ fn error_message(body: &[u8]) -> String {
     let message = serde_json::from_slice(body)
         .map_or_else(|_| String::new(), |refused: ErrorResponseBody| refused.error);
     let message: String = printable(&message).chars().take(MAX_ERROR_CHARS).collect();
-    match message.is_empty() {
-        true => "no reason given".to_owned(),
-        false => message,
+    if message.is_empty() {
+        "no reason given".to_owned()
+    } else {
+        message
     }
 }

@@ -27,11 +27,11 @@ pub(crate) async fn watch(replica: Replica, ca: Ca, stop: CancellationToken) {
         let now = signers.now_ms();
         signers.retain_roots(&all.iter().map(|(root, ..)| *root).collect::<Vec<_>>());
         for (id, root, signer) in all {
-            let need = need(cluster, root);
+            let urgency = urgency(cluster, root);
             if signers
                 .health()
                 .get(&id)
-                .is_none_or(|health| health.is_due(need, now))
+                .is_none_or(|health| health.is_due(urgency, now))
             {
                 // The signer client records and logs the result.
                 let _noted = stop.run_until_cancelled(ca.probe(root, signer)).await;
@@ -41,7 +41,7 @@ pub(crate) async fn watch(replica: Replica, ca: Ca, stop: CancellationToken) {
 }
 
 /// Returns how soon the signer of this root will be needed.
-fn need(cluster: &Cluster, root: &[u8]) -> Urgency {
+fn urgency(cluster: &Cluster, root: &[u8]) -> Urgency {
     let rotation = cluster.rotation.as_ref();
     match rotation.is_some_and(|rotation| rotation.phase() == RotationPhase::Bundle && rotation.root == root)
     {

@@ -196,9 +196,10 @@ impl ImageTransfer {
             incoming.write(data.slice(known..)).await?;
             self.progress.set(digest, incoming.written(), size);
         }
-        match incoming.written() < size {
-            true => Err(RemoteError::Truncated),
-            false => Ok(()),
+        if incoming.written() < size {
+            Err(RemoteError::Truncated)
+        } else {
+            Ok(())
         }
     }
 

@@ -54,9 +54,10 @@ impl HttpUrl {
             .map_or("/", |target| target.as_str())
             .to_owned();
         let Some(authority) = uri.authority() else {
-            return match path.starts_with('/') {
-                true => Ok(Self { path, ..self.clone() }),
-                false => Err(MALFORMED),
+            return if path.starts_with('/') {
+                Ok(Self { path, ..self.clone() })
+            } else {
+                Err(MALFORMED)
             };
         };
         // Reject credentials embedded in the URL.
@@ -80,9 +81,12 @@ impl HttpUrl {
 /// Percent-encodes a query value (RFC 3986, 2.1).
 fn percent_encode(text: &str) -> String {
     let plain = |b: u8| b.is_ascii_alphanumeric() || b"-._~/:".contains(&b);
-    let byte = |b: u8| match plain(b) {
-        true => char::from(b).to_string(),
-        false => format!("%{b:02X}"),
+    let byte = |b: u8| {
+        if plain(b) {
+            char::from(b).to_string()
+        } else {
+            format!("%{b:02X}")
+        }
     };
     text.bytes().map(byte).collect()
 }
@@ -188,9 +192,10 @@ pub(super) async fn send_request(
     }
     let request = request.body(body).or(Err(MALFORMED))?;
     let sent = async {
-        let stream = match url.tls {
-            true => Either::Left(external_tls::connect_anonymously(&url.address, anchor).await?),
-            false => Either::Right(external_tls::reach_plain(&url.address).await?),
+        let stream = if url.tls {
+            Either::Left(external_tls::connect_anonymously(&url.address, anchor).await?)
+        } else {
+            Either::Right(external_tls::reach_plain(&url.address).await?)
         };
         Ok::<_, RemoteError>(http_client::send_request(stream, request, MAX_HEADER_BYTES).await?)
     };

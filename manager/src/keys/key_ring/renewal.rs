@@ -250,7 +250,7 @@ mod tests {
         let second = NodeId::from_bytes([2; 16]);
         new.key_ring = ring(1)
             .with_envelopes_for(&new, second, &ring(2).public())
-            .expect("enveloped");
+            .expect("has an envelope");
         new.autolock = Some(autolock::with_new_key(&new, &ring(1), &SystemEntropy).expect("locked"));
         let mut state = State::default();
         let nodes = [1, 2].map(|n| create(manager(n)));
@@ -275,7 +275,8 @@ mod tests {
         let mut done = Vec::new();
         for step in 0..60 {
             let leader = ring(1 + step % 2);
-            let Some((step, what)) = next_step(&leader, state, now).expect("it opens") else {
+            let Some((step, what)) = next_step(&leader, state, now).expect("the key ring can be decrypted")
+            else {
                 return done;
             };
             if done.last() != Some(&what) {
@@ -296,7 +297,7 @@ mod tests {
             let sealed = secret.value.as_ref().expect("a value");
             let value = reader
                 .open(cluster, object, sealed)
-                .expect("the new epoch opens it");
+                .expect("the new epoch decrypts it");
             assert!(
                 value.iter().all(|byte| *byte == secret.id[0] - 100),
                 "{}",
@@ -307,7 +308,7 @@ mod tests {
         let object = cluster_object_key(cluster).expect("an id");
         let pkcs8 = reader
             .open(cluster, object, root)
-            .expect("the new epoch opens it");
+            .expect("the new epoch decrypts it");
         Authority::from_parts(&cluster.root_certificate, &pkcs8).expect("the root's own key");
         assert!(autolock::key(cluster, &reader, 1).expect("opens").is_some());
     }
@@ -343,7 +344,7 @@ mod tests {
             let mut state = state(3);
             let ring_of_three = ring(1)
                 .with_envelopes_for(cluster(&state), NodeId::from_bytes([3; 16]), &ring(3).public())
-                .expect("enveloped");
+                .expect("has an envelope");
             let with_third = Cluster {
                 key_ring: ring_of_three,
                 ..cluster(&state).clone()
@@ -357,9 +358,10 @@ mod tests {
             third.quarantined_at = NOW;
             third.envelope_key.clear();
             let key = Key::new(Kind::Node, [3; 16]);
-            match quarantined {
-                true => away(&mut state, One::Replace(third.clone().into_object())),
-                false => away(&mut state, One::Delete(key.to_wire())),
+            if quarantined {
+                away(&mut state, One::Replace(third.clone().into_object()))
+            } else {
+                away(&mut state, One::Delete(key.to_wire()))
             }
             let done = settle(&mut state, NOW);
             assert_eq!(done.len(), 3, "{done:?}");
