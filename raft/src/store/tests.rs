@@ -12,6 +12,7 @@ use tonic::transport::Channel;
 use super::*;
 use crate::encryption::DataKeys;
 use crate::encryption::FrameCipher;
+use crate::file_system::FileSystem as _;
 use crate::file_system::SimFileSystem;
 use crate::log_store::FlushMode;
 use crate::log_store::Options;
