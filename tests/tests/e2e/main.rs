@@ -8,6 +8,7 @@
 )]
 
 mod applications;
+mod architecture;
 mod attack;
 mod audit;
 mod autolock;
