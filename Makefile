@@ -7,7 +7,7 @@ SHELL := /bin/bash
 TARGET_DIR := $(if $(CARGO_TARGET_DIR),$(CARGO_TARGET_DIR),target)
 HOST := $(shell rustc -vV | sed -n 's/^host: //p')
 DEBUG := $(TARGET_DIR)/$(HOST)/debug
-PROGRAMS := bulkhead-manager bulkhead-probe bulkhead bulkhead-worker bulkhead-proxy bulkhead-launcher bulkhead-simulated-worker
+BINARIES := bulkhead-manager bulkhead-probe bulkhead bulkhead-worker bulkhead-proxy bulkhead-launcher bulkhead-simulated-worker
 # Listed explicitly: in a build with the simulator, Cargo would also enable its features for them, such as the pausable clock.
 PACKAGES := -p bulkhead-manager -p bulkhead-probe -p bulkhead-cli -p bulkhead-worker -p bulkhead-proxy -p bulkhead-launcher \
 	-p bulkhead-simulated-worker
@@ -17,8 +17,8 @@ PACKAGES := -p bulkhead-manager -p bulkhead-probe -p bulkhead-cli -p bulkhead-wo
 # Cargo builds into a directory named after the target triple. This hard-links one profile's binaries into the usual directory.
 define link
 	@mkdir -p "$(TARGET_DIR)/$(1)"
-	@for program in $(PROGRAMS); do \
-		ln -f "$(TARGET_DIR)/$(HOST)/$(1)/$$program" "$(TARGET_DIR)/$(1)/$$program"; \
+	@for binary in $(BINARIES); do \
+		ln -f "$(TARGET_DIR)/$(HOST)/$(1)/$$binary" "$(TARGET_DIR)/$(1)/$$binary"; \
 	done
 endef
 
@@ -92,7 +92,7 @@ fuzz: setup
 
 # Tests images produced by other tools. The tools are Debian packages, which are installed with apt when run as root.
 test-interop: setup
-	@missing=; for program in umoci skopeo busybox docker-registry openssl; do command -v "$$program" >/dev/null || missing=1; done; \
+	@missing=; for binary in umoci skopeo busybox docker-registry openssl; do command -v "$$binary" >/dev/null || missing=1; done; \
 	install="apt-get install -y --no-install-recommends umoci skopeo busybox-static docker-registry openssl"; \
 	if [ -n "$$missing" ]; then \
 		if [ "$$(id -u)" = 0 ]; then $$install; else echo "run: sudo $$install" >&2; exit 1; fi; \

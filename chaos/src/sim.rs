@@ -19,7 +19,7 @@ pub(crate) mod shrink;
 pub(crate) mod sweep;
 #[cfg(test)]
 pub(crate) mod tests;
-mod watched;
+mod watch_clients;
 pub(crate) mod world;
 
 use std::collections::BTreeSet;
@@ -226,7 +226,7 @@ async fn simulate(cluster: Arc<Cluster>) -> Report {
         clients.spawn(Client::new(number, &cluster).run());
     }
     for number in 1..=WATCHERS {
-        clients.spawn(watched::watch(
+        clients.spawn(watch_clients::watch(
             cluster.clone(),
             SimRng::new(plan.seed, 200 + number),
         ));

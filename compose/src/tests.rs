@@ -64,7 +64,7 @@ services:
     volumes: [\"pages:/srv\", \"a:b:c:d\"]
     secrets: [key]
     configs: [conf]
-    depends_on: [api, nobody]
+    depends_on: [api, nosuch]
     ports: [\"80:http\"]
     stop_grace_period: soon
     runtime: fast
@@ -199,7 +199,7 @@ fn warnings_are_reported_once_per_location() {
 x-both: &both
   image: web
   container_name: web
-  environment: {DB_PASSWORD: secret, NOTE: \"$NOBODY\"}
+  environment: {DB_PASSWORD: secret, NOTE: \"$NOSUCH\"}
 services:
   a:
     <<: *both

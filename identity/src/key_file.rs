@@ -73,7 +73,7 @@ pub struct ManagerPart {
     /// The key that encrypts the log, vote and snapshots.
     pub data_key: LockedMemory<[u8; 32]>,
     /// The previous data key, kept while data encrypted with it is still on disk.
-    pub former_data_key: Option<LockedMemory<[u8; 32]>>,
+    pub previous_data_key: Option<LockedMemory<[u8; 32]>>,
     /// The X25519 key that decrypts key ring envelopes. The store's watermark key is derived from it, so it
     /// must not change while the store keeps its id.
     pub envelope_key: LockedMemory<[u8; 32]>,
@@ -161,7 +161,7 @@ struct Secrets {
     #[prost(bytes = "vec", tag = "3")]
     envelope_key: Vec<u8>,
     #[prost(bytes = "vec", tag = "4")]
-    former_data_key: Vec<u8>,
+    previous_data_key: Vec<u8>,
 }
 
 impl KeyFile {
@@ -270,7 +270,7 @@ impl KeyFile {
             key: credentials.key.pkcs8().to_vec(),
             data_key: bytes(part.map(|part| &part.data_key)),
             envelope_key: bytes(part.map(|part| &part.envelope_key)),
-            former_data_key: bytes(part.and_then(|part| part.former_data_key.as_ref())),
+            previous_data_key: bytes(part.and_then(|part| part.previous_data_key.as_ref())),
         };
         let mut content = Zeroizing::new(Vec::with_capacity(secrets.encoded_len()));
         secrets.encode_raw(&mut *content);
@@ -386,7 +386,7 @@ fn key_file(
 fn manager_part(record: ManagerRecord, secrets: &Secrets) -> Result<ManagerPart, &'static str> {
     let secret =
         |bytes: &[u8]| LockedMemory::from_slice(bytes).ok_or("one of its store keys has the wrong length");
-    let previous = Some(&secrets.former_data_key).filter(|key| !key.is_empty());
+    let previous = Some(&secrets.previous_data_key).filter(|key| !key.is_empty());
     let store = record.store.try_into();
     Ok(ManagerPart {
         member: MemberId(record.member),
@@ -394,7 +394,7 @@ fn manager_part(record: ManagerRecord, secrets: &Secrets) -> Result<ManagerPart,
         store: store.map_err(|_| "its store id has the wrong length")?,
         store_created: record.store_created,
         data_key: secret(&secrets.data_key)?,
-        former_data_key: previous.map(|key| secret(key)).transpose()?,
+        previous_data_key: previous.map(|key| secret(key)).transpose()?,
         envelope_key: secret(&secrets.envelope_key)?,
         listen: record.listen,
         advertise: record.advertise,

@@ -9,7 +9,7 @@ pub struct AnnouncedRoots<'a> {
     /// The roots to trust, in DER, oldest first. Empty if nothing has been announced yet.
     pub roots: &'a [Vec<u8>],
     /// The previous root ([`crate::Bundle::with_previous_root`]), which is announced only to managers.
-    pub former: Option<&'a [u8]>,
+    pub previous_root: Option<&'a [u8]>,
     /// Key id of the current signing root.
     pub issuer: &'a [u8],
 }
@@ -29,7 +29,7 @@ pub fn next_action(current: &Credentials, announced: &AnnouncedRoots<'_>) -> Opt
     if announced.roots.is_empty() {
         return None;
     }
-    if bundle.ders() != announced.roots || bundle.previous_root() != announced.former {
+    if bundle.ders() != announced.roots || bundle.previous_root() != announced.previous_root {
         return Some(RotationAction::Trust);
     }
     // An issuer outside the bundle would give the node a certificate that it does not trust itself.
@@ -75,23 +75,23 @@ mod tests {
             let issuer = id(issuer);
             let announced = AnnouncedRoots {
                 roots,
-                former: None,
+                previous_root: None,
                 issuer: &issuer,
             };
             assert_eq!(next_action(&current(trusts, has), &announced), want, "{roots:?}");
         }
         let manager = current(&[&new], &new);
-        let (issuer, former) = (id(&new), der(&old));
+        let (issuer, previous_root) = (id(&new), der(&old));
         let announced = AnnouncedRoots {
             roots: &both[1..],
-            former: Some(&former),
+            previous_root: Some(&previous_root),
             issuer: &issuer,
         };
         assert_eq!(next_action(&manager, &announced), Some(RotationAction::Trust));
         let bundle = manager
             .bundle
             .clone()
-            .with_previous_root(Some(&former))
+            .with_previous_root(Some(&previous_root))
             .expect("a root");
         assert_eq!(next_action(&Credentials { bundle, ..manager }, &announced), None);
     }

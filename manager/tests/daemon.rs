@@ -384,7 +384,7 @@ fn files(directory: &Path) -> Vec<(PathBuf, Vec<u8>)> {
 fn secrets(directory: &Path, unlock: &UnlockKey) -> Vec<Vec<u8>> {
     let keys = KeyFile::open(&directory.join("keys"), Some(unlock)).expect("its own unlock key");
     let part = keys.manager.as_ref().expect("manager keys");
-    let former = part.former_data_key.iter().map(|key| key.to_vec());
+    let previous = part.previous_data_key.iter().map(|key| key.to_vec());
     [
         part.data_key.to_vec(),
         part.envelope_key.to_vec(),
@@ -392,7 +392,7 @@ fn secrets(directory: &Path, unlock: &UnlockKey) -> Vec<Vec<u8>> {
         keys.credentials.key.pkcs8().to_vec(),
     ]
     .into_iter()
-    .chain(former)
+    .chain(previous)
     .collect()
 }
 

@@ -105,7 +105,7 @@ impl Operator {
     pub async fn refresh_credentials(&self, address: &str, status: &ClusterStatus) -> anyhow::Result<()> {
         let trust = AnnouncedRoots {
             roots: &status.roots,
-            former: None,
+            previous_root: None,
             issuer: &status.issuer,
         };
         let _guard = self.refresh_lock.lock().await;

@@ -116,7 +116,7 @@ async fn update_credentials(
     let current = identity.current();
     let announced = AnnouncedRoots {
         roots: &managers.roots,
-        former: None,
+        previous_root: None,
         issuer: &managers.issuer,
     };
     match root_rotation::next_action(&current, &announced) {

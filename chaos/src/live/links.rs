@@ -202,10 +202,18 @@ mod tests {
 
     #[test]
     fn one_way_faults_cut_only_one_direction() {
-        let deaf = at(drop_inbound, 1, 3, 5);
-        assert!((0..5).all(|other| other == 1 || (!reaches(&deaf, other, 1) && reaches(&deaf, 1, other))));
-        let mute = at(drop_outbound, 1, 3, 5);
-        assert!((0..5).all(|other| other == 1 || (reaches(&mute, other, 1) && !reaches(&mute, 1, other))));
+        let no_inbound = at(drop_inbound, 1, 3, 5);
+        assert!(
+            (0..5).all(
+                |other| other == 1 || (!reaches(&no_inbound, other, 1) && reaches(&no_inbound, 1, other))
+            )
+        );
+        let no_outbound = at(drop_outbound, 1, 3, 5);
+        assert!(
+            (0..5)
+                .all(|other| other == 1
+                    || (reaches(&no_outbound, other, 1) && !reaches(&no_outbound, 1, other)))
+        );
         let isolated = at(isolate, 4, 3, 5);
         assert_eq!(isolated.drops.len(), 8);
     }

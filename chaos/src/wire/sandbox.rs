@@ -105,13 +105,13 @@ impl Sandbox {
             Request::RemoveVolume { .. } | Request::EndProxy | Request::ShutdownReported => Reply::Done,
             Request::CopyVolume { .. }
             | Request::Exec(_)
-            | Request::Meet
+            | Request::ConnectWorkerAndProxy
             | Request::Predecessor
             | Request::Successor
             | Request::Sockets { .. }
-            | Request::Calls { .. }
-            | Request::Reach { .. }
-            | Request::RefusedCalls { .. }
+            | Request::MeshSockets { .. }
+            | Request::SetDestinations { .. }
+            | Request::DeniedTraffic { .. }
             | Request::Logs { .. }
             | Request::Inspect { .. } => {
                 return Err(LauncherError::new(

@@ -31,7 +31,7 @@ async fn try_refresh(context: &Context, channel: Channel, status: &ClusterStatus
     let mut current = context.identity()?.current();
     let trust = AnnouncedRoots {
         roots: &status.roots,
-        former: None,
+        previous_root: None,
         issuer: &status.issuer,
     };
     if next_action(&current, &trust) == Some(RotationAction::Trust) {

@@ -287,7 +287,7 @@ mod tests {
             ),
         ];
         let ended = listed(Task {
-            eviction_reason: "somebody asked".into(),
+            eviction_reason: "operator request".into(),
             preempted_task_ids: vec![vec![1]],
             ..cases[2].0.of::<Task>().cloned().unwrap_or_default()
         });

@@ -22,7 +22,7 @@ fn key_file() -> KeyFile {
             store: [3; 16],
             store_created: true,
             data_key: LockedMemory::new([4; 32]),
-            former_data_key: None,
+            previous_data_key: None,
             envelope_key: LockedMemory::new([5; 32]),
             listen: "0.0.0.0:7443".into(),
             advertise: "127.0.0.1:7443".into(),
@@ -48,7 +48,7 @@ fn locked_file_has_no_plaintext_key_and_needs_unlock_key() {
     let directory = tempfile::tempdir().expect("a directory");
     let path = directory.path().join("node.keys");
     let mut file = key_file();
-    file.manager.as_mut().expect("a manager").former_data_key = Some(LockedMemory::new([6; 32]));
+    file.manager.as_mut().expect("a manager").previous_data_key = Some(LockedMemory::new([6; 32]));
     file.save(&path).expect("saved");
     let link = directory.path().join("of the old bytes");
     fs::hard_link(&path, &link).expect("a link");
@@ -76,7 +76,7 @@ fn locked_file_has_no_plaintext_key_and_needs_unlock_key() {
     let opened = KeyFile::open(&path, Some(&unlock_key(9, 2))).expect("its own key");
     let part = opened.manager.as_ref().expect("a manager's part");
     assert_eq!((part.data_key[0], part.envelope_key[0]), (4, 5));
-    assert_eq!(part.former_data_key.as_ref().map(|key| key[0]), Some(6));
+    assert_eq!(part.previous_data_key.as_ref().map(|key| key[0]), Some(6));
     assert_eq!(opened.credentials.key.pkcs8(), pkcs8.as_slice());
     opened.save(&path).expect("saved");
     assert!(

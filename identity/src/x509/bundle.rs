@@ -173,7 +173,7 @@ pub(crate) fn check_authority(x509: &X509Certificate<'_>) -> Result<Option<u32>,
 pub struct Bundle {
     roots: Arc<[Root]>,
     verifiers: Verifiers,
-    former: Option<Arc<PreviousRoot>>,
+    previous: Option<Arc<PreviousRoot>>,
 }
 
 /// A recently retired root, accepted only for connections between managers.
@@ -255,7 +255,7 @@ impl Bundle {
         Ok(Self {
             verifiers: Verifiers::of(roots.iter())?,
             roots,
-            former: None,
+            previous: None,
         })
     }
 
@@ -266,20 +266,23 @@ impl Bundle {
     /// Fails if `der` is not a root of this cluster.
     pub fn with_previous_root(self, der: Option<&[u8]>) -> Result<Self, BundleError> {
         let Some(der) = der else {
-            return Ok(Self { former: None, ..self });
+            return Ok(Self {
+                previous: None,
+                ..self
+            });
         };
         let root = Root::from_der(der)?;
         if root.cluster != self.cluster() {
             return Err(BundleError::Clusters);
         }
         let verifiers = Verifiers::of(self.roots.iter().chain([&root]))?;
-        let former = Some(Arc::new(PreviousRoot { root, verifiers }));
-        Ok(Self { former, ..self })
+        let previous = Some(Arc::new(PreviousRoot { root, verifiers }));
+        Ok(Self { previous, ..self })
     }
 
     /// Returns the previous root, if one is set.
     pub fn previous_root(&self) -> Option<&[u8]> {
-        self.former.as_ref().map(|former| former.root.der())
+        self.previous.as_ref().map(|previous| previous.root.der())
     }
 
     /// Returns the roots in DER, as sent on the wire and stored in the key file.
@@ -387,7 +390,7 @@ impl Bundle {
             return (&self.verifiers, now);
         }
         let verifiers = self
-            .former
+            .previous
             .as_ref()
             .map_or(&self.verifiers, |previous| &previous.verifiers);
         let end = Duration::from_millis(u64::try_from(certificate.not_after_ms()).unwrap_or(0));

@@ -87,7 +87,7 @@ impl ManagerEnvironment {
             fs: self.fs.clone(),
             directory: self.store_directory(part.epoch),
             sealing: FrameCipher {
-                keys: Arc::new(DataKeys::new(&part.data_key, part.former_data_key.as_deref())),
+                keys: Arc::new(DataKeys::new(&part.data_key, part.previous_data_key.as_deref())),
                 store: part.store,
                 cluster_epoch: part.epoch,
                 member: part.member.0,
@@ -134,7 +134,7 @@ impl ManagerEnvironment {
             store: random(&*self.entropy)?,
             store_created: false,
             data_key: self.new_key()?,
-            former_data_key: None,
+            previous_data_key: None,
             envelope_key: self.new_key()?,
             listen: addresses.listen,
             advertise: addresses.advertise,

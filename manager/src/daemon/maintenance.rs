@@ -235,21 +235,21 @@ async fn reseal(member: &Member) -> Result<(), MaintenanceError> {
     if !has_previous_data_key(member) {
         let key = member.environment.new_key()?;
         update_part(member, |part| {
-            part.former_data_key = Some(std::mem::replace(&mut part.data_key, key.clone()));
+            part.previous_data_key = Some(std::mem::replace(&mut part.data_key, key.clone()));
         })?;
         let renewed = member.data_keys.rotate(&key);
         debug_assert!(renewed, "the store's keys are those of the key file");
     }
     member.replica.reseal().await?;
     member.data_keys.forget_previous();
-    Ok(update_part(member, |part| part.former_data_key = None)?)
+    Ok(update_part(member, |part| part.previous_data_key = None)?)
 }
 
 fn has_previous_data_key(member: &Member) -> bool {
     let file = member.key_store.file();
     file.manager
         .as_ref()
-        .is_some_and(|part| part.former_data_key.is_some())
+        .is_some_and(|part| part.previous_data_key.is_some())
 }
 
 fn update_part(member: &Member, change: impl FnMut(&mut ManagerPart)) -> Result<(), DaemonError> {

@@ -168,7 +168,7 @@ impl Standby {
         }
         let trust = AnnouncedRoots {
             roots: &response.roots,
-            former: None,
+            previous_root: None,
             issuer: &response.issuer,
         };
         if next_action(&key_store.identity.current(), &trust) == Some(RotationAction::Trust) {

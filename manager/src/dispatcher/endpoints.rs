@@ -543,7 +543,7 @@ mod tests {
         let mut state = State::default();
         let mut changes: Vec<_> = (1..=3).map(|n| create(node(n))).collect();
         changes.extend([
-            create(service(11, "web", &["api", "db", "nobody"], &[])),
+            create(service(11, "web", &["api", "db", "nosuch"], &[])),
             create(service(12, "api", &[], &["web", "admin"])),
             create(service(13, "db", &[], &["api"])),
             create(task(21, 11, 1, TaskState::Starting)),
@@ -682,7 +682,7 @@ mod tests {
         let expected = [
             "api 1 ".to_owned(),
             format!("db 0 it does not allow connections from this service{fix}"),
-            "nobody 0 there is no such service".to_owned(),
+            "nosuch 0 there is no such service".to_owned(),
         ];
         assert_eq!(checks, expected);
     }

@@ -8,11 +8,11 @@
 
 mod clocks;
 mod follow;
-mod keep;
+mod offsets;
 
 pub use clocks::{ClockMonitor, is_skewed};
 pub use follow::FreshnessMonitor;
-pub(crate) use keep::record_clock_offsets;
+pub(crate) use offsets::record_clock_offsets;
 
 use std::{collections::VecDeque, time::Duration};
 

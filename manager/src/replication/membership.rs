@@ -6,7 +6,7 @@
 //! be useless.
 
 pub(crate) mod gate;
-mod watched;
+mod monitor;
 
 use std::collections::{BTreeMap, BTreeSet};
 

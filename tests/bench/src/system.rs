@@ -14,7 +14,7 @@ use tokio::time::Instant;
 #[derive(Debug, Clone, Default, Serialize)]
 pub(crate) struct Machine {
     date: String,
-    processors: usize,
+    cpus: usize,
     model: String,
     memory_mib: u64,
     kernel: String,
@@ -28,7 +28,7 @@ impl fmt::Display for Machine {
             f,
             "{}; {} × {}, {} MiB, Linux {}, {}; load average before: {}",
             self.date,
-            self.processors,
+            self.cpus,
             self.model,
             self.memory_mib,
             self.kernel,
@@ -56,7 +56,7 @@ pub(crate) fn machine(directory: &Path) -> Machine {
     let model = field(&read("/proc/cpuinfo"), "model name");
     Machine {
         date: jiff::Timestamp::now().strftime("%Y-%m-%d %H:%M UTC").to_string(),
-        processors: std::thread::available_parallelism().map_or(0, usize::from),
+        cpus: std::thread::available_parallelism().map_or(0, usize::from),
         model: if model.is_empty() {
             "unknown CPU".into()
         } else {
@@ -171,8 +171,8 @@ impl BackgroundLoad {
 
     /// Returns the usage since the start, as a percentage of all CPUs.
     pub(crate) fn percent(&self) -> f64 {
-        let processors = std::thread::available_parallelism().map_or(1, usize::from);
-        let all = self.since.elapsed().as_secs_f64() * processors as f64;
+        let cpus = std::thread::available_parallelism().map_or(1, usize::from);
+        let all = self.since.elapsed().as_secs_f64() * cpus as f64;
         let others = busy_cpu_time().saturating_sub(self.busy).as_secs_f64()
             - own_cpu_time().saturating_sub(self.own).as_secs_f64();
         (others / all * 100.0).clamp(0.0, 100.0)

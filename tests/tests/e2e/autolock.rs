@@ -120,7 +120,7 @@ fn locked_managers_wait_for_their_key_and_catch_up() {
         let keys = open(&cluster, manager, Some(&second)).expect("the newest key decrypts the key file");
         let part = keys.manager.as_ref().expect("a manager's");
         assert!(
-            part.former_data_key.is_none(),
+            part.previous_data_key.is_none(),
             "{manager} still needs its previous data key"
         );
     }
@@ -193,7 +193,7 @@ fn assert_disk_has_no_plaintext(cluster: &TestCluster, unlock_keys: &[UnlockKey]
         if let Ok(file) = open(cluster, "manager-1", Some(key)) {
             let part = file.manager.as_ref().expect("a manager's");
             secrets.extend([part.data_key.to_vec(), part.envelope_key.to_vec()]);
-            secrets.extend(part.former_data_key.iter().map(|key| key.to_vec()));
+            secrets.extend(part.previous_data_key.iter().map(|key| key.to_vec()));
             secrets.push(file.credentials.key.pkcs8().to_vec());
         }
     }

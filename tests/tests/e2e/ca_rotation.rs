@@ -435,7 +435,7 @@ fn invalid_roots_are_rejected(cluster: &TestCluster) {
         (
             "foreign",
             RootParams {
-                organisation: Some("somebody"),
+                organisation: Some("Example"),
                 ..VALID_ROOT
             },
             "O=<cluster id>",

@@ -160,10 +160,10 @@ fn scenario_runs_against_existing_test_cluster() {
         }
         CommandOutput::run(&mut command, b"")
     };
-    let unknown = at("live --target nobody --minutes 0.3");
+    let unknown = at("live --target missing-name --minutes 0.3");
     assert_eq!(unknown.code, 3);
     assert!(
-        unknown.describe().contains("context 'nobody' not found"),
+        unknown.describe().contains("context 'missing-name' not found"),
         "{}",
         unknown.describe()
     );

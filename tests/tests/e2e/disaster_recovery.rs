@@ -241,11 +241,11 @@ fn invalid_restore_changes_nothing(cluster: &TestCluster) {
         .assert_error(8, "BH-E0112");
     cluster
         .run(&format!(
-            "{} --forget nobody",
+            "{} --forget missing-name",
             restore(cluster, "before.backup", "recovery.key")
         ))
         .assert_error(3, "BH-E0065")
-        .assert_contains("nobody");
+        .assert_contains("missing-name");
     assert!(!cluster.data("manager-1").join("keys").exists());
     let contexts = cluster.ok("context ls");
     assert!(!contexts.contains("restored"), "{contexts}");

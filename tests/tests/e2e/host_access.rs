@@ -34,11 +34,11 @@ fn host_resources_follow_priority_and_logs_are_forwarded() {
     }
     let (port, taken) = receiver();
     let cluster = TestCluster::empty();
-    let offers = cluster.directory().join("allowlist");
-    std::fs::write(&offers, "seat=1\nnetwork\n").expect("write the allowlist");
+    let allowlist = cluster.directory().join("allowlist");
+    std::fs::write(&allowlist, "seat=1\nnetwork\n").expect("write the allowlist");
     cluster.ok(&format!(
         "dev up --managers 1 --workers 2 --allowlist {} --send-logs syslog+tcp://127.0.0.1:{port}",
-        offers.display()
+        allowlist.display()
     ));
     cluster.pack("web:1");
     cluster.ok("service create -d --name low --replicas 2 --resource seat=1 --priority -1 web:1");

@@ -63,11 +63,11 @@ fn foreign_cluster_gets_no_token_and_its_operator_no_access() {
         return;
     }
     let cluster = TestCluster::up(1, 0);
-    let foreign_manager = SpawnedManager::manager(&cluster, "stranger");
+    let foreign_manager = SpawnedManager::manager(&cluster, "foreign");
     let address = format!("{}.201:7443", cluster.network());
     let socket = foreign_manager.socket();
     cluster.ok(&format!(
-        "cluster init --context other --socket {} --listen {address} --advertise {address} --name stranger",
+        "cluster init --context other --socket {} --listen {address} --advertise {address} --name foreign",
         socket.display()
     ));
     cluster.ok("context use dev");
@@ -124,7 +124,9 @@ fn pending_approval_survives_restarts() {
             let reported = status.err.contains("node approve second") && status.err.contains(&key);
             reported.then_some(()).ok_or(status.describe())
         });
-        cluster.run("node reject nobody").assert_error(3, "BH-E0060");
+        cluster
+            .run("node reject missing-name")
+            .assert_error(3, "BH-E0060");
         cluster.ok("node reject second");
         let rejected = joining.join().expect("a thread");
         rejected

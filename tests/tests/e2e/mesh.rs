@@ -50,7 +50,7 @@ fn connections_require_upstream_permission() {
         .collect();
     // Create the client first: names must resolve before their services run.
     cluster.ok(&format!(
-        "service create -d --name web --publish 8080:80 --upstream near,far:80,shut,nobody --constraint node.id=={} web:1",
+        "service create -d --name web --publish 8080:80 --upstream near,far:80,shut,nosuch --constraint node.id=={} web:1",
         ids[0]
     ));
     cluster.until_running("web", 1);
@@ -68,7 +68,7 @@ fn connections_require_upstream_permission() {
         ("far:81/health", "a port that the client did not declare"),
         ("near:81/health", "a port without a listener"),
         ("shut:80/health", "a service that does not allow the client"),
-        ("nobody:80/health", "a service that does not exist"),
+        ("nosuch:80/health", "a service that does not exist"),
         ("10.72.9.9:80/health", "an unassigned address"),
     ] {
         let response = call(&cluster, target);

@@ -6,7 +6,7 @@ use bulkhead_tests::{TestCluster, eventually, may_run};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
-/// How long a daemon is paused: longer than the shortest node timeout, and much shorter than the timeouts that
+/// The duration of a daemon's pause: longer than the shortest node timeout, and much shorter than the timeouts that
 /// the test sets.
 const STALL: Duration = Duration::from_secs(4);
 

@@ -63,7 +63,7 @@ fn main() {
         "{}",
         serde_json::json!({
             "bench": "task-start",
-            "what": "request to the launcher until the program was executed",
+            "what": "request to the launcher until the task's binary was executed",
             "n": count,
             "p50_ms": at(50),
             "p99_ms": at(99),
@@ -80,7 +80,7 @@ fn network() -> Network {
     let api = Ipv4Addr::new(10, 72, 0, 1);
     Network {
         address: Ipv4Addr::new(10, 64, 0, 7),
-        names_at: Ipv4Addr::new(10, 64, 0, 1),
+        dns_server: Ipv4Addr::new(10, 64, 0, 1),
         names: vec![("api".to_owned(), api)],
         open: vec![Destination {
             address: api,

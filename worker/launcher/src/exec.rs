@@ -46,7 +46,7 @@ const KILL_GRACE_PERIOD: Duration = Duration::from_secs(5);
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum ExecRequest {
     /// Runs a command in a task.
-    Beside {
+    Command {
         /// The command.
         spec: Box<ExecSpec>,
         /// The task's cgroups.
@@ -84,11 +84,11 @@ fn start(request: &ExecRequest, mut descriptors: impl Iterator<Item = OwnedFd>) 
     let own_filters = SeccompFilters::read(next_descriptor(&mut descriptors)?)?;
     let target = next_descriptor(&mut descriptors)?;
     let started = match request {
-        ExecRequest::Beside { spec, groups } => start_in_task(spec, groups, &target, &task_filters)?,
+        ExecRequest::Command { spec, groups } => start_in_task(spec, groups, &target, &task_filters)?,
         ExecRequest::Volume(copy) => start_copy(copy, &target, descriptors, &task_filters)?,
     };
     let kept = match request {
-        ExecRequest::Beside { .. } => CapabilitySet::KILL, // applies to the task, whose user namespace this process joined
+        ExecRequest::Command { .. } => CapabilitySet::KILL, // applies to the task, whose user namespace this process joined
         ExecRequest::Volume(_) => CapabilitySet::empty(),
     };
     capabilities::drop_all_except(kept).step("drop the exec monitor's capabilities")?;
@@ -126,7 +126,7 @@ fn start_in_task(
     let (process, ()) = child::start(0, Some(START_TIMEOUT), enter_groups, |report| {
         confine::become_namespace_root()?;
         let command = SandboxedCommand {
-            spec: &spec.program,
+            spec: &spec.process,
             filters,
             streams: theirs.each_ref().map(AsFd::as_fd),
             terminal: spec.terminal.is_some(),
@@ -134,7 +134,7 @@ fn start_in_task(
             copy: spec.copy.as_ref(),
             report,
         };
-        command.run(&confine::resolve_user(&spec.program.user)?)
+        command.run(&confine::resolve_user(&spec.process.user)?)
     })?;
     confine::become_namespace_root()?;
     Ok((process, ours))

@@ -42,11 +42,11 @@ pub(crate) fn probe(
             }
         },
         volume_sizes: is_root && disk::supported(),
-        calls: is_root && network::supported(),
-        offers: if is_root { allowlist.paths } else { Vec::new() },
+        supports_mesh: is_root && network::supported(),
+        allowed_paths: if is_root { allowlist.paths } else { Vec::new() },
         // Host services listen on abstract sockets in the host's network namespace, and do not check whether
         // root is only root of a namespace.
-        offers_network: wants_network && landlock_abi >= ABSTRACT_SOCKET_ABI,
+        allows_host_network: wants_network && landlock_abi >= ABSTRACT_SOCKET_ABI,
         resources: allowlist.resources,
         fallbacks: Vec::new(),
         sandbox_error: None,
@@ -94,12 +94,12 @@ fn note_fallbacks(host_info: &mut HostInfo, is_root: bool, wants_network: bool) 
     if !host_info.volume_sizes {
         note("not root, or no ext4, loop devices or mke2fs: volumes cannot have a size limit");
     }
-    if !host_info.calls {
+    if !host_info.supports_mesh {
         note(
             "not root, or no BPF for sockets: tasks cannot connect to services or accept connections from them",
         );
     }
-    if wants_network && !host_info.offers_network {
+    if wants_network && !host_info.allows_host_network {
         note(
             "Landlock before version 6: the host network is unavailable, because tasks could reach its \
              abstract sockets",

@@ -58,7 +58,7 @@ pub struct Options {
         value_name = "FILE",
         default_value = "/etc/bulkhead/allowlist"
     )]
-    offers: PathBuf,
+    allowlist: PathBuf,
     /// Run tasks, their supervisors and the proxy in the cgroup that --hold-cgroup wrote to this file [default: the launcher's cgroup]
     #[arg(long, value_name = "FILE")]
     task_cgroup: Option<PathBuf>,
@@ -139,7 +139,7 @@ fn configure_children(
 }
 
 fn open_server(options: &Options, data: &Path, id_map_mode: IdMapMode) -> Result<Server, DaemonError> {
-    let host_allowlist = allowlist::read(&options.offers)?;
+    let host_allowlist = allowlist::read(&options.allowlist)?;
     let state = data.join("launcher");
     safe_fs::create_private_dirs(&state.join("stage"))?;
     let directories = TaskStore::open(state.join("tasks"))?;

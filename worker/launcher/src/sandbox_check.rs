@@ -69,12 +69,12 @@ fn start_sandbox(server: &Server, directory: &Path, cgroups: &CgroupSet) -> Resu
     // The server's loop reaps the supervisor.
     supervisor.signal(Signal::KILL);
     match response.step("receive the supervisor's response")? {
-        Some((FromSupervisor::Begun(Err(failure)), _))
+        Some((FromSupervisor::Started(Err(failure)), _))
             if failure.code == LauncherErrorCode::NotExecutable =>
         {
             Ok(())
         }
-        Some((FromSupervisor::Begun(Err(failure)), _)) => Err(failure),
+        Some((FromSupervisor::Started(Err(failure)), _)) => Err(failure),
         Some(_) | None => Err(LauncherError::new(
             LauncherErrorCode::StartFailed,
             "the supervisor exited before the sandbox was complete",
@@ -129,7 +129,7 @@ fn assignment(server: &Server, cgroups: &CgroupSet) -> Assignment {
         layers: vec![format!("{NAME}/root")],
         writable_layer: None,
         supervisor_cgroups: server.supervisor_cgroups.clone(),
-        offers: Vec::new(),
+        allowed_paths: Vec::new(),
     }
 }
 

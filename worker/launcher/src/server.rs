@@ -246,10 +246,10 @@ impl Server {
             }
             Request::Signal { ref task, .. }
             | Request::Sockets { ref task, .. }
-            | Request::Calls { ref task }
-            | Request::Reach { ref task, .. }
-            | Request::RefusedCalls { ref task } => self.forward_to_supervisor(requester, task, &request),
-            Request::Meet => {
+            | Request::MeshSockets { ref task }
+            | Request::SetDestinations { ref task, .. }
+            | Request::DeniedTraffic { ref task } => self.forward_to_supervisor(requester, task, &request),
+            Request::ConnectWorkerAndProxy => {
                 if requester.kind == ChildKind::Worker {
                     self.begin_handover();
                 }
@@ -324,11 +324,11 @@ impl Server {
 fn is_permitted(kind: ChildKind, request: &Request) -> bool {
     let is_proxy_request = matches!(
         request,
-        Request::Calls { .. }
-            | Request::Reach { .. }
-            | Request::RefusedCalls { .. }
+        Request::MeshSockets { .. }
+            | Request::SetDestinations { .. }
+            | Request::DeniedTraffic { .. }
             | Request::Sockets { .. }
-            | Request::Meet
+            | Request::ConnectWorkerAndProxy
             | Request::Predecessor
             | Request::Successor
     );
@@ -336,7 +336,7 @@ fn is_permitted(kind: ChildKind, request: &Request) -> bool {
         ChildKind::Worker => true,
         ChildKind::Proxy => is_proxy_request,
         // The previous proxy must not overwrite the destinations that its successor has set.
-        ChildKind::PreviousProxy => is_proxy_request && !matches!(request, Request::Reach { .. }),
+        ChildKind::PreviousProxy => is_proxy_request && !matches!(request, Request::SetDestinations { .. }),
     }
 }
 
@@ -382,9 +382,9 @@ mod tests {
         };
         for (request, permitted) in [
             (sockets, true),
-            (Request::Calls { task: task.clone() }, true),
-            (Request::RefusedCalls { task: task.clone() }, true),
-            (Request::Meet, true),
+            (Request::MeshSockets { task: task.clone() }, true),
+            (Request::DeniedTraffic { task: task.clone() }, true),
+            (Request::ConnectWorkerAndProxy, true),
             (Request::Logs { task: task.clone() }, false),
             (Request::Remove { task }, false),
             (Request::List { after: None }, false),

@@ -92,12 +92,12 @@ pub(crate) fn run(channel: Connection) -> io::Result<()> {
         Ok(mut supervisor) => {
             // The launcher may have exited by now. The next one finds the task through the supervisor's
             // socket.
-            let _ = channel.send(&FromSupervisor::Begun(Ok(supervisor.process.pid)), &[]);
+            let _ = channel.send(&FromSupervisor::Started(Ok(supervisor.process.pid)), &[]);
             supervisor.connections.push(channel);
             while !supervisor.run_once()? {}
             supervisor.finish()
         }
-        Err(error) => channel.send(&FromSupervisor::Begun(Err(error)), &[]),
+        Err(error) => channel.send(&FromSupervisor::Started(Err(error)), &[]),
     }
 }
 
@@ -148,7 +148,7 @@ fn start(assignment: Assignment, descriptors: Vec<OwnedFd>) -> Result<Supervisor
         layers: &assignment.layers,
         writable_layer: assignment.writable_layer.as_ref(),
         volumes: &record.volumes,
-        allowed_paths: &assignment.offers,
+        allowed_paths: &assignment.allowed_paths,
     };
     let mut stage = StagedMounts::build(&mounts, state, mapping, &disks, values)?;
     drop(disks);

@@ -40,7 +40,7 @@ fn start_exec(
     terminal: Option<WindowSize>,
 ) -> Result<ExecSession, LauncherError> {
     let argv = ["/probe"].iter().chain(arguments);
-    let program = TaskSpec {
+    let process = TaskSpec {
         argv: argv.map(|argument| (*argument).to_owned()).collect(),
         ..spec.clone()
     };
@@ -48,7 +48,7 @@ fn start_exec(
     let far: OwnedFd = far.into();
     let id = node.send(
         Request::Exec(Box::new(ExecSpec {
-            program,
+            process,
             terminal,
             copy: None,
         })),

@@ -612,7 +612,7 @@ fn task_connects_only_to_allowed_destinations() {
     let names = [("api", 1), ("any", 2), ("other", 3)];
     spec.network = Some(Network {
         address: Ipv4Addr::new(10, 64, 0, 7),
-        names_at: Ipv4Addr::new(10, 64, 0, 1),
+        dns_server: Ipv4Addr::new(10, 64, 0, 1),
         names: names
             .map(|(name, last)| (name.to_owned(), at(last, 0).address))
             .into(),
@@ -622,7 +622,7 @@ fn task_connects_only_to_allowed_destinations() {
     });
     node.start_task(&spec).unwrap();
     let task = spec.task.clone();
-    let (_, sockets) = node.request(Request::Calls { task: task.clone() }).unwrap();
+    let (_, sockets) = node.request(Request::MeshSockets { task: task.clone() }).unwrap();
     let [listener, _questions, _answers, _answers_v6, workload_api] = <[_; 5]>::try_from(sockets).unwrap();
     let listener = std::net::TcpListener::from(listener);
     listener.set_nonblocking(false).unwrap();
@@ -638,8 +638,8 @@ fn task_connects_only_to_allowed_destinations() {
         let bytes_read = stream.read(&mut [0; 64]).unwrap(); // closing with unread data would reset the connection
         assert!(bytes_read > 0);
         if destination == "10.72.0.2:9" {
-            let Reply::RefusedCalls(denied) = node
-                .request(Request::RefusedCalls { task: task.clone() })
+            let Reply::DeniedTraffic(denied) = node
+                .request(Request::DeniedTraffic { task: task.clone() })
                 .unwrap()
                 .0
             else {
@@ -647,7 +647,7 @@ fn task_connects_only_to_allowed_destinations() {
             };
             let mut entries: Vec<_> = denied
                 .iter()
-                .map(|entry| (entry.place, entry.datagrams, entry.count))
+                .map(|entry| (entry.destination, entry.datagrams, entry.count))
                 .collect();
             entries.sort();
             let once = |address: [u8; 4], port| {

@@ -16,7 +16,7 @@ use bulkhead_proto::port::HostPort;
 use bulkhead_proto::wire::from_proxy::Message as From;
 use bulkhead_proto::wire::to_proxy::Message as To;
 use bulkhead_proto::wire::{
-    FromProxy, Membership, ProxyConfig, StatsResponse, ToProxy, UnopenedPort, UnopenedPorts,
+    FailedPort, FailedPorts, FromProxy, Membership, ProxyConfig, StatsResponse, ToProxy,
 };
 use bulkhead_proto::{ClusterId, NodeId};
 use std::collections::BTreeMap;
@@ -244,12 +244,12 @@ impl ProxyState {
             return Ok(());
         }
         self.port_errors = port_errors;
-        let ports = self.port_errors.iter().map(|(port, reason)| UnopenedPort {
+        let ports = self.port_errors.iter().map(|(port, reason)| FailedPort {
             port: port.number(),
             reason: reason.clone(),
         });
         let ports = ports.collect();
-        notify_worker(worker, From::Unopened(UnopenedPorts { ports })).await
+        notify_worker(worker, From::FailedPorts(FailedPorts { ports })).await
     }
 }
 

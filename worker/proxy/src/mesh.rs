@@ -256,7 +256,7 @@ async fn apply_table(
         if outbound.get(task).and_then(|listener| listener.open.as_ref()) == Some(&open) {
             continue;
         }
-        let request = Request::Reach {
+        let request = Request::SetDestinations {
             task: launcher_task_id(*task),
             open: open.clone(),
         };

@@ -54,7 +54,7 @@ impl LocalTask {
         })
     }
 
-    /// Serves the sockets that the launcher returned for `Request::Calls`, until one of them fails. The
+    /// Serves the sockets that the launcher returned for `Request::MeshSockets`, until one of them fails. The
     /// caller then requests new ones.
     pub(crate) async fn serve(self: &Arc<Self>, mut sockets: Vec<OwnedFd>) -> io::Result<()> {
         let api = sockets.pop_if(|socket| socket_domain(&*socket) == Ok(AddressFamily::UNIX));

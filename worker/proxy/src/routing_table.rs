@@ -508,7 +508,7 @@ mod tests {
             upstream("api", 8_080),
             upstream("db", 5_432),
             upstream("cache", 0),
-            upstream("nobody", 0),
+            upstream("nosuch", 0),
         ];
         let web = ServiceSpec {
             upstreams: wants,
@@ -559,7 +559,7 @@ mod tests {
         );
         assert!(table.tasks_of(task(1), "db").is_empty(), "db does not allow web");
         assert_eq!(peer("cache", 11_211), Some("cache"));
-        for (name, port) in [("api", 22), ("db", 5_432), ("nobody", 80), ("a.org", 443)] {
+        for (name, port) in [("api", 22), ("db", 5_432), ("nosuch", 80), ("a.org", 443)] {
             assert_eq!(peer(name, port), None, "{name}:{port}");
         }
         let api = SocketAddrV4::new(web.names["api"], 8_080);

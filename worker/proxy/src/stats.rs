@@ -151,22 +151,22 @@ impl TrafficCounters {
     pub(crate) fn record_kernel_denials(&self, task: TaskId, routes: &TaskRoutes, denials: &[DeniedTraffic]) {
         let now = denials
             .iter()
-            .map(|denial| ((denial.place, denial.datagrams), denial.count));
+            .map(|denial| ((denial.destination, denial.datagrams), denial.count));
         let before = lock(&self.denied_by_kernel)
             .insert(task, now.collect())
             .unwrap_or_default();
         for denial in denials {
             let known = before
-                .get(&(denial.place, denial.datagrams))
+                .get(&(denial.destination, denial.datagrams))
                 .copied()
                 .unwrap_or(0);
             let new = denial.count.checked_sub(known).unwrap_or(denial.count);
             if new > 0 {
-                let name = routes.name_at(denial.place.address).cloned();
+                let name = routes.name_at(denial.destination.address).cloned();
                 let edge = Edge {
                     source: routes.service.clone(),
-                    destination: name.unwrap_or_else(|| display_address(denial.place.address)),
-                    port: denial.place.port,
+                    destination: name.unwrap_or_else(|| display_address(denial.destination.address)),
+                    port: denial.destination.port,
                     request: if denial.datagrams {
                         "UDP".into()
                     } else {
@@ -273,7 +273,7 @@ mod tests {
         let counters = TrafficCounters::default();
         let task_routes = TaskRoutes::new("web", &ServiceSpec::default(), &Default::default());
         let denial = |count| DeniedTraffic {
-            place: Destination {
+            destination: Destination {
                 address: [8, 8, 8, 8].into(),
                 port: 443,
             },

@@ -76,21 +76,21 @@ pub(crate) fn launcher_request(request: wire::ExecRequest) -> Result<(Request, O
     }
     let task = request.task.ok_or(ExecError::Missing("task"))?;
     let image = request.image.ok_or(ExecError::Missing("image"))?;
-    let mut program =
+    let mut process =
         exec_base_spec(&task.try_into()?, &image.try_into()?).map_err(ExecError::InvalidSpec)?;
     if copy.is_none() {
-        program.argv = command.command;
+        process.argv = command.command;
     }
     for entry in command.environment {
         let parts = entry.split_once('=');
         let (name, value) = parts.ok_or(ExecError::VariableWithoutValue)?;
-        program.env.retain(|(known, _)| known != name);
-        program.env.push((name.to_owned(), value.to_owned()));
+        process.env.retain(|(known, _)| known != name);
+        process.env.push((name.to_owned(), value.to_owned()));
     }
-    program.user = or_default(command.user, program.user);
-    program.workdir = or_default(command.working_dir, program.workdir);
+    process.user = or_default(command.user, process.user);
+    process.workdir = or_default(command.working_dir, process.workdir);
     let spec = ExecSpec {
-        program,
+        process,
         terminal: command.terminal.as_ref().map(window),
         copy,
     };
@@ -276,7 +276,7 @@ mod tests {
             events: register(worker_end).expect("a socket"),
         };
         // Write more than a pipe holds. Stdout stays open, as if a background process held it.
-        let program = std::thread::spawn(move || {
+        let writer = std::thread::spawn(move || {
             std::io::Write::write_all(&mut writes, &vec![7; 300_000]).expect("the pipe has a reader");
             launcher_end
                 .send(&ExecEvent::Ended(ExitCause::Code(3)), &[])
@@ -300,7 +300,7 @@ mod tests {
             bytes
         };
         assert_eq!(tokio::join!(exit, counted), (ExitCause::Code(3), 300_000));
-        drop(program.join());
+        drop(writer.join());
     }
 
     #[test]
@@ -336,11 +336,11 @@ mod tests {
             command: Some(command(user)),
             ..Default::default()
         };
-        let program = |user: &str| match launcher_request(request(user)) {
-            Ok((Request::Exec(spec), _)) => spec.program,
+        let spec_for_user = |user: &str| match launcher_request(request(user)) {
+            Ok((Request::Exec(spec), _)) => spec.process,
             other => panic!("{other:?}"),
         };
-        let spec = program("");
+        let spec = spec_for_user("");
         assert_eq!(spec.argv, ["sh", "-c", "true"]);
         assert_eq!(
             spec.env,
@@ -348,7 +348,7 @@ mod tests {
         );
         assert_eq!((&*spec.user, &*spec.workdir), ("app", "/srv"));
         assert!(spec.secrets.is_empty());
-        assert_eq!(program("0").user, "0");
+        assert_eq!(spec_for_user("0").user, "0");
         let without = wire::ExecRequest {
             image: None,
             ..request("")

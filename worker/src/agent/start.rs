@@ -143,7 +143,7 @@ fn network(assignment: &Assignment, services: &Services) -> Option<Network> {
     let routes = TaskRoutes::new(&assignment.service_name, &assignment.spec, services);
     has_network(assignment, services).then(|| Network {
         address: task_address(assignment.task),
-        names_at: DNS_SERVER,
+        dns_server: DNS_SERVER,
         open: routes.allowed_destinations(services),
         // Names beyond the limit are resolved through the DNS server.
         names: routes.names.into_iter().take(MAX_DESTINATIONS).collect(),

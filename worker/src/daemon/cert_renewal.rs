@@ -35,7 +35,7 @@ const RETRY_DELAY: Duration = Duration::from_secs(2);
 pub(crate) fn next_rotation_step(identity: &Identity, announced: &Managers) -> Option<RotationAction> {
     let announced = AnnouncedRoots {
         roots: &announced.roots,
-        former: None,
+        previous_root: None,
         issuer: &announced.issuer,
     };
     root_rotation::next_action(&identity.current(), &announced)

@@ -26,9 +26,9 @@ pub(crate) fn describe_node(facts: &HostInfo) -> wire::NodeDescription {
         no_memory_limit: !has("memory"),
         no_pids_limit: !has("pids"),
         no_volume_size: !facts.volume_sizes,
-        no_mesh: !facts.calls,
-        allowed_paths: facts.offers.iter().map(allowlist_entry).collect(),
-        allows_host_network: facts.offers_network,
+        no_mesh: !facts.supports_mesh,
+        allowed_paths: facts.allowed_paths.iter().map(allowlist_entry).collect(),
+        allows_host_network: facts.allows_host_network,
         sandbox_error: facts.sandbox_error.clone().unwrap_or_default(),
         resources: facts.resources.iter().map(resource).collect(),
         ..Default::default()
@@ -87,7 +87,7 @@ mod tests {
             fallbacks: vec!["no tmpfs noswap: secrets are kept in a sealed ramfs".into()],
             first_port: 1_024,
             volume_sizes: false,
-            calls: false,
+            supports_mesh: false,
             ..HostInfo::default()
         };
         let node = describe_node(&facts);

@@ -107,7 +107,7 @@ async fn serve_proxy(
             received = link.recv() => {
                 let FromProxy { number, message } = received?;
                 match message.ok_or(io::ErrorKind::InvalidData)? {
-                    From::Unopened(received) => {
+                    From::FailedPorts(received) => {
                         let ports = received.ports.into_iter();
                         let ports = ports.map(|error| (HostPort::from_number(error.port), error.reason));
                         port_errors.send_replace(ports.collect());
@@ -161,7 +161,7 @@ async fn forward_to_manager(connected: Option<ManagerConnection>, message: From)
                 return Ok(To::Certified(response.into_inner()));
             }
             From::Discovery(request) => request,
-            From::Unopened(_) | From::Stats(_) => {
+            From::FailedPorts(_) | From::Stats(_) => {
                 return Err(Status::internal("not a request"));
             }
         };

@@ -9,7 +9,7 @@ use bulkhead_raft::{MembershipError, ReconcileProgress, Replica};
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
-use super::watched::ManagerMonitor;
+use super::monitor::ManagerMonitor;
 use super::{LeaveError, MembershipAction, plan};
 use crate::context::Context;
 use crate::replication::proposer::propose_error_status;

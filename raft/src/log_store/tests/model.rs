@@ -83,7 +83,7 @@ struct ModelRun {
 #[derive(Debug, Clone)]
 struct Keys {
     present: u8,
-    former: Option<u8>,
+    previous: Option<u8>,
     /// The first segment that is not encrypted with the previous key.
     first_rekeyed: u64,
     live: Arc<DataKeys>,
@@ -93,7 +93,7 @@ impl Keys {
     fn first() -> Self {
         Self {
             present: 1,
-            former: None,
+            previous: None,
             first_rekeyed: 0,
             live: Arc::new(DataKeys::new(&[1; 32], None)),
         }
@@ -101,8 +101,8 @@ impl Keys {
 
     /// Loads the keys, as a starting process does.
     fn read(&mut self) -> FrameCipher {
-        let former = self.former.map(|byte| [byte; 32]);
-        self.live = Arc::new(DataKeys::new(&[self.present; 32], former.as_ref()));
+        let previous = self.previous.map(|byte| [byte; 32]);
+        self.live = Arc::new(DataKeys::new(&[self.present; 32], previous.as_ref()));
         FrameCipher {
             keys: self.live.clone(),
             ..sealing()
@@ -110,8 +110,8 @@ impl Keys {
     }
 
     fn renew(&mut self) {
-        if self.former.is_none() {
-            self.former = Some(self.present);
+        if self.previous.is_none() {
+            self.previous = Some(self.present);
             self.present += 1;
             assert!(self.live.rotate(&[self.present; 32]));
         }
@@ -188,7 +188,7 @@ impl ModelRun {
             Step::Forget => match block_on(store.oldest_segment()) {
                 Ok(oldest) if oldest >= self.keys.first_rekeyed => {
                     while let Ok(true) = store.remove_older(self.keys.first_rekeyed) {}
-                    self.keys.former = None;
+                    self.keys.previous = None;
                     self.keys.live.forget_previous();
                     Some(Ok(()))
                 }

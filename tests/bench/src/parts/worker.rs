@@ -16,7 +16,7 @@ use bulkhead_harness::TestCluster;
 use bulkhead_harness::client::poll_until;
 
 const TASKS: u32 = 12;
-/// How long the leader must be stable before a measurement, because a new leader gives workers two extra
+/// The time for which the leader must be stable before a measurement, because a new leader gives workers two extra
 /// seconds before it marks them down.
 const LEADER_SETTLE_TIME: Duration = Duration::from_secs(5);
 

@@ -227,10 +227,10 @@ impl LauncherClient {
         Ok(sockets.map_err(io::Error::other)?.remove(0))
     }
 
-    /// Returns the sockets that receive a task's outbound traffic, in the order that [`Request::Calls`]
+    /// Returns the sockets that receive a task's outbound traffic, in the order that [`Request::MeshSockets`]
     /// describes.
     pub async fn outbound_sockets(&self, task: TaskId) -> Result<Vec<OwnedFd>, RuntimeError> {
-        match self.call(Request::Calls { task }, vec![]).await? {
+        match self.call(Request::MeshSockets { task }, vec![]).await? {
             (Reply::Sockets, sockets) => Ok(sockets),
             _ => Err(RuntimeError::UnexpectedResponse),
         }
@@ -238,15 +238,15 @@ impl LauncherClient {
 
     /// Returns the connections that the kernel has denied to the task since it started.
     pub async fn denied_connections(&self, task: TaskId) -> Result<Vec<DeniedTraffic>, RuntimeError> {
-        match self.call(Request::RefusedCalls { task }, vec![]).await?.0 {
-            Reply::RefusedCalls(denied_traffic) => Ok(denied_traffic),
+        match self.call(Request::DeniedTraffic { task }, vec![]).await?.0 {
+            Reply::DeniedTraffic(denied_traffic) => Ok(denied_traffic),
             _ => Err(RuntimeError::UnexpectedResponse),
         }
     }
 
     /// Returns a socket between the worker and the proxy, once the other process has requested one too.
     pub async fn connect_peer(&self) -> Result<OwnedFd, RuntimeError> {
-        match self.call(Request::Meet, vec![]).await? {
+        match self.call(Request::ConnectWorkerAndProxy, vec![]).await? {
             (Reply::Sockets, mut sockets) if sockets.len() == 1 => Ok(sockets.remove(0)),
             _ => Err(RuntimeError::UnexpectedResponse),
         }

@@ -131,27 +131,27 @@ pub enum Request {
     /// for outbound connections, the socket that receives DNS queries, and the socket that sends responses
     /// over IPv4. If they exist, the socket that sends responses over IPv6 and the Workload API's Unix
     /// listener follow. Every request returns the same sockets.
-    Calls {
+    MeshSockets {
         /// The task's id.
         task: TaskId,
     },
     /// Sets the destinations for which the task's connections are redirected to its mesh listener. All others
     /// are denied. Reply: [`Reply::Done`].
-    Reach {
+    SetDestinations {
         /// The task's id.
         task: TaskId,
         /// The complete list of allowed destinations, at most [`MAX_DESTINATIONS`].
         open: Vec<Destination>,
     },
     /// Queries the task's traffic that the kernel has denied since the task started. Reply:
-    /// [`Reply::RefusedCalls`].
-    RefusedCalls {
+    /// [`Reply::DeniedTraffic`].
+    DeniedTraffic {
         /// The task's id.
         task: TaskId,
     },
     /// Connects the worker and the proxy. The launcher starts the proxy if necessary, and replies once both
     /// have sent this request. Reply: [`Reply::Sockets`] with one stream socket.
-    Meet,
+    ConnectWorkerAndProxy,
     /// Connects a new proxy to the outdated proxy that it replaces. Reply: [`Reply::Sockets`] with one message socket, or with none if
     /// there is no such proxy.
     Predecessor,
@@ -222,8 +222,8 @@ pub enum Reply {
     Started(TaskStatus),
     /// The reply to a request for sockets. The descriptors are attached to the message.
     Sockets,
-    /// The reply to `RefusedCalls`. If there are many entries, only the newest are included.
-    RefusedCalls(Vec<DeniedTraffic>),
+    /// The reply to `DeniedTraffic`. If there are many entries, only the newest are included.
+    DeniedTraffic(Vec<DeniedTraffic>),
     /// The reply to `Logs`. The descriptors are attached to the message, older first.
     Logs,
     /// The reply to `List`.

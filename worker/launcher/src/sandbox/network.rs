@@ -52,7 +52,7 @@ impl TaskNetwork {
             attach_bpf_program(config.address, &sockets[..2]).step("attach the task's BPF program")?;
         sockets.extend(workload_api);
         let dns_server = Destination {
-            address: config.names_at,
+            address: config.dns_server,
             port: 53,
         };
         let task_network = TaskNetwork {

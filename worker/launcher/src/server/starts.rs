@@ -20,14 +20,14 @@ impl Server {
         secrets: Option<OwnedFd>,
     ) -> HandlerResult {
         spec::validate(&spec)?;
-        if let Some(network) = spec.network.take_if(|_| !self.host_info.calls)
+        if let Some(network) = spec.network.take_if(|_| !self.host_info.supports_mesh)
             && network.required
         {
             let message = "tasks on this node cannot connect to other services: that requires a launcher running as \
                  root and a kernel with BPF";
             return Err(LauncherError::new(LauncherErrorCode::Unsupported, message));
         }
-        if spec.host_network && !self.host_info.offers_network {
+        if spec.host_network && !self.host_info.allows_host_network {
             return Err(LauncherError::invalid(
                 "the host network is not in the host's allowlist",
             ));
@@ -130,7 +130,7 @@ impl Server {
             record: record.clone(),
             layers,
             writable_layer,
-            offers: self.host_info.offers.clone(),
+            allowed_paths: self.host_info.allowed_paths.clone(),
             supervisor_cgroups: self.supervisor_cgroups.clone(),
         };
         let roles = &self.roles;

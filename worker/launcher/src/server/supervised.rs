@@ -44,7 +44,7 @@ impl Server {
             return;
         };
         let result = match message {
-            FromSupervisor::Begun(Ok(pid)) => {
+            FromSupervisor::Started(Ok(pid)) => {
                 task.record.process = ProcessId::from_pid(pid).ok();
                 task.state = TaskState::Running;
                 if let Err(error) = self.directories.save(&task.record) {
@@ -53,8 +53,8 @@ impl Server {
                 tracing::info!(task.id = %id, pid, "task started");
                 Ok(Reply::Started(task.status()))
             }
-            FromSupervisor::Begun(Err(error)) => return self.abort_start(id, error),
-            FromSupervisor::Answer(result) => result,
+            FromSupervisor::Started(Err(error)) => return self.abort_start(id, error),
+            FromSupervisor::Response(result) => result,
             FromSupervisor::Exited(end) if task.state == TaskState::Starting => {
                 return self.abort_start(
                     id,
@@ -143,11 +143,11 @@ impl Server {
 
     /// Starts a command in a running task. Its events are reported over the socket attached to the request.
     pub(super) fn exec(&self, spec: ExecSpec, descriptors: Vec<OwnedFd>) -> HandlerResult {
-        spec::validate(&spec.program)?;
-        let id = spec.program.task.clone();
+        spec::validate(&spec.process)?;
+        let id = spec.process.task.clone();
         let (record, _) = self.running(&id)?;
         let task = record.process().ok_or_else(|| not_running(&id))?.pidfd;
-        let exec_request = ExecRequest::Beside {
+        let exec_request = ExecRequest::Command {
             spec: Box::new(spec),
             groups: record.groups.clone(),
         };

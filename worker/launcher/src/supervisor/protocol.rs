@@ -21,7 +21,7 @@ pub(crate) struct Assignment {
     /// The storage for changes to the root file system, or `None` if it is read-only.
     pub writable_layer: Option<WritableLayer>,
     /// The paths in the host's allowlist.
-    pub offers: Vec<AllowedPath>,
+    pub allowed_paths: Vec<AllowedPath>,
     /// The cgroups that the supervisor moves itself to.
     pub supervisor_cgroups: Vec<PathBuf>,
 }
@@ -31,9 +31,9 @@ pub(crate) struct Assignment {
 pub(crate) enum FromSupervisor {
     /// The result of the start: the host pid of the task's main process, or an error, in which case no
     /// process remains.
-    Begun(Result<u32, LauncherError>),
+    Started(Result<u32, LauncherError>),
     /// The response to a forwarded request. Responses are sent in request order.
-    Answer(Result<Reply, LauncherError>),
+    Response(Result<Reply, LauncherError>),
     /// The task has exited, and its exit record is written.
     Exited(ExitRecord),
 }

@@ -138,7 +138,9 @@ impl Supervisor {
         };
         let sockets: Vec<BorrowedFd<'_>> = sockets.iter().map(AsFd::as_fd).collect();
         let connection = &self.connections[index];
-        connection.send(&FromSupervisor::Answer(result), &sockets).is_ok()
+        connection
+            .send(&FromSupervisor::Response(result), &sockets)
+            .is_ok()
     }
 
     fn handle_request(&mut self, request: Request) -> Result<(Reply, Vec<OwnedFd>), LauncherError> {
@@ -150,22 +152,22 @@ impl Supervisor {
                 ));
             }
             Request::Sockets { count, datagrams, .. } => create_sockets(count, datagrams),
-            Request::Calls { .. } => {
+            Request::MeshSockets { .. } => {
                 let message = "the task was started without a mesh network";
                 let network =
                     network.ok_or_else(|| LauncherError::new(LauncherErrorCode::Unsupported, message));
                 network?.sockets()
             }
-            Request::RefusedCalls { .. } => {
+            Request::DeniedTraffic { .. } => {
                 let denied = network.map_or_else(Vec::new, TaskNetwork::denied_traffic);
-                return Ok((Reply::RefusedCalls(denied), Vec::new()));
+                return Ok((Reply::DeniedTraffic(denied), Vec::new()));
             }
-            Request::Reach { open, .. } if open.len() > MAX_DESTINATIONS => {
+            Request::SetDestinations { open, .. } if open.len() > MAX_DESTINATIONS => {
                 return Err(LauncherError::invalid(
                     "too many destinations for a task (the limit is 1024)",
                 ));
             }
-            Request::Reach { open, .. } => {
+            Request::SetDestinations { open, .. } => {
                 network.into_iter().for_each(|network| network.set_allowed(&open));
                 return Ok((Reply::Done, Vec::new()));
             }

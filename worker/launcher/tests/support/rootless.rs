@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 /// The environment variable that makes a test binary use rootless launchers.
-const ROOTLESS_ENV_VAR: &str = "BULKHEAD_TEST_AS_PLAIN_USER";
+const ROOTLESS_ENV_VAR: &str = "BULKHEAD_TEST_AS_NON_ROOT";
 /// The uid of the non-root user and the first of its 65,536 subordinate ids, as the script defines them.
 const USER: u32 = 77_300;
 pub const FIRST_SUBORDINATE_ID: u32 = 77_400_000;

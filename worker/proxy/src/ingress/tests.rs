@@ -194,7 +194,7 @@ async fn udp_is_forwarded_in_both_directions() {
     tokio::spawn(async move {
         let mut buffer = [0; 64];
         while let Ok((length, from)) = replica.recv_from(&mut buffer).await {
-            let reply = [&buffer[..length], b" heard"].concat();
+            let reply = [&buffer[..length], b" reply"].concat();
             replica.send_to(&reply, from).await.expect("a response");
         }
     });
@@ -215,7 +215,7 @@ async fn udp_is_forwarded_in_both_directions() {
             client.send(payload.as_bytes()).await.expect("sent");
             let mut received = [0; 64];
             let length = client.recv(&mut received).await.expect("a response");
-            assert_eq!(received[..length], *format!("{payload} heard").as_bytes());
+            assert_eq!(received[..length], *format!("{payload} reply").as_bytes());
         }
     }
 }

@@ -60,18 +60,18 @@ async fn run_command(
     assignment: &Assignment,
     image: &Image,
 ) -> Result<(), String> {
-    let mut program = exec::exec_base_spec(assignment, image)?;
-    program.argv = command;
+    let mut process = exec::exec_base_spec(assignment, image)?;
+    process.argv = command;
     let request = Request::Exec(Box::new(ExecSpec {
-        program,
+        process,
         terminal: None,
         copy: None,
     }));
     let started = exec::start(runtime, (request, None)).await;
-    let (mut input, program) = started.map_err(|error| error.to_string())?;
+    let (mut input, running) = started.map_err(|error| error.to_string())?;
     input.close();
     let (to, mut parts) = mpsc::channel(1);
-    let exited = async move { program.forward_output(&to).await };
+    let exited = async move { running.forward_output(&to).await };
     let last = async {
         let mut output = Vec::new();
         while let Some(part) = parts.recv().await {

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 pub struct ExecSpec {
     /// The spec that the task was started with, except that `argv`, `env`, `user` and `workdir` are the
     /// command's.
-    pub program: TaskSpec,
+    pub process: TaskSpec,
     /// The size of the command's terminal. If `None`, the command gets three pipes.
     pub terminal: Option<WindowSize>,
     /// If set, copies files between the task and the pipes instead of running a command from the image.

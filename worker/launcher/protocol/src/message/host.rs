@@ -50,11 +50,11 @@ pub struct HostInfo {
     /// Whether volumes can have a size limit.
     pub volume_sizes: bool,
     /// Whether tasks can have a [`super::Network`].
-    pub calls: bool,
+    pub supports_mesh: bool,
     /// The host paths that tasks may mount.
-    pub offers: Vec<AllowedPath>,
+    pub allowed_paths: Vec<AllowedPath>,
     /// Whether tasks may use the host network.
-    pub offers_network: bool,
+    pub allows_host_network: bool,
     /// The generic resources that the host's administrator has declared.
     pub resources: Vec<Resource>,
     /// The reason why the launcher could not start a sandbox at startup, and how to fix it. While this is

@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 use std::net::Ipv4Addr;
 
-/// The path of the SPIFFE Workload API socket in a task. Its listener is returned by [`super::Request::Calls`]. The
+/// The path of the SPIFFE Workload API socket in a task. Its listener is returned by [`super::Request::MeshSockets`]. The
 /// socket is in the root directory because gRPC's C library sends the path as the authority of each request,
 /// and a path with a directory is not a valid authority.
 pub const WORKLOAD_API_PATH: &str = "/workload-api.sock";
@@ -15,7 +15,7 @@ pub struct Network {
     /// The task's own address, which its upstreams see as the source.
     pub address: Ipv4Addr,
     /// The address of the task's DNS server, which responds from the start.
-    pub names_at: Ipv4Addr,
+    pub dns_server: Ipv4Addr,
     /// The DNS names of the task's upstreams, with their addresses.
     pub names: Vec<(String, Ipv4Addr)>,
     /// The destinations, in the cluster or external, that are reachable when the task starts.
@@ -43,7 +43,7 @@ pub struct Destination {
 #[serde(deny_unknown_fields)]
 pub struct DeniedTraffic {
     /// The destination.
-    pub place: Destination,
+    pub destination: Destination,
     /// Whether the traffic was UDP datagrams rather than TCP connections.
     pub datagrams: bool,
     /// The number of denied connections or datagrams.

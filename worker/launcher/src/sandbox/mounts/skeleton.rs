@@ -153,7 +153,10 @@ pub(super) fn resolver_files(spec: &TaskSpec) -> (String, String) {
     for (name, address) in &network.names {
         hosts += &format!("{address}\t{name}\n");
     }
-    let resolver = format!("nameserver {}\noptions timeout:1 attempts:2\n", network.names_at);
+    let resolver = format!(
+        "nameserver {}\noptions timeout:1 attempts:2\n",
+        network.dns_server
+    );
     (hosts, resolver)
 }
 

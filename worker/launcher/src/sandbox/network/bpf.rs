@@ -313,7 +313,7 @@ pub(super) fn parse_denied_table(slots: &[u8]) -> Vec<DeniedTraffic> {
         let port = u32::from_ne_bytes(port);
         let count = u64::from_ne_bytes(*rest.first_chunk()?);
         (count > 0).then(|| DeniedTraffic {
-            place: Destination {
+            destination: Destination {
                 address: address.into(),
                 port: u16::try_from(port & 0xffff).expect("two bytes"),
             },
