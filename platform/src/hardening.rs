@@ -427,7 +427,9 @@ mod tests {
                 tokio::signal::unix::signal(tokio::signal::unix::SignalKind::terminate()).expect("a signal");
             tokio::spawn(async {
                 let _locked = locked_memory::LockedMemory::new([0u8; 32]);
-                rcgen::KeyPair::generate().expect("a key")
+                let algorithm = &ring::signature::ECDSA_P256_SHA256_ASN1_SIGNING;
+                ring::signature::EcdsaKeyPair::generate_pkcs8(algorithm, &ring::rand::SystemRandom::new())
+                    .expect("a key")
             })
             .await
             .expect("a task");

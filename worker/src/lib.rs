@@ -2,7 +2,7 @@
 //! their status.
 //!
 //! It is network-facing and unprivileged: anything that needs root is a request to `bulkhead-launcher`
-//! ([`bulkhead_launcher_protocol::message`]). Decisions are pure functions ([`agent::plan`], [`agent::task_state`]), and the other
+//! ([`bulkhead_launcher_protocol::message`]). Decisions are pure functions (`agent::plan`, `agent::task_state`), and the other
 //! modules carry them out.
 //!
 //! The proxy ([`bulkhead_proxy`]) is a separate process, which holds the tasks' keys but not

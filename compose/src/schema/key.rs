@@ -93,7 +93,7 @@ impl<T> Key<T> {
 
     const fn with(self, support: KeySupport, note: &'static str) -> Self {
         Self {
-            support: support,
+            support,
             note,
             ..self
         }

@@ -1,5 +1,5 @@
 //! Decides whether a running task is healthy, by the health checks of its service or image. It does no I/O:
-//! [`probe`] runs the checks.
+//! `probe` runs the checks.
 //!
 //! A task counts as running once a check has passed, so updates and published ports wait for that. A task
 //! that stops passing is stopped and handled like any other failed task.

@@ -189,7 +189,7 @@ async fn wait_for_recovery(manager: &Connection, epoch: u64) -> Result<(), CliEr
     let help = "see the manager's log for the cause; 'bulkhead health --socket' shows its state";
     while Instant::now() < until {
         // The manager does not respond while it restarts its server.
-        if let Ok(status) = daemon::local_status(&manager).await
+        if let Ok(status) = daemon::local_status(manager).await
             && status.phase() == Phase::Member
         {
             if status.epoch != epoch {

@@ -70,7 +70,7 @@ pub(super) async fn handle_change(
     match (method, &path_segments(path)[..]) {
         (Method::POST, ["services", "create"]) => create_service(operator, &body).await,
         (Method::POST, ["services", service, "update"]) => {
-            update_service(operator, service, &body, query).await
+            Box::pin(update_service(operator, service, &body, query)).await
         }
         (Method::POST, ["secrets", "create"]) => store_secret(operator, &request::parse(&body), None).await,
         (Method::POST, ["secrets", secret, "update"]) => {

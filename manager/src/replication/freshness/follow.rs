@@ -35,7 +35,7 @@ pub struct FreshnessMonitor {
 }
 
 impl FreshnessMonitor {
-    /// Creates a monitor. The replica is stale until [`FreshnessMonitor::follow`] gets a response from the
+    /// Creates a monitor. The replica is stale until `follow` gets a response from the
     /// leader.
     pub fn new(replica: Replica, clock: Arc<dyn Clock>) -> Self {
         FreshnessMonitor {
