@@ -33,7 +33,7 @@ pub(crate) enum OperatorCommand {
         /// Write a key file to hand over, instead of creating a context with that name
         #[arg(short, long, value_name = "FILE")]
         output: Option<PathBuf>,
-        /// How long the certificate is valid
+        /// Lifetime of the certificate
         #[arg(long, value_name = "DURATION", default_value = "30d", value_parser = duration_in(VALIDITY_RANGE))]
         ttl: Duration,
     },

@@ -166,7 +166,7 @@ impl ManagerEnvironment {
     /// Moves the remains of a lost store aside for diagnosis, replacing any earlier ones, and returns their
     /// path.
     pub(super) fn archive_lost_store(&self, epoch: u64) -> io::Result<PathBuf> {
-        let aside = self.data.join("raft-damaged");
+        let aside = self.data.join("raft-corrupt");
         self.fs.remove_directory(&aside)?;
         self.fs.rename_directory(&self.store_directory(epoch), &aside)?;
         Ok(aside)

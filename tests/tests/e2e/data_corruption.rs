@@ -65,7 +65,7 @@ fn corrupt_log_causes_rejoin(cluster: &TestCluster) {
     cluster.ok(&format!("dev start {victim}"));
     let after = wait_for_rejoin(cluster, &victim, before);
     assert!(
-        cluster.data(&victim).join("raft-damaged").exists(),
+        cluster.data(&victim).join("raft-corrupt").exists(),
         "the corrupt store is moved aside"
     );
     let audit = cluster.ok("audit --format json");

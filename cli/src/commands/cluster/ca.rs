@@ -55,7 +55,7 @@ pub(crate) struct MoveSigner {
 /// Flags of `cluster ca rotate`.
 #[derive(Debug, Args)]
 pub(crate) struct Rotate {
-    /// How long to wait for nodes. A node that misses the deadline can re-enroll with its key for 30 days
+    /// Maximum time to wait for nodes. A node that misses the deadline can re-enroll with its key for 30 days
     #[arg(long, value_name = "DURATION", default_value = "1h", value_parser = duration_in(limits::ROTATION_DEADLINE_RANGE))]
     deadline: Duration,
     /// The old root's key is compromised. The new root is not cross-signed, so offline nodes must join again

@@ -53,7 +53,7 @@ pub(crate) struct Create {
     /// Role that the token grants: worker, manager, standby or operator
     #[arg(long, value_parser = parse_any_role)]
     role: Role,
-    /// How long the token is valid
+    /// Lifetime of the token
     #[arg(long, value_name = "DURATION", default_value = "1h", value_parser = duration_in(TTL_RANGE))]
     ttl: Duration,
     /// Number of times the token can be used
