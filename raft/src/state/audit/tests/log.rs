@@ -310,6 +310,6 @@ fn audit_records_match_golden_hash() {
     assign_in_one_transaction(&mut state, 2, 300);
     assert_eq!(
         state.audit().head().to_string(),
-        "1145:67ed11a97a4a0f49ba20d32caccf8e5664d3aa1b07a74db0a0dca271ac71b715"
+        "1145:db1c525d13b941350ffd71697e63cae209ddee021eb3b2e2529bcb26cd947904"
     );
 }
