@@ -1,7 +1,7 @@
-//! The cluster's certificate authority: the first root, admission with join tokens, renewal, and root
+//! The cluster's certificate authority: the first root CA, admission with join tokens, renewal, and root CA
 //! rotation.
 //!
-//! The root key is decrypted only in this module, for the duration of one signature. Alternatively, an
+//! The root CA key is decrypted only in this module, for the duration of one signature. Alternatively, an
 //! external signer holds the key and is called for each certificate ([`external_signer`]).
 
 pub mod admission;
@@ -47,10 +47,10 @@ const PROBE_VALIDITY: Duration = Duration::from_secs(60);
 /// client.
 #[derive(Debug, thiserror::Error)]
 pub enum CaError {
-    /// There is no cluster object yet, or it has no root key.
+    /// There is no cluster object yet, or it has no root CA key.
     #[error("the cluster has no root key")]
     NoRoot,
-    /// This manager cannot decrypt the root key.
+    /// This manager cannot decrypt the root CA key.
     #[error("the root key cannot be decrypted")]
     KeyRing(#[from] KeyRingError),
     /// Signing failed.
@@ -64,12 +64,12 @@ pub enum CaError {
         /// The cause.
         source: Box<SignerError>,
     },
-    /// An external signer holds the root key, but this operation needs a key stored in the cluster.
+    /// An external signer holds the root CA key, but this operation needs a key stored in the cluster.
     #[error("the root key is held by an external signer")]
     ExternalKey,
 }
 
-/// The certificate authority. It reads the root key from the replicated state for each signature.
+/// The certificate authority. It reads the root CA key from the replicated state for each signature.
 #[derive(Debug, Clone)]
 pub struct Ca {
     ring: KeyRing,
@@ -110,7 +110,7 @@ impl Validity {
 }
 
 impl Ca {
-    /// Creates a CA whose root key is decrypted with `ring` or held by one of `signers`.
+    /// Creates a CA whose private key is decrypted with `ring` or held by an external signer reached through `signers`.
     pub(crate) fn new(ring: KeyRing, signers: SignerClient) -> Self {
         Self { ring, signers }
     }
@@ -120,13 +120,13 @@ impl Ca {
         &self.signers
     }
 
-    /// Returns the key ring that decrypts the root key.
+    /// Returns the key ring that decrypts the root CA key.
     pub(crate) fn ring(&self) -> &KeyRing {
         &self.ring
     }
 
-    /// Signs a certificate with the current issuing root. Only return it to a client after it is committed to
-    /// its node's record.
+    /// Signs a certificate with the current issuing root CA. Return the certificate to a client only after committing
+    /// it to the node object.
     ///
     /// # Errors
     /// See [`CaError`]. An external signer fails within [`bulkhead_proto::limits::SIGNER_REQUEST_TIMEOUT`].
@@ -143,7 +143,7 @@ impl Ca {
         to_node_key(&template, der)
     }
 
-    /// Returns the DER cross-certificate for the root `next`, signed with the current root's key.
+    /// Returns the DER cross-certificate for the root CA `next`, signed with the current root CA's key.
     ///
     /// # Errors
     /// See [`CaError`].
@@ -220,7 +220,7 @@ fn backdated(now_ms: i64) -> i64 {
     now_ms.saturating_sub(millis(limits::CERTIFICATE_BACKDATE))
 }
 
-/// Generates a new root for this cluster.
+/// Generates a new root CA for this cluster.
 fn new_root(cluster: &Cluster, now_ms: i64) -> Result<Authority, CaError> {
     Ok(Authority::generate(cluster_id(cluster)?, backdated(now_ms))?)
 }
@@ -230,7 +230,7 @@ fn cross_template(root: &[u8], next: &[u8], now_ms: i64) -> Result<CertificateTe
     CertificateTemplate::cross(&Root::from_der(root)?, &Root::from_der(next)?, backdated(now_ms))
 }
 
-/// Like [`Ca::issue`], but only with a root key stored in the cluster. For a manager that is not running yet.
+/// Like [`Ca::issue`], but only with a root CA key stored in the cluster. For a manager that is not running yet.
 pub(crate) fn issue_locally(
     ring: &KeyRing,
     cluster: &Cluster,
@@ -242,7 +242,7 @@ pub(crate) fn issue_locally(
     )
 }
 
-/// Signs with a root key that is stored, encrypted, in the cluster.
+/// Signs with a root CA key that is stored, encrypted, in the cluster.
 fn sign_locally(
     ring: &KeyRing,
     cluster: &Cluster,
@@ -315,7 +315,7 @@ fn current_keys(node: &Node) -> Vec<Vec<u8>> {
     keys.filter(|id| !superseded(id)).cloned().collect()
 }
 
-/// Returns the key with this id, if the node's record lists it.
+/// Returns the node's key with this id, or `None` if the node has no such key.
 pub(crate) fn listed_key(node: &Node, id: KeyId) -> Option<&NodeKey> {
     node.keys.iter().find(|key| key.key_id == id.as_bytes())
 }

@@ -30,7 +30,7 @@ pub struct Context {
     pub replica: Replica,
     /// Proposes changes to the state.
     pub proposer: Proposer,
-    /// Whether the replica is fresh enough to act on. Checked again before any secret is sent.
+    /// Tracks whether the Raft replica is up to date enough to act on. Checked again before any secret is sent.
     pub fresh: FreshnessMonitor,
     /// Decrypts secrets.
     pub key_ring: KeyRing,
@@ -55,7 +55,7 @@ impl Context {
         self.clock.now_ms()
     }
 
-    /// Returns the current term if this manager is the leader.
+    /// Returns the current Raft term if this manager is the leader.
     pub(crate) fn leading(&self) -> Option<u64> {
         self.replica.leadership().borrow().leading
     }

@@ -203,16 +203,16 @@ fn read_text(path: &Path) -> io::Result<Zeroizing<String>> {
     Ok(text)
 }
 
-/// The reason why a member stops.
+/// The reason why a manager stops running as a cluster member.
 #[derive(Debug)]
 enum StopReason {
     Stop,
     Left,
     Demoted,
-    /// The replica has to restart with a new election timeout.
+    /// The Raft replica has to restart with a new election timeout.
     Restart,
     Recover(recover::RecoveryOptions),
-    /// The store is older than the watermark that other managers recorded for it.
+    /// The Raft store was rolled back: it is behind the log position that other managers recorded for it.
     RolledBack(RolledBackError),
     Failure(DaemonError),
 }
@@ -229,7 +229,7 @@ impl ManagerDaemon {
         *self.stage_mut() = Stage::Empty(detail);
     }
 
-    /// Starts as a member or a standby, according to the key file.
+    /// Starts this node as a manager or as a standby, according to its key file.
     fn resume_role(self: Arc<Self>, keys: KeyFile) -> BoxFuture<'static, Result<(), DaemonError>> {
         async move {
             let stage = match keys.subject().role {
@@ -262,7 +262,7 @@ impl ManagerDaemon {
         Ok(member)
     }
 
-    /// Starts as a member, and supervises it until it stops.
+    /// Starts this manager as a cluster member, and supervises the member until it stops.
     async fn start(self: &Arc<Self>, keys: KeyFile) -> Result<Arc<Member>, DaemonError> {
         let (end, stop_requests) = mpsc::channel(1);
         let (member, mut tasks) = Member::start(self, keys, end).await?;
@@ -279,7 +279,7 @@ impl ManagerDaemon {
         Ok(member)
     }
 
-    /// Waits for a reason to stop the member, stops it, and performs the follow-up action.
+    /// Waits for a reason to stop the running manager, stops it, and performs the action that the reason calls for.
     async fn supervise(
         self: Arc<Self>,
         member: Arc<Member>,
@@ -316,7 +316,7 @@ impl ManagerDaemon {
         }
     }
 
-    /// Performs the action that follows a member's stop.
+    /// Performs the action that the stop reason calls for, after this manager has stopped as a cluster member.
     async fn handle_stop(
         self: Arc<Self>,
         end: StopReason,

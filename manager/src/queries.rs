@@ -57,7 +57,7 @@ pub fn newest_spec_of<'a>(state: &'a State, task: &Task) -> Option<&'a ServiceSp
     current_spec(state.by_id(&task.service_id)?)
 }
 
-/// Returns the role in a listed key's certificate.
+/// Returns the role in the certificate of a node's key.
 pub(crate) fn role_of(key: &NodeKey) -> Option<Role> {
     Some(Certificate::from_der(&key.certificate).ok()?.subject().role)
 }

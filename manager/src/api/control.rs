@@ -1,8 +1,8 @@
-//! The control API for operators. Each method reads one snapshot of the state, plans with a pure function,
-//! and commits the changes.
+//! The control API for operators. Each method reads one snapshot of the state, plans with a pure function, and commits
+//! the changes.
 //!
-//! The authorization layer has already run: the caller is in the request's [`Principal`], and the replica was
-//! fresh.
+//! The authorization layer has already run: the caller is in the request's [`Principal`], and the Raft replica was up
+//! to date.
 
 mod audit;
 mod backup;

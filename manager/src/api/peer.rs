@@ -154,7 +154,7 @@ impl Peer for PeerService {
     }
 
     /// Adds the calling manager as a learner, and waits up to 10 s for it to catch up. The joining manager
-    /// retries until its replica shows that it is a voter.
+    /// retries until its Raft replica shows that it is a voter.
     async fn join_raft(&self, request: Request<wire::JoinRaftRequest>) -> RpcResult<wire::JoinRaftResponse> {
         let caller = self.caller(&request)?;
         let node = Principal::of(&request)?.node_and_key()?.0.node;
@@ -191,8 +191,8 @@ impl Peer for PeerService {
         Ok(Response::new(wire::LeaveRaftResponse {}))
     }
 
-    /// Readmits the calling manager as a new member with an empty store, because the entries that its old
-    /// member acknowledged are lost. The commit proves that a quorum exists without the old member.
+    /// Readmits the calling manager as a new Raft member with an empty store, because it has lost log entries that it
+    /// acknowledged under its old member id. The commit proves that a quorum exists without the old member.
     async fn readmit(&self, request: Request<wire::ReadmitRequest>) -> RpcResult<wire::ReadmitResponse> {
         let caller = self.caller(&request)?;
         let actor = Principal::of(&request)?.actor;
@@ -303,8 +303,8 @@ fn check_forwarded(bytes: &[u8]) -> Result<i64, &'static str> {
     }
 }
 
-/// Plans one transaction that stores a manager's envelope key and adds its envelope to every epoch. Returns
-/// `None` if both exist already.
+/// Plans one transaction that stores a manager's public envelope key, and adds a copy of each key ring key encrypted to
+/// it (an envelope). Returns `None` if the key and the envelopes exist already.
 fn plan_envelopes(
     state: &State,
     ring: &KeyRing,

@@ -118,7 +118,7 @@ pub fn validate_spec(spec: &ServiceSpec) -> Result<(), Vec<FieldError>> {
 #[derive(Default)]
 struct Validator(Vec<FieldError>);
 
-/// Rules that apply to many fields.
+/// Validation rules that apply to many fields.
 impl Validator {
     fn add(&mut self, field: &str, what: impl Into<String>, hint: &'static str) {
         if self.0.len() < MAX_ERRORS {
@@ -214,7 +214,7 @@ impl Validator {
     }
 }
 
-/// The rules of each part of a spec.
+/// Validation rules for each part of a service spec.
 impl Validator {
     fn check_labels(&mut self, field: &str, labels: &[wire::Label]) {
         let mut keys = BTreeSet::new();

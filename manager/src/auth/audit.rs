@@ -41,7 +41,7 @@ const MULTIPLE_ACTORS: &str = "several";
 /// A group of identical denials that is written as one audit record.
 #[derive(Debug)]
 struct AggregatedNote {
-    /// The note, whose count is the number of denials that have not been written yet.
+    /// The audit event to write. Its count is the number of denials that have not been written yet.
     note: AuditNote,
     /// The earliest time at which the note may be written.
     due: Duration,
@@ -97,7 +97,7 @@ impl PendingNotes {
         }
     }
 
-    /// Takes the notes that are due and within the rate limits.
+    /// Removes and returns the buffered audit events that are due and within the rate limits.
     fn take(&mut self, now: Duration) -> Vec<AuditNote> {
         let mut notes = self.authenticated.take(now);
         notes.append(&mut self.anonymous.take(now));
@@ -105,7 +105,7 @@ impl PendingNotes {
     }
 }
 
-/// The pending notes of either unauthenticated or authenticated clients.
+/// The unwritten audit events of one class of clients: either unauthenticated or authenticated.
 #[derive(Debug)]
 struct NoteTable {
     /// Ordered by waiting time, longest first.
@@ -139,7 +139,7 @@ impl NoteTable {
         }
     }
 
-    /// Takes the notes that are due and within the rate limit, longest waiting first.
+    /// Removes and returns the buffered audit events that are due and within the rate limit, longest waiting first.
     fn take(&mut self, now: Duration) -> Vec<AuditNote> {
         self.kinds.retain(|kind| kind.note.count > 0 || now < kind.due);
         let mut notes = Vec::new();
@@ -162,8 +162,8 @@ impl NoteTable {
     }
 }
 
-/// A buffer for audit notes. Clones share it. `commit` and `ca::clone_detection::watch` must
-/// be running.
+/// A buffer for audit notes (events that change no object, such as denied requests). Clones share the buffer. `commit`
+/// and `ca::clone_detection::watch` must be running.
 #[derive(Debug, Clone, Default)]
 pub struct AuditBuffer {
     pending: Arc<Mutex<PendingNotes>>,
@@ -183,7 +183,8 @@ impl AuditBuffer {
         self.note(AuditAction::Unlock, actor, None, what);
     }
 
-    /// Reports a client with a superseded key. Unlike a note, this changes the node's record.
+    /// Reports a suspected clone: a client that used a key that its node has replaced. Unlike other audit events, this
+    /// changes the node object.
     pub(crate) fn report_clone(&self, report: CloneReport) {
         self.clones.raise(report);
     }
@@ -288,7 +289,7 @@ mod tests {
     }
 
     #[test]
-    fn flood_is_rate_limited_but_fully_counted() {
+    fn flood_of_denied_requests_is_rate_limited_in_audit_log_but_fully_counted() {
         let mut pending = pending(&[]);
         let (mut refused, mut written, mut counted) = (0, 0, 0);
         let hours = 4;
@@ -335,7 +336,7 @@ mod tests {
     }
 
     #[test]
-    fn unlock_is_recorded_even_if_table_is_full() {
+    fn manager_unlock_is_audited_even_if_denial_buffer_is_full() {
         let mut pending = pending(&[]);
         for n in 0..2 * MAX_DISTINCT_NOTES {
             pending.add(denial(&format!("worker/{n}"), "", "rpc: denied"));

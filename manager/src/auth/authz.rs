@@ -86,7 +86,7 @@ impl Principal {
     }
 }
 
-/// Returns the error for a certificate whose root was rotated out. The caller has a newer certificate or can
+/// Returns the error for a certificate whose root CA was rotated out. The caller has a newer certificate or can
 /// get one.
 pub(crate) fn root_rotated_error() -> Status {
     Code::NotReady.to_status(
@@ -95,8 +95,7 @@ pub(crate) fn root_rotated_error() -> Status {
     )
 }
 
-/// Returns the error for a replica that became stale during the call, so that the caller cannot know the
-/// outcome.
+/// Returns the error for a call during which the Raft replica became stale. The caller cannot know the outcome.
 pub(crate) fn lost_contact_error() -> Status {
     Code::OutcomeUnknown.to_status(
         "this manager lost contact with the cluster while handling this request",
@@ -113,7 +112,7 @@ pub(crate) fn response_withheld_error(reason: &Status) -> Status {
     )
 }
 
-/// Returns the error for a stale replica. The request had no effect, and clients retry it on another manager.
+/// Returns the error for a stale Raft replica. The request had no effect, and clients retry it on another manager.
 pub(crate) fn stale_replica_error() -> Status {
     Code::NoQuorum.to_status(
         "this manager's state may be out of date: it has no contact with a leader that has a quorum",
@@ -128,7 +127,8 @@ pub(crate) fn denied(caller: Caller) -> Status {
     )
 }
 
-/// Returns the error for an unlisted key: its node was removed or quarantined, or the key predates a restore.
+/// Returns the error for a caller whose key is not in the cluster state: its node was removed or quarantined, or the
+/// key predates a restore.
 pub(crate) fn unlisted_key_error(caller: Caller) -> Status {
     Code::UnknownCaller.to_status(
         format!("the cluster does not list this {caller}'s key: it was removed, or has never joined"),

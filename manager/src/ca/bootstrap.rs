@@ -53,7 +53,7 @@ pub(crate) struct InitOptions {
     pub(crate) timeouts: Option<Timeouts>,
 }
 
-/// An error from creating the root, the key ring or the first records of a cluster.
+/// An error from creating the root CA, the key ring or the first records of a cluster.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum BootstrapError {
     #[error(transparent)]
@@ -69,7 +69,7 @@ pub(crate) enum BootstrapError {
 }
 
 impl InitialMembers {
-    /// Returns the changes of a new cluster's first transaction. They hold the only copy of the root key,
+    /// Returns the changes of a new cluster's first transaction. They hold the only copy of the root CA key,
     /// encrypted.
     pub(crate) fn bootstrap_changes(
         &self,
@@ -108,8 +108,8 @@ impl InitialMembers {
         Ok([create(cluster)].into_iter().chain(nodes.map(create)).collect())
     }
 
-    /// Returns the initial members' records, with certificates from this cluster's root and names that are
-    /// free in `state`.
+    /// Returns the node objects of the first manager and operator, with certificates from this cluster's root CA and
+    /// names that are free in `state`.
     pub(crate) fn records(
         &self,
         state: &State,
@@ -139,7 +139,7 @@ impl InitialMembers {
     }
 }
 
-/// Returns the record of a new node with its first key.
+/// Returns the node object for a new node with its first key.
 pub(crate) fn record(node: NodeId, role: Role, name: String, key: NodeKey, now_ms: i64) -> Node {
     Node {
         id: node.to_wire(),

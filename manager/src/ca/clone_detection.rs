@@ -79,7 +79,7 @@ pub(crate) fn mark_key_in_use(record: &mut Node, key: KeyId, now_ms: i64) {
     record.superseded.drain(..surplus);
 }
 
-/// Returns the node's superseded key with this id.
+/// Returns the entry for `key` if the node has replaced that key with a newer one.
 pub(crate) fn superseded(record: &Node, key: KeyId) -> Option<&SupersededKey> {
     record
         .superseded
@@ -101,7 +101,7 @@ pub(crate) fn superseded_key_error() -> Status {
     )
 }
 
-/// A connection that used a superseded key.
+/// Evidence of a cloned node: a connection that used a key that the node has replaced with a newer one.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct CloneReport {
     /// The node that owns the key.

@@ -1,4 +1,4 @@
-//! The client for external signers, which hold a root key outside the cluster, and their health.
+//! The client for external signers, which hold a root CA key outside the cluster, and their health.
 //!
 //! A signer is not trusted. Each certificate that it returns is checked against the template before use, so
 //! the worst that it can do to the cluster is not to sign. The protocol is in
@@ -98,7 +98,7 @@ impl SignerError {
     }
 }
 
-/// The urgency with which a signer is needed.
+/// How soon an external signer will be needed to sign certificates.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Urgency {
     /// The signer is needed at the next regular renewal.
@@ -124,7 +124,7 @@ impl Health {
         self.failing.is_none() && self.last_success_at != 0
     }
 
-    /// Returns whether the next probe is due.
+    /// Returns whether the next health probe of the external signer is due.
     fn is_due(&self, urgency: Urgency, now_ms: i64) -> bool {
         let pause = match (self.is_healthy(), urgency) {
             (true, Urgency::Later) => limits::SIGNER_CHECK_INTERVAL,
@@ -154,7 +154,7 @@ impl Health {
 pub(crate) struct SignerClient {
     identity: Identity,
     clock: Arc<dyn Clock>,
-    /// Health by the id of the root key.
+    /// Health by the id of the root CA key.
     health: Arc<Mutex<BTreeMap<KeyId, Health>>>,
     exchanges: Arc<Semaphore>,
     request_timeout: Duration,
@@ -220,12 +220,12 @@ impl SignerClient {
         self.clock.now_ms()
     }
 
-    /// Locks the health of all signers that have been called.
+    /// Locks and returns the health table of the external signers that this manager has called.
     fn health(&self) -> MutexGuard<'_, BTreeMap<KeyId, Health>> {
         lock(&self.health)
     }
 
-    /// Returns whether the last request to this root's signer succeeded.
+    /// Returns whether the last request to this root CA's signer succeeded.
     pub(crate) fn is_healthy(&self, root: KeyId) -> bool {
         self.health().get(&root).is_some_and(Health::is_healthy)
     }
@@ -243,8 +243,8 @@ impl SignerClient {
         }
     }
 
-    /// Discards the health of all roots except `roots`, so that it does not accumulate over years of
-    /// rotations.
+    /// Discards the health entries of external signers, except for those of `roots`, so that entries do not accumulate
+    /// over years of rotations.
     fn retain_roots(&self, roots: &[KeyId]) {
         self.health().retain(|root, _| roots.contains(root));
     }

@@ -8,7 +8,7 @@ use bulkhead_proto::wire::{Cluster, PreviousRoot};
 
 use super::{backdated, millis, trust};
 
-/// The reason why an imported root is rejected.
+/// The reason why an imported root CA is rejected.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ImportRootError {
     /// The certificate does not match the root profile.
@@ -34,22 +34,22 @@ pub(crate) enum ImportRootError {
         /// The remaining validity.
         days: i64,
     },
-    /// The certificate is already the current root.
+    /// The certificate is already the current root CA.
     #[error("the certificate is already the cluster's root")]
     AlreadyCurrent,
-    /// Another root has the same subject.
+    /// Another root CA has the same subject.
     #[error("the cluster already has a root certificate with this subject but a different key")]
     Name,
-    /// The root was rotated out because its key was compromised.
+    /// The root CA was rotated out because its key was compromised.
     #[error("this root was rotated out as compromised")]
     Compromised,
-    /// An attacker with the current root's key could use its cross-certificate to build a chain to this root.
+    /// An attacker with the current root CA's key could use its cross-certificate to build a chain to this root CA.
     #[error("this root cross-certified the current root, which is compromised, or one of its predecessors")]
     Certified,
     /// The private key is invalid or does not match the certificate.
     #[error("the key is not a P-256 key in PKCS#8 format, or does not match the certificate")]
     Key,
-    /// The root cannot issue the certificates that the cluster needs.
+    /// The root CA cannot issue the certificates that the cluster needs.
     #[error("this root cannot sign the cluster's certificates")]
     Sign(#[source] IssueError),
 }
@@ -76,7 +76,7 @@ impl ImportRootError {
     }
 }
 
-/// Validates an imported root and its private key, and returns the authority.
+/// Validates an imported root CA and its private key, and returns the authority.
 ///
 /// # Errors
 /// Returns an [`ImportRootError`] for the first failed check.
@@ -98,11 +98,11 @@ pub(crate) fn import_root(
     Ok(authority)
 }
 
-/// Rejects replacing a compromised root with one of its predecessors, whose cross-certificate stays valid as
+/// Rejects replacing a compromised root CA with one of its predecessors, whose cross-certificate stays valid as
 /// long as that predecessor does.
 ///
 /// # Errors
-/// Returns [`ImportRootError::Certified`] for such a root.
+/// Returns [`ImportRootError::Certified`] for such a root CA.
 pub(crate) fn check_not_predecessor(cluster: &Cluster, root: &[u8]) -> Result<(), ImportRootError> {
     let imported = Root::from_der(root)?.key_id();
     let is_predecessor =
@@ -114,7 +114,7 @@ pub(crate) fn check_not_predecessor(cluster: &Cluster, root: &[u8]) -> Result<()
     }
 }
 
-/// Validates an imported root without its private key.
+/// Validates an imported root CA without its private key.
 ///
 /// # Errors
 /// Returns an [`ImportRootError`] for the first failed check.
@@ -208,7 +208,7 @@ mod tests {
     }
 
     #[test]
-    fn valid_root_is_accepted() {
+    fn valid_imported_root_ca_is_accepted() {
         for levels in [BasicConstraints::Constrained(1), BasicConstraints::Unconstrained] {
             let (root, key) = generate_root(|params| params.is_ca = IsCa::Ca(levels));
             let authority = import_root(&cluster(), &root, &key, NOW).expect("good");
@@ -217,7 +217,7 @@ mod tests {
     }
 
     #[test]
-    fn invalid_roots_are_rejected_with_specific_errors() {
+    fn invalid_imported_root_cas_are_rejected_with_specific_errors() {
         use ImportRootError as E;
         let cluster = cluster();
         let of = |change: fn(&mut CertificateParams)| import_error(&cluster, &generate_root(change));
@@ -285,7 +285,7 @@ mod tests {
     }
 
     #[test]
-    fn other_key_types_and_weak_signatures_are_rejected() {
+    fn imported_root_ca_with_unsupported_key_type_or_weak_signature_is_rejected() {
         let cluster = cluster();
         for (algorithm, want) in [
             (&PKCS_ECDSA_P384_SHA384, ProfileError::Signature),
@@ -326,7 +326,7 @@ mod tests {
     }
 
     #[test]
-    fn previous_root_can_be_reused_only_if_not_compromised() {
+    fn previous_root_ca_can_be_reused_only_if_not_compromised() {
         let mut cluster = cluster();
         let current = Authority::generate(CLUSTER, NOW - 1_000).expect("a root");
         cluster.root_certificate = current.root_der().to_vec();

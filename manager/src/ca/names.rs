@@ -130,7 +130,7 @@ mod tests {
     }
 
     #[test]
-    fn name_that_looks_like_an_id_is_ignored() {
+    fn requested_node_name_that_looks_like_an_id_is_ignored() {
         let InitialCluster { mut state, node, .. } = InitialCluster::new(1_700_000_000_000);
         let waits = PendingJoin {
             key_id: vec![0xC3; 32],

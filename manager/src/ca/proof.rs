@@ -36,7 +36,7 @@ pub(super) struct VerifiedClaim<'a> {
     pub(super) unlisted: Option<NodeKey>,
 }
 
-/// The reason why a claim is rejected.
+/// The reason why a node's proof that it holds a key is rejected.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum ProofError {
     /// The cluster does not list this node with this key.
@@ -48,7 +48,7 @@ pub(super) enum ProofError {
 }
 
 impl Claim<'_> {
-    /// Verifies the claim against `state`, which may be stale.
+    /// Verifies the caller's proof that it holds a node's key. `state` may be stale.
     pub(super) fn check<'a>(&self, state: &'a State, now_ms: i64) -> Result<VerifiedClaim<'a>, ProofError> {
         let node = NodeId::try_from(self.node_id).map_err(|_| ProofError::Unknown)?;
         let key = KeyId::try_from(self.key_id).map_err(|_| ProofError::Unknown)?;

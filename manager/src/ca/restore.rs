@@ -1,5 +1,5 @@
-//! Chooses the root of a restored cluster, which has to sign a certificate for the new manager. An external
-//! signer only serves managers that have a certificate, and the new one has none yet, so a root with an
+//! Chooses the root CA of a restored cluster, which has to sign a certificate for the new manager. An external
+//! signer only serves managers that have a certificate, and the new one has none yet, so a root CA with an
 //! external signer has to be replaced.
 
 use bulkhead_proto::wire::{Cluster, RotationPhase};
@@ -7,10 +7,10 @@ use bulkhead_proto::wire::{Cluster, RotationPhase};
 use super::{CaError, new_root, trust};
 use crate::keys::key_ring::KeyRing;
 
-/// Returns the cluster with an issuing root whose key is stored in the cluster.
+/// Returns the cluster with an issuing root CA whose key is stored in the cluster.
 ///
-/// A root that nodes already trust is preferred: the old root of a rotation to an external signer, or the new
-/// root of a rotation away from one. Otherwise a new root is generated, and every node has to rejoin.
+/// A root CA that nodes already trust is preferred: the old root CA of a rotation to an external signer, or the new
+/// root CA of a rotation away from one. Otherwise a new root CA is generated, and every node has to rejoin.
 ///
 /// # Errors
 /// See [`CaError`].
@@ -55,7 +55,7 @@ mod tests {
 
     const NOW: i64 = 1_700_000_000_000;
 
-    /// Returns a cluster with a local root, and an external root.
+    /// Returns a cluster with a local root CA, and an external root CA.
     fn initial() -> (InitialCluster, Cluster, Authority) {
         let initial = InitialCluster::new(NOW);
         let cluster = initial.state.cluster().expect("initialized").clone();
@@ -71,7 +71,7 @@ mod tests {
         })
     }
 
-    /// Returns the issuing root, after checking that its key can be decrypted.
+    /// Returns the issuing root CA, after checking that its key can be decrypted.
     fn issuer(initial: &InitialCluster, cluster: &Cluster) -> Vec<u8> {
         let issuer = trust::issuer(cluster);
         let object_key = cluster_object_key(cluster).expect("its id");
@@ -81,7 +81,7 @@ mod tests {
     }
 
     #[test]
-    fn local_root_is_kept() {
+    fn restore_keeps_root_ca_whose_key_is_stored_in_cluster() {
         let (initial, cluster, external_root) = initial();
         let restored = |cluster: &Cluster| with_local_root(cluster, &initial.ring, NOW).expect("a root");
         assert_eq!(restored(&cluster), cluster);
@@ -102,7 +102,7 @@ mod tests {
     }
 
     #[test]
-    fn rotation_away_from_external_signer_continues_with_new_root() {
+    fn restore_during_rotation_away_from_external_signer_uses_new_root_ca() {
         let (initial, cluster, external_root) = initial();
         let away = Cluster {
             root_certificate: external_root.root_der().to_vec(),
@@ -123,7 +123,7 @@ mod tests {
     }
 
     #[test]
-    fn new_root_is_generated_if_all_keys_are_external() {
+    fn restore_generates_new_root_ca_if_all_ca_keys_are_external() {
         let (initial, cluster, external_root) = initial();
         let all_external = Cluster {
             root_certificate: external_root.root_der().to_vec(),

@@ -54,7 +54,7 @@ pub(super) async fn follow(member: Arc<Member>) {
     }
 }
 
-/// The next step of a demotion.
+/// The next step in demoting this manager to a standby.
 #[derive(Debug, PartialEq, Eq)]
 enum DemotionStep {
     Nothing,
@@ -62,13 +62,13 @@ enum DemotionStep {
     Prepare,
     /// Leave the quorum.
     Leave,
-    /// Ask the other managers for this node's role, which the local replica can no longer determine.
+    /// Ask the other managers for this node's role, which the local Raft replica can no longer determine.
     PollRole,
     /// The demotion was canceled, so delete the standby key file.
     Cancel,
 }
 
-/// Returns the next step. `record` is `None` if this replica is stale.
+/// Returns the next step of a demotion. `record` is this manager's node object, or `None` if its Raft replica is stale.
 fn decide(record: Option<&Node>, prepared: bool) -> DemotionStep {
     let is_demoted = record.map(|node| node.is_demotion_requested());
     match (is_demoted, prepared) {

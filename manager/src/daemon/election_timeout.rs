@@ -1,4 +1,4 @@
-//! Applies the cluster's election timeout to this manager's replica.
+//! Applies the cluster's election timeout to this manager's Raft replica.
 //!
 //! openraft reads its timeouts once, before the replicated state is available. The manager therefore keeps a
 //! copy of the setting in its data directory, and restarts its replica when the setting changes.
@@ -24,7 +24,7 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The delay between the restarts of two managers, so that the others keep the quorum.
 const RESTART_SPACING: Duration = Duration::from_secs(3);
 
-/// Returns the timing for the next start of the replica. If the copy is missing or corrupt, [`follow`] writes
+/// Returns the timing for the next start of the Raft replica. If the copy is missing or corrupt, [`follow`] writes
 /// it again.
 pub(super) fn timing(environment: &ManagerEnvironment) -> Timing {
     let text = read_text(&environment.data.join(FILE_NAME)).ok();
@@ -37,7 +37,7 @@ pub(super) fn timing(environment: &ManagerEnvironment) -> Timing {
     }
 }
 
-/// Stores the election timeout for the next start of the replica.
+/// Stores the election timeout for the next start of the Raft replica.
 pub(super) fn store(environment: &ManagerEnvironment, timeout: Duration) -> io::Result<()> {
     if timing(environment).election_timeout() == timeout {
         return Ok(());
@@ -46,7 +46,7 @@ pub(super) fn store(environment: &ManagerEnvironment, timeout: Duration) -> io::
     replace(&environment.data.join(FILE_NAME), line.as_bytes())
 }
 
-/// Requests a restart of the replica whenever the cluster's election timeout differs from the one in use.
+/// Requests a restart of the Raft replica whenever the cluster's election timeout differs from the one in use.
 pub(super) async fn follow(daemon: Arc<ManagerDaemon>, member: Arc<Member>) {
     let mut ticks = Ticker::new(CHECK_INTERVAL, &member.stop);
     while ticks.next().await {

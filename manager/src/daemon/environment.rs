@@ -21,7 +21,7 @@ use bulkhead_raft::{Member, Replica, Timing, log_store};
 use super::error::{DaemonError, StartClusterError};
 use crate::keys::key_ring::KeyRing;
 
-/// Callback that is invoked with each replica that starts.
+/// Callback that is invoked with each Raft replica that starts.
 #[derive(Clone)]
 pub struct ReplicaObserver(pub Arc<dyn Fn(Replica) + Send + Sync>);
 
@@ -116,7 +116,7 @@ impl ManagerEnvironment {
         Ok(self.blocking.run(create).await??)
     }
 
-    /// Removes the store of an epoch, if there is one.
+    /// Removes the Raft store of this epoch (store generation) from the data directory, if it exists.
     pub(super) fn remove_store(&self, epoch: u64) -> io::Result<()> {
         self.fs.remove_directory(&self.store_directory(epoch))
     }
@@ -158,7 +158,8 @@ impl ManagerEnvironment {
         KeyRing::new(node, part.envelope_key.clone(), self.entropy.clone())
     }
 
-    /// Returns the path of the file with the watermarks of the other managers' stores.
+    /// Returns the path of the file with the log positions of the other managers' Raft stores, used to detect
+    /// rollbacks.
     pub(super) fn watermarks_path(&self) -> PathBuf {
         self.data.join("members")
     }

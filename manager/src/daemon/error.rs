@@ -54,7 +54,7 @@ pub enum DaemonError {
     /// The key, the certificate and the roots do not match.
     #[error("the key, the certificate and the roots in the key file do not match")]
     Credentials(#[from] CredentialsError),
-    /// The replica failed to start.
+    /// The Raft replica failed to start.
     #[error("cannot start the replica")]
     Replica(#[from] StartError),
     /// Acknowledged entries are missing from the store, and no leader readmitted this manager as a new

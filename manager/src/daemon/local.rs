@@ -272,7 +272,7 @@ impl local_server::Local for LocalService {
 }
 
 impl LocalService {
-    /// Runs an operation that starts the replica and its listener, even if the client disconnects.
+    /// Runs an operation that starts the Raft replica and its listener, even if the client disconnects.
     ///
     /// The server drops a handler when its client goes away. That would leave a running replica in an
     /// uninitialized daemon.

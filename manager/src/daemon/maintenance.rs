@@ -1,7 +1,7 @@
-//! The loops that maintain a member's own certificate, roots and keys.
+//! The loops that maintain a member's own certificate, root CAs and keys.
 //!
-//! A member renews its certificate well before it expires. It follows the cluster's trusted roots, obtains a
-//! certificate from the signing root, and encrypts its key file with the active unlock key. It rotates its
+//! A member renews its certificate well before it expires. It follows the cluster's trusted root CAs, obtains a
+//! certificate from the signing root CA, and encrypts its key file with the active unlock key. It rotates its
 //! data key when the cluster requests that. It reports all of this in its node record, and re-enrolls with
 //! its key if the other managers reject its certificate.
 
@@ -26,7 +26,7 @@ use crate::ticker::Ticker;
 
 /// Interval for checking certificate expiry and retrying a failed renewal. Polled because the clock may jump.
 const CERTIFICATE_CHECK_INTERVAL: Duration = Duration::from_secs(10);
-/// Retry interval for roots and autolock, which are also checked on every change of the cluster object.
+/// Retry interval for root CAs and autolock, which are also checked on every change of the cluster object.
 const TRUST_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// Interval for checking whether a new data key is requested, and for retrying.
 const RESEAL_CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -36,7 +36,7 @@ const RESEAL_TIMEOUT: Duration = Duration::from_secs(60);
 /// Interval between saves of the other managers' watermarks.
 const WATERMARK_SAVE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Saves the other managers' watermarks periodically, and once more at shutdown.
+/// Saves the other managers' log positions (watermarks, used to detect rollbacks) periodically and at shutdown.
 pub(super) async fn persist_watermarks(member: Arc<Member>) {
     let mut ticker = Ticker::new(WATERMARK_SAVE_INTERVAL, &member.stop);
     let mut running = true;
@@ -82,7 +82,7 @@ async fn renew(member: &Member) -> bool {
     renewed.is_ok()
 }
 
-/// Keeps this manager in sync with the cluster's roots and autolock state.
+/// Keeps this manager in sync with the cluster's root CAs and autolock state.
 pub(super) async fn follow_trust(member: Arc<Member>) {
     let mut ticker = Ticker::new(TRUST_CHECK_INTERVAL, &member.stop);
     let mut applied = member.replica.applied();
@@ -133,7 +133,7 @@ pub(super) async fn follow_trust(member: Arc<Member>) {
 }
 
 /// Applies the cluster's trust and autolock settings once. Returns whether this manager is behind: it needs a
-/// certificate from the signing root, and no manager accepts its current one.
+/// certificate from the signing root CA, and no manager accepts its current one.
 async fn sync_trust(member: &Member, cluster: &Cluster) -> Result<bool, MaintenanceError> {
     let due = || {
         trust::with_trust_config(cluster, |roots| {
@@ -173,7 +173,7 @@ fn locked_with(member: &Member) -> u32 {
         .map_or(0, UnlockKey::generation)
 }
 
-/// Records this manager's trusted roots, certificate, key ring epoch and unlock key in its node record.
+/// Records this manager's trusted root CAs, certificate, key ring epoch and unlock key in its node record.
 async fn report(member: &Member, cluster: &Cluster) {
     let updated = member.update_own_record(|node| {
         *node = trust::with_trust_report(

@@ -45,11 +45,11 @@ use crate::replication::peers::{Dialer, Peers};
 /// consensus.
 pub(super) const LOG_LOCK_TIMEOUT: Duration = Duration::from_secs(3);
 pub(super) const LOG_LOCK_RETRY_INTERVAL: Duration = Duration::from_millis(50);
-/// Poll interval and timeout while a new manager waits for its replica to become fresh.
+/// Poll interval and timeout while a new manager waits for its Raft replica to catch up.
 const FRESH_POLL_INTERVAL: Duration = Duration::from_millis(10);
 const FRESH_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// A running member.
+/// A manager that is running as a member of a cluster, with handles to its components.
 #[derive(Debug)]
 pub(super) struct Member {
     pub(super) environment: ManagerEnvironment,
@@ -80,7 +80,7 @@ impl Deref for Member {
 }
 
 impl Member {
-    /// Waits until the replica is fresh, so that a client can use the manager as soon as it is reported as
+    /// Waits until the Raft replica is fresh, so that a client can use the manager as soon as it is reported as
     /// started. Gives up after a timeout: a manager without a leader is still running, and reports that in
     /// its status.
     pub(super) async fn wait_until_fresh(&self) {

@@ -61,7 +61,7 @@ pub(super) async fn readmit(
     Ok(keys)
 }
 
-/// Polls the other managers until their leader registers the store of `part` as a new member.
+/// Polls the other managers until their leader registers this manager's new Raft store (`part`) as a new Raft member.
 async fn request_member_id(
     environment: &ManagerEnvironment,
     keys: &mut KeyFile,
@@ -173,7 +173,7 @@ mod tests {
     use super::is_majority;
 
     #[test]
-    fn majority_is_counted_over_all_managers() {
+    fn readmission_counts_majority_over_all_managers() {
         for (others, needed) in [(2, 2), (3, 3), (4, 3), (5, 4), (6, 4)] {
             assert!(is_majority(needed, others), "{needed} of {others}");
             assert!(!is_majority(needed - 1, others), "{} of {others}", needed - 1);

@@ -97,7 +97,7 @@ fn plan_recovery(
     Ok(new_epoch::start_new_epoch(state, options, |_| Ok(vec![own]))?)
 }
 
-/// Replaces the stopped member's store with one of the next epoch. Changes nothing on failure.
+/// Replaces the stopped manager's Raft store with a new one that has the next epoch number. Changes nothing on failure.
 pub(super) async fn rebuild(
     environment: &ManagerEnvironment,
     options: &RecoveryOptions,

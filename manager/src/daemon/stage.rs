@@ -59,7 +59,7 @@ impl ManagerDaemon {
         lock(&self.stage)
     }
 
-    /// Starts entering a cluster from the empty stage.
+    /// Marks the daemon as entering a cluster. Fails unless the daemon is outside any cluster.
     pub(super) fn enter(self: &Arc<Self>) -> Result<StageGuard, Status> {
         let failed = "the last attempt to create or join a cluster failed; see the log";
         self.enter_from(Stage::Empty(failed.to_owned()))

@@ -32,7 +32,7 @@ use crate::replication::freshness::FreshnessMonitor;
 /// election, even on an overloaded machine. A partitioned manager accepts a removed manager for at most this
 /// long.
 const TRUST_TTL: Duration = Duration::from_secs(30);
-/// Interval at which the list is discovered again while there is no quorum.
+/// Interval at which the list of managers is discovered again while there is no quorum.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(10);
 /// Backoff between failed discovery attempts.
 const RETRY_BACKOFF: BackoffPolicy = BackoffPolicy {
@@ -47,7 +47,7 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 pub(super) struct TrustedPeers {
     identity: Identity,
     clock: Arc<dyn Clock>,
-    /// Set once the replica runs. Holds no other components, because they refer to this one and would form a
+    /// Set once the Raft replica runs. Holds no other components, because they refer to this one and would form a
     /// reference cycle.
     running: OnceLock<(Replica, FreshnessMonitor)>,
     /// The managers listed in the key file, used while the state is empty.
@@ -65,7 +65,7 @@ struct DiscoveredList {
 }
 
 impl TrustedPeers {
-    /// Creates the set. It trusts no manager until the replica is attached.
+    /// Creates the set of trusted managers. The set is empty until the Raft replica is attached.
     pub(super) fn new(identity: Identity, clock: Arc<dyn Clock>, kept: Vec<ManagerAddress>) -> Arc<Self> {
         Arc::new(Self {
             identity,
@@ -77,7 +77,7 @@ impl TrustedPeers {
         })
     }
 
-    /// Attaches the replica, whose state is used while it is recent.
+    /// Attaches the Raft replica, whose list of managers is used while the replica is up to date.
     pub(super) fn attach_replica(&self, replica: Replica, fresh: FreshnessMonitor) {
         let first = self.running.set((replica, fresh));
         debug_assert!(first.is_ok(), "a member has one replica");

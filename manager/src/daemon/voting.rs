@@ -40,7 +40,7 @@ pub(super) async fn become_voter(member: &Member) {
     member.stop.run_until_cancelled(steps).await;
 }
 
-/// Takes this manager's next step toward voting, if there is one. Returns whether it is a voter.
+/// Takes this manager's next step toward becoming a Raft voter, if there is one. Returns whether it is a voter.
 async fn advance(member: &Member) -> bool {
     let state = member.replica.state();
     let members = member.replica.members();
@@ -72,7 +72,7 @@ async fn advance(member: &Member) -> bool {
     false
 }
 
-/// Asks each other manager in turn for key ring envelopes and for Raft membership.
+/// Asks each other manager in turn for the key ring's keys (encrypted to this manager) and for Raft membership.
 async fn request_join(member: &Member) -> Result<(), MaintenanceError> {
     let register = &wire::RegisterEnvelopeKeyRequest {
         public_key: member.key_ring.public().to_vec(),

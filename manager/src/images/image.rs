@@ -300,7 +300,7 @@ mod tests {
     use super::{Healthcheck, convert_health_check};
 
     #[test]
-    fn health_check_is_converted() {
+    fn health_check_in_image_config_is_converted_to_cluster_format() {
         let read = |text: &str| {
             convert_health_check(serde_json::from_str::<Healthcheck>(text).expect("it reads"), None)
         };

@@ -77,7 +77,7 @@ pub(super) struct BlobStore {
     incoming: PathBuf,
     next_file: AtomicU64,
     receiving: Arc<Semaphore>,
-    /// Serializes checking a blob's age for removal with refreshing that age.
+    /// Prevents garbage collection from checking a blob's modification time while that time is being refreshed.
     mtime_lock: Mutex<()>,
     /// CRC-32C of each blob whose digest this process has verified. On later reads this detects disk
     /// corruption at a hundredth of the cost, and the receiver verifies the digest anyway.
@@ -250,7 +250,7 @@ impl BlobVerifier {
 pub(super) struct IncomingBlob(Arc<Mutex<PartialBlob>>);
 
 impl IncomingBlob {
-    /// Appends bytes.
+    /// Appends bytes to the blob that is being received.
     pub(super) async fn write(&self, bytes: impl AsRef<[u8]> + Send + 'static) -> Result<(), BlobError> {
         let partial = self.0.clone();
         blocking(move || lock(&partial).write(bytes.as_ref())).await

@@ -113,7 +113,7 @@ async fn pushed_blob_is_deduplicated_and_reads_back() {
 }
 
 #[tokio::test]
-async fn invalid_push_leaves_no_files() {
+async fn invalid_blob_push_leaves_no_files() {
     let manager = manager();
     let digest = Digest::of(b"hello");
     let cases: [(u64, &[&[u8]], tonic::Code); 5] = [
@@ -184,7 +184,7 @@ async fn only_old_blobs_without_an_image_are_collected() {
 }
 
 #[test]
-fn open_deletes_partial_blobs() {
+fn opening_blob_store_deletes_partial_blobs() {
     let manager = manager();
     std::fs::write(manager.directory.path().join("incoming/half"), b"x").expect("written");
     BlobStore::open(manager.directory.path()).expect("opened");
@@ -332,7 +332,7 @@ async fn image_is_replicated_to_majority_and_fetched_by_the_rest() {
 }
 
 #[tokio::test]
-async fn replication_fails_without_majority() {
+async fn image_replication_fails_without_majority_of_managers() {
     let one = manager();
     let digest = stored(&one.registry, b"x").await;
     one.registry.replicate(&[digest]).await.expect("one of one");
@@ -380,7 +380,7 @@ fn manifest(config: &[u8], layer: &[u8]) -> serde_json::Value {
 }
 
 #[tokio::test]
-async fn complete_image_is_described() {
+async fn image_with_all_blobs_is_parsed_into_image_object() {
     let manager = manager();
     let layer = b"layer".to_vec();
     let config = config(&[&Digest::of(&layer).to_string()])
@@ -499,7 +499,7 @@ fn unsupported_image_is_rejected_with_reason() {
 }
 
 #[test]
-fn unknown_fields_of_a_config_are_skipped() {
+fn unknown_fields_of_an_image_config_are_skipped() {
     let layer = b"layer".to_vec();
     let mut config = config(&[&Digest::of(&layer).to_string()]);
     // Deeper than serde_json builds values.

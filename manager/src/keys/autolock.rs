@@ -23,7 +23,7 @@ pub(crate) const KEYS: usize = 16;
 /// An error from changing the autolock state.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum AutolockError {
-    /// There is nothing to rotate or show.
+    /// Autolock is off, so there is no unlock key to rotate or show.
     #[error("autolock is off")]
     Off,
     /// A manager has been down for so long that its unlock key would be discarded.
@@ -67,7 +67,7 @@ pub(crate) fn confirm(cluster: &Cluster, generation: u32) -> Option<Autolock> {
     })
 }
 
-/// Returns the generation of the key that awaits an operator's confirmation, or 0 if there is none.
+/// Returns the generation of the unlock key that awaits an operator's confirmation, or 0 if there is none.
 pub(crate) fn pending(cluster: &Cluster) -> u32 {
     match &cluster.autolock {
         Some(lock) if lock.on && lock.confirmed != lock.generation => lock.generation,
@@ -183,7 +183,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_are_unique_and_readable_while_kept() {
+    fn unlock_keys_are_unique_and_readable_while_retained() {
         let mut cluster = cluster();
         assert!(
             active_key(&cluster, &ring())
@@ -213,7 +213,7 @@ mod tests {
     }
 
     #[test]
-    fn key_is_kept_while_a_manager_needs_it() {
+    fn old_unlock_key_is_kept_while_a_manager_needs_it() {
         let mut cluster = cluster();
         for _ in 0..3 {
             renew(&mut cluster);
@@ -251,7 +251,7 @@ mod tests {
     }
 
     #[test]
-    fn rotation_fails_at_key_limit() {
+    fn unlock_key_rotation_fails_at_limit_of_retained_keys() {
         let mut cluster = cluster();
         for _ in 0..KEYS {
             renew(&mut cluster);

@@ -1,4 +1,4 @@
-//! The cluster's key ring: the keys that encrypt secrets and the root's private key inside the replicated
+//! The cluster's key ring: the keys that encrypt secrets and the root CA's private key inside the replicated
 //! state.
 //!
 //! Each epoch has one random key, which is wrapped in an envelope (HPKE, RFC 9180) for each manager's X25519
@@ -33,11 +33,11 @@ type PrivateKey = <X25519HkdfSha256 as Kem>::PrivateKey;
 type PublicKey = <X25519HkdfSha256 as Kem>::PublicKey;
 type Encapsulated = <X25519HkdfSha256 as Kem>::EncappedKey;
 
-/// Size of an epoch key and of an X25519 key.
+/// Size in bytes of a key ring encryption key and of an X25519 key.
 const KEY_BYTES: usize = 32;
 const NONCE_BYTES: usize = 24;
 
-/// One key of the ring.
+/// The encryption key of one key ring epoch (key generation), in locked memory.
 pub type EpochKey = LockedMemory<[u8; KEY_BYTES]>;
 
 /// A manager's X25519 private key, which opens its envelopes. Any 32 bytes are a valid key (RFC 7748 §5
@@ -47,10 +47,10 @@ pub type EnvelopeKey = LockedMemory<[u8; KEY_BYTES]>;
 /// An error from encrypting or decrypting with the key ring.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum KeyRingError {
-    /// The ring has no epoch yet.
+    /// The key ring has no encryption key yet.
     #[error("the cluster has no key ring")]
     Empty,
-    /// The epoch has no envelope for this manager.
+    /// The key of this epoch has not been encrypted to this manager's public key.
     #[error("key-ring epoch {0} has no envelope for this manager")]
     NoEnvelope(u32),
     /// The envelope or value cannot be decrypted: it is corrupt, belongs to another object, or uses another
@@ -78,7 +78,7 @@ pub struct KeyRing {
 }
 
 impl KeyRing {
-    /// Creates a key ring that opens envelopes with this manager's key.
+    /// Creates a key ring that decrypts the cluster's encryption keys with this manager's private key.
     pub fn new(node: NodeId, key: EnvelopeKey, entropy: Arc<dyn Entropy>) -> Self {
         Self {
             node,
@@ -88,12 +88,12 @@ impl KeyRing {
         }
     }
 
-    /// Returns the id of the manager whose envelopes this ring opens.
+    /// Returns the node id of the manager that this key ring belongs to.
     pub(crate) fn node(&self) -> NodeId {
         self.node
     }
 
-    /// Returns this manager's public envelope key.
+    /// Returns the public key to which this manager's copies of the key ring's keys are encrypted.
     pub fn public(&self) -> [u8; KEY_BYTES] {
         X25519HkdfSha256::sk_to_pk(&self.private()).to_bytes().into()
     }
@@ -132,7 +132,7 @@ impl KeyRing {
         })
     }
 
-    /// Encrypts a value that is stored in the cluster object: a root key or an unlock key.
+    /// Encrypts a value that is stored in the cluster object: a root CA key or an unlock key.
     pub(crate) fn seal_in_cluster(&self, cluster: &Cluster, value: &[u8]) -> Result<Sealed, KeyRingError> {
         self.seal(cluster, cluster_object_key(cluster)?, value)
     }
@@ -236,7 +236,7 @@ impl KeyRing {
         epochs.map(issuer).collect()
     }
 
-    /// Re-encrypts a value under the latest epoch.
+    /// Re-encrypts a value with the key ring's newest key.
     fn reseal(&self, cluster: &Cluster, object: Key, sealed: &Sealed) -> Result<Sealed, KeyRingError> {
         self.seal(cluster, object, &self.open(cluster, object, sealed)?)
     }
@@ -284,7 +284,7 @@ impl KeyRing {
         })
     }
 
-    /// Unwraps the key of an epoch from this manager's envelope.
+    /// Decrypts the key of a key ring epoch from the copy that is encrypted to this manager (its envelope).
     fn open_envelope(&self, cluster: &Cluster, epoch: u32) -> Result<EpochKey, KeyRingError> {
         let of_epoch = cluster.key_ring.iter().find(|entry| entry.epoch == epoch);
         let mut envelopes = of_epoch.into_iter().flat_map(|entry| &entry.envelopes);
@@ -345,7 +345,7 @@ mod tests {
     }
 
     #[test]
-    fn first_manager_decrypts_initial_values() {
+    fn first_manager_decrypts_values_encrypted_with_initial_key_ring() {
         let cluster = cluster(&ring(1));
         let sealed = cluster.root_key.clone().expect("sealed");
         assert_eq!(
@@ -363,7 +363,7 @@ mod tests {
     }
 
     #[test]
-    fn second_manager_needs_envelope_to_decrypt() {
+    fn second_manager_decrypts_only_after_key_ring_key_is_wrapped_for_it() {
         let first = ring(1);
         let mut cluster = cluster(&first);
         let sealed = first.seal(&cluster, SECRET, b"hunter2").expect("encrypted");
@@ -428,7 +428,7 @@ mod tests {
     }
 
     #[test]
-    fn envelope_is_bound_to_node_epoch_and_cluster() {
+    fn wrapped_key_ring_key_is_bound_to_node_epoch_and_cluster() {
         let cluster = cluster(&ring(1));
         let change = |change: &dyn Fn(&mut Cluster)| {
             let mut changed = cluster.clone();
@@ -458,7 +458,7 @@ mod tests {
     }
 
     #[test]
-    fn invalid_public_key_is_rejected() {
+    fn key_ring_rejects_invalid_manager_public_key() {
         let first = ring(1);
         for bad in [vec![], vec![1; 31], vec![0; 32]] {
             let got = first

@@ -4,8 +4,8 @@ use bulkhead_proto::limits;
 use bulkhead_proto::wire::{AuditRecord, ListAuditResponse};
 use bulkhead_raft::state::State;
 
-/// Returns one page of the retained records after `after`. Even if every text has its maximum length, a page
-/// takes only half of the gRPC message size limit.
+/// Returns one page of the retained audit records that follow `after`. Even if every text has its maximum length, a
+/// page takes only half of the gRPC message size limit.
 pub(super) fn list(state: &State, after: u64) -> ListAuditResponse {
     let log = state.audit();
     let records = log.since(after).take(limits::MAX_LIST_ENTRIES);
@@ -23,7 +23,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn page_starts_after_requested_record_and_has_anchor_and_head() {
+    fn audit_log_page_starts_after_requested_record_and_includes_hash_chain_anchor_and_head() {
         let state = state((1..=9).map(|n| secret(n, &format!("s{n}"))));
         let response = list(&state, 8);
         let numbers: Vec<u64> = response.records.iter().map(|record| record.sequence).collect();

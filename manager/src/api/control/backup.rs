@@ -12,7 +12,7 @@ use crate::context::Context;
 use crate::recovery::backup::{CreateBackupError, create_backup};
 use crate::status_error::{failed_precondition, internal};
 
-/// Returns the cluster with the requested recovery key for future backups.
+/// Returns the cluster object with the requested recovery key, to which future backups are encrypted.
 pub(super) fn set_key(
     cluster: &Cluster,
     request: &SetRecoveryKeyRequest,

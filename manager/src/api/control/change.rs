@@ -10,7 +10,7 @@ use super::object::{Stored, id_text};
 use super::remove::{describe_object, in_use, users};
 use crate::status_error::error_status;
 
-/// Returns the cluster object of a state that the authorization layer found fresh.
+/// Returns the cluster object from `state`, which the authorization layer has found to be up to date.
 pub(super) fn cluster(state: &State) -> Result<&Cluster, Status> {
     state.cluster().ok_or_else(|| {
         Code::NotMember.to_status(

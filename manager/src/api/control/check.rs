@@ -80,7 +80,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn image_names_get_a_tag() {
+    fn image_name_without_tag_defaults_to_latest() {
         for (given, kept) in [
             ("web", "web:latest"),
             ("web:1", "web:1"),

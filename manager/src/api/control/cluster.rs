@@ -1,4 +1,4 @@
-//! Changes to the cluster object: settings, autolock, and root rotation.
+//! Changes to the cluster object: settings, autolock, and root CA rotation.
 
 use std::time::Duration;
 
@@ -22,7 +22,8 @@ use crate::keys::autolock::{self, AutolockError};
 use crate::keys::key_ring::{KeyRing, KeyRingError};
 use crate::status_error::{failed_precondition, internal};
 
-/// Returns whether this request was recently applied to the cluster object, whatever has changed it since.
+/// Returns whether this request was recently applied to the cluster object, even if other requests have changed the
+/// object since.
 pub(super) fn is_retry(cluster: &Cluster, request: &[u8]) -> bool {
     cluster.requests.iter().any(|id| id == request)
 }
@@ -41,7 +42,7 @@ pub(super) fn change(
     }
 }
 
-/// Updates the settings. `renewed` returns the autolock state with a new key.
+/// Applies a request to change the cluster's settings. `renewed` returns the autolock state with a new unlock key.
 pub(super) fn update(
     cluster: &Cluster,
     request: &UpdateClusterRequest,
@@ -113,8 +114,8 @@ pub(super) fn confirm_unlock_key(cluster: &Cluster, generation: u32) -> Result<C
     })
 }
 
-/// Starts a key ring epoch. `with_new_epoch` returns the ring with the new epoch. The leader then re-encrypts
-/// everything and removes the old epochs.
+/// Starts a new key ring epoch (a new key for encrypting secrets). `with_new_epoch` returns the ring with that epoch.
+/// The leader then re-encrypts everything and removes the old epochs.
 pub(super) fn rotate_key_ring(
     cluster: &Cluster,
     with_new_epoch: impl Fn() -> Result<Vec<KeyRingEpoch>, KeyRingError>,
@@ -176,9 +177,9 @@ fn autolock_error(error: &AutolockError) -> Status {
     failed_precondition(code, error.to_string(), hint)
 }
 
-/// Checks that a root rotation may start, and returns its options. `behind` names a manager that missed the
-/// last rotation. After another one, the other managers could not authenticate it for Raft, and it may be
-/// needed for the quorum.
+/// Checks that a root CA rotation may start, and returns its options. `behind` names a manager that missed the last
+/// rotation. After a second rotation, the other managers could not authenticate that manager, which the Raft quorum may
+/// need.
 pub(super) fn validate_rotation(
     cluster: &Cluster,
     request: &RotateRootRequest,
@@ -217,7 +218,7 @@ pub(super) fn validate_rotation(
     })
 }
 
-/// Returns the new root of a rotation: a generated one, an imported one with its key, or one with an external
+/// Returns the new root CA of a rotation: a generated one, an imported one with its key, or one with an external
 /// signer.
 pub(super) fn next_root(
     cluster: &Cluster,
@@ -260,12 +261,12 @@ fn check_signer(signer: &ExternalSigner) -> Result<(), Status> {
         .map_err(|error| Code::BadField.to_status(error_chain(&error), error.hint()))
 }
 
-/// Returns the error for a failure to generate or cross-certify the new root.
+/// Returns the error for a failure to generate or cross-certify the new root CA.
 pub(super) fn root_creation_error(error: &CaError) -> Status {
     signing_error_status("cannot create a root", error)
 }
 
-/// Returns the error for a failure to cross-certify the new root, with a specific hint if the current root's
+/// Returns the error for a failure to cross-certify the new root CA, with a specific hint if the current root CA's
 /// signer failed.
 pub(super) fn cross_signing_error(cluster: &Cluster, error: &CaError) -> Status {
     match (error, &cluster.external_signer) {
@@ -298,7 +299,7 @@ pub(super) fn validate_signer_update(
     Ok(signer)
 }
 
-/// Returns the cluster with `signer` for `root`, which is the current root or a rotation's new root.
+/// Returns the cluster with `signer` for `root`, which is the current root CA or a rotation's new root CA.
 pub(super) fn with_signer(cluster: &Cluster, root: &[u8], signer: ExternalSigner) -> Cluster {
     let mut new = cluster.clone();
     match &mut new.rotation {
@@ -308,7 +309,7 @@ pub(super) fn with_signer(cluster: &Cluster, root: &[u8], signer: ExternalSigner
     new
 }
 
-/// Cancels a root rotation while the old root still signs.
+/// Cancels a root CA rotation while the old root CA still signs.
 pub(super) fn cancel(cluster: &Cluster, most_renewed: impl FnOnce() -> bool) -> Result<Cluster, Status> {
     rotation::cancel_rotation(cluster, most_renewed).map_err(|error| {
         let (message, hint) = match error {
@@ -345,7 +346,7 @@ mod tests {
     }
 
     #[test]
-    fn retry_is_noop_after_later_cluster_changes() {
+    fn retried_cluster_update_is_noop_even_after_later_updates() {
         let mut state = state([]);
         let raise = |old: &Cluster| {
             Ok(Cluster {
@@ -434,7 +435,7 @@ mod tests {
     }
 
     #[test]
-    fn rotation_requires_valid_deadline_and_no_other_rotation() {
+    fn root_ca_rotation_requires_valid_deadline_and_no_rotation_in_progress() {
         let request = |deadline_ms| RotateRootRequest {
             deadline_ms,
             ..Default::default()
@@ -470,7 +471,7 @@ mod tests {
     }
 
     #[test]
-    fn invalid_imported_root_is_rejected_with_hint() {
+    fn invalid_imported_root_ca_is_rejected_with_hint() {
         let (cluster, current_root) = cluster_with_root();
         let mut request = RotateRootRequest {
             root: current_root.root_der().to_vec(),
@@ -526,7 +527,7 @@ mod tests {
     }
 
     #[test]
-    fn cross_signing_failure_suggests_compromised_rotation() {
+    fn cross_signing_error_suggests_rotating_root_ca_as_compromised() {
         let (mut cluster, _) = cluster_with_root();
         let error = CaError::Signer {
             url: String::new(),
@@ -561,7 +562,7 @@ mod tests {
     }
 
     #[test]
-    fn rotation_can_be_cancelled_only_while_old_root_signs() {
+    fn ca_rotation_can_be_cancelled_only_while_old_root_ca_signs() {
         let status = cancel(&cluster(), || false).expect_err("no rotation is in progress");
         assert_error(&status, Code::Conflict, "no root rotation", "nothing to cancel");
         let rotating = |phase: RotationPhase, exposed| Cluster {

@@ -142,7 +142,7 @@ impl Control {
         }
     }
 
-    /// Commits an audit note. Call it before performing the action.
+    /// Commits an audit note: an audit log entry for an action that changes no object. Call this before the action.
     pub(super) async fn record(
         &self,
         actor: &str,
@@ -161,7 +161,7 @@ impl Control {
         Ok(())
     }
 
-    /// Generates a request id for a change that has no client request.
+    /// Generates a request id for a change that the manager makes on its own, without a client request.
     pub(super) fn own_request(&self) -> Result<RequestId, Status> {
         let bytes =
             random(&*self.context.entropy).map_err(|error| internal("cannot get random bytes", &error))?;

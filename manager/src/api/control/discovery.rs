@@ -162,7 +162,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn discovery_requires_opt_in_and_owning_node() {
+    fn discovery_api_requires_service_opt_in_and_call_from_node_of_task() {
         let placed = |id: u8, service: u8| {
             task(id, service, |task| {
                 task.node_id = vec![1; 16];
@@ -187,7 +187,7 @@ mod tests {
     }
 
     #[test]
-    fn environment_and_command_are_redacted() {
+    fn discovery_api_hides_service_environment_and_command() {
         let spec = ServiceSpec {
             name: "web".into(),
             labels: vec![Label {

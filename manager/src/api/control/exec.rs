@@ -152,7 +152,7 @@ fn audit_detail(state: &State, target: ExecTarget<'_>, command: &ExecCommand) ->
     format!("{what:.NAME_CHARS$} in {location} on node {node}")
 }
 
-/// The manager that has a worker's session.
+/// The manager to which a worker is connected.
 enum SessionOwner {
     Local,
     Remote(PeerClient<Channel>),
@@ -258,7 +258,7 @@ mod tests {
     }
 
     #[test]
-    fn volume_is_writable_only_while_unused() {
+    fn copying_into_volume_is_allowed_only_while_volume_is_unused() {
         let state = state([
             node(4, "here", Role::Worker),
             image(1, "web:1"),
@@ -293,7 +293,7 @@ mod tests {
     }
 
     #[test]
-    fn audit_detail_has_command_but_no_arguments() {
+    fn exec_audit_record_has_command_but_no_arguments() {
         let command = ExecCommand {
             command: vec!["mysql".into(), "-psecret".into()],
             ..Default::default()

@@ -13,7 +13,8 @@ use super::object::{Stored, current_spec, find_if_named, node_name};
 use crate::dispatcher::assignments::may_still_run;
 use crate::queries;
 
-/// Returns the exposure of a secret or a node. It only goes back as far as each service's task history.
+/// Reports which nodes received a secret, or which secrets a node received. The report only goes back as far as each
+/// service's task history.
 pub(super) fn exposure(state: &State, request: &GetExposureRequest) -> Result<Exposure, Status> {
     let secret = find_if_named::<Secret>(state, &request.secret)?;
     let node = find_if_named::<Node>(state, &request.node)?;
@@ -128,7 +129,7 @@ mod tests {
     }
 
     #[test]
-    fn secret_is_traced_to_nodes_of_its_tasks() {
+    fn secret_exposure_report_lists_nodes_whose_tasks_use_the_secret() {
         let uses = |secrets: &'static [u8]| {
             move |spec: &mut bulkhead_proto::wire::ServiceSpec| {
                 spec.secrets = secrets

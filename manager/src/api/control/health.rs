@@ -1,4 +1,4 @@
-//! The gRPC health service: a manager serves while its replica is fresh.
+//! The gRPC health service. A manager reports that it is serving while its Raft replica is up to date.
 
 use std::time::Duration;
 

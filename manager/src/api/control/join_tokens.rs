@@ -195,7 +195,7 @@ mod tests {
     }
 
     #[test]
-    fn retry_replaces_secret_without_creating_second_token() {
+    fn retried_join_token_creation_replaces_secret_without_creating_second_token() {
         let mut state = state([]);
         let first = create(&state, &request(), &secret(1), "", 1_000).expect("planned");
         apply_plan(&mut state, &request().request_id, first);

@@ -97,7 +97,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn page_respects_size_limit_and_resumes_at_cursor() {
+    fn object_list_page_respects_size_limit_and_resumes_at_cursor() {
         let large = |n| Secret {
             id: vec![n; 16],
             name: "x".repeat(MAX_PAGE_BYTES / 2 - 100),

@@ -9,8 +9,7 @@ use futures::stream::{self, BoxStream};
 use futures::{FutureExt as _, StreamExt as _};
 use tokio::time::{Instant, timeout};
 
-/// Time to wait for an idle log while other logs may have lines. Lines that it sends later are forwarded on
-/// arrival.
+/// How long the merge waits for an idle task log. Lines that the idle log sends later are forwarded on arrival.
 const IDLE_LOG_TIMEOUT: Duration = Duration::from_millis(200);
 /// Maximum time that lines are held back for older ones, when following and otherwise (a backlog may be
 /// long). Without a limit, a worker could starve the others by sending very old timestamps.
@@ -18,7 +17,7 @@ const MAX_HOLD_TIMES: [Duration; 2] = [Duration::from_secs(2), Duration::from_se
 /// Total size of buffered lines at which a response is sent.
 const MAX_RESPONSE_BYTES: usize = 64 << 10;
 
-/// One input of the merge.
+/// One task's log stream, as an input of the merge.
 struct LogSource {
     /// `None` once the stream has ended.
     parts: Option<BoxStream<'static, LogsResponse>>,
@@ -26,7 +25,7 @@ struct LogSource {
     lines: VecDeque<LogLine>,
     /// Whether the log has been idle too long to be waited for.
     is_late: bool,
-    /// The time when its latest lines arrived.
+    /// The time when this log's latest lines arrived.
     last_received: Instant,
 }
 
@@ -39,7 +38,7 @@ impl LogSource {
         !self.lines.is_empty() && self.last_received.elapsed() > held
     }
 
-    /// Buffers a received part, and returns its reports of unavailable logs.
+    /// Buffers the lines of a received log message, and returns the message's reports of unavailable logs.
     fn receive(&mut self, part: Option<LogsResponse>) -> Vec<String> {
         self.is_late = false;
         let Some(part) = part else {
@@ -51,7 +50,7 @@ impl LogSource {
         part.missing
     }
 
-    /// Refills an empty buffer, waiting briefly unless the log is already late.
+    /// Receives more log lines if none are buffered. Waits briefly for them, unless this log has been idle too long.
     async fn fill(&mut self) -> Vec<String> {
         let Some(parts) = self.parts.as_mut().filter(|_| self.lines.is_empty()) else {
             return Vec::new();
@@ -66,7 +65,7 @@ impl LogSource {
     }
 }
 
-/// Returns the next part that is not empty.
+/// Returns the next message of a log stream that is not empty.
 async fn next_nonempty(parts: &mut BoxStream<'static, LogsResponse>) -> Option<LogsResponse> {
     loop {
         let part = parts.next().await;
@@ -125,7 +124,7 @@ async fn next_response(logs: &mut Vec<LogSource>, held: Duration) -> Option<Logs
     }
 }
 
-/// Takes the oldest lines, as long as no awaited log could still have older ones.
+/// Removes and returns the oldest buffered lines, stopping when a log that the merge waits for could send older ones.
 fn take_oldest_lines(logs: &mut [LogSource], held: Duration) -> Vec<LogLine> {
     let (mut lines, mut bytes) = (Vec::new(), 0);
     while bytes < MAX_RESPONSE_BYTES
@@ -158,7 +157,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn idle_or_backdated_log_does_not_starve_others() {
+    async fn idle_or_backdated_task_log_does_not_block_merging_of_other_logs() {
         let every = |ms, times: &'static [i64]| {
             stream::unfold((), move |()| async move {
                 tokio::time::sleep(Duration::from_millis(ms)).await;
@@ -182,7 +181,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn lines_are_ordered_by_time_without_waiting_for_slow_logs() {
+    async fn merged_log_lines_are_ordered_by_time_without_waiting_for_slow_logs() {
         let slow = stream::once(async {
             tokio::time::sleep(Duration::from_secs(9)).await;
             part(&[2])

@@ -37,7 +37,7 @@ pub(super) const WORKER_UNREACHABLE: &str = "no manager with a session to its wo
 /// A worker's response stream.
 type LogStream = BoxStream<'static, Result<LogUp, Status>>;
 
-/// Access to the workers. Tests substitute a fake.
+/// The interface for requesting task logs from workers. Tests substitute a fake.
 pub(super) trait Workers: Clone + Send + Sync + 'static {
     /// Sends a request to a node, through whichever manager has its session, and returns the response stream.
     fn open(&self, node: NodeId, request: &LogRequest) -> impl Future<Output = Option<LogStream>> + Send;
@@ -327,7 +327,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn followed_log_resumes_in_next_session_until_task_stops() {
+    async fn followed_log_resumes_after_worker_reconnects_until_task_stops() {
         let worker = ReconnectingWorker::default();
         let one = LogsRequest {
             task: id_text(&[20; 16]),

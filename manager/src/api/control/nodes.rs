@@ -17,15 +17,15 @@ use crate::controllers::orchestrator::removal;
 use crate::replication::membership;
 use crate::status_error::failed_precondition;
 
-/// Returns the worker record of the machine that `node` belongs to, or `node` if the machine has only one role.
+/// Returns the worker node on the same machine as `node`, or `node` itself if the machine has only one role.
 fn worker_record<'a>(state: &'a State, node: &'a Node) -> &'a Node {
     companion(state, node)
         .filter(|other| other.holds_name())
         .unwrap_or(node)
 }
 
-/// Returns the manager or standby record of the machine that `node` belongs to, or `node` if the machine has
-/// only one role.
+/// Returns the manager or standby node on the same machine as `node`, or `node` itself if the machine has only one
+/// role.
 fn manager_record<'a>(state: &'a State, node: &'a Node) -> &'a Node {
     companion(state, node)
         .filter(|other| !other.holds_name())
@@ -204,7 +204,7 @@ fn not_a_manager_error(node: &Node) -> Status {
     )
 }
 
-/// Removes all records of a machine in one transaction, or none if one of them is still needed.
+/// Plans the removal of a machine's node objects (one per role) in one transaction. Fails if one is still needed.
 pub(super) fn remove(
     state: &State,
     node: &Node,
@@ -217,9 +217,9 @@ pub(super) fn remove(
     })
 }
 
-/// Combines the plans for the one or two records of a machine.
+/// Combines the plans for a machine's node objects, of which it has one per role.
 ///
-/// The id of a worker selects only that record, so that its key can be revoked while the manager keeps running.
+/// The id of a worker selects only the worker, so that its key can be revoked while the manager keeps running.
 fn each_record(
     state: &State,
     node: &Node,
@@ -392,7 +392,7 @@ mod tests {
     }
 
     #[test]
-    fn update_changes_labels_and_availability_and_retry_is_noop() {
+    fn node_update_changes_labels_and_availability_and_retry_is_noop() {
         let mut state = state([node(1, "one", Role::Worker)]);
         let label = |key: &str, value: &str| Label {
             key: key.into(),
@@ -444,7 +444,7 @@ mod tests {
     }
 
     #[test]
-    fn demotion_that_loses_quorum_is_rejected_with_counts() {
+    fn manager_demotion_that_would_lose_quorum_is_rejected_with_counts_in_error() {
         let demoted = |managers: &[(u8, NodeStatus)], name: &str| {
             let state = cluster_of(managers);
             demote(&state, &request_for(name)).map(|decided| plan(decided).changes.len())

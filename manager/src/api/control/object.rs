@@ -53,7 +53,7 @@ pub(super) fn machines(state: &State) -> impl Iterator<Item = &Node> {
     state.nodes().filter(|node| !node.role().is_user())
 }
 
-/// Returns the other record of a machine that has two roles.
+/// Returns the other node on the same machine as `node`, if that machine has two roles.
 pub(super) fn companion<'a>(state: &'a State, node: &Node) -> Option<&'a Node> {
     state.by_id(&node.companion_id)
 }

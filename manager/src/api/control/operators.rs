@@ -22,7 +22,7 @@ pub(super) fn key(request: &IssueOperatorRequest) -> Result<PublicKey, Status> {
     })
 }
 
-/// Signs a certificate for a new operator and plans its record.
+/// Signs a certificate for a new operator, and plans the creation of the operator's node object.
 pub(super) async fn issue(
     state: State,
     request: &IssueOperatorRequest,

@@ -1,4 +1,4 @@
-//! Starts a root rotation, or changes the address of an external signer. An external signer first has to
+//! Starts a root CA rotation, or changes the address of an external signer. An external signer first has to
 //! prove that it holds the key.
 
 use bulkhead_proto::wire::{MoveSignerRequest, RotateRootRequest};
@@ -11,7 +11,7 @@ use crate::ca::rotation::NextRoot;
 use crate::ca::{self, CaError};
 
 impl Control {
-    /// Plans a root rotation. Nothing is stored until the new signer has proved that it can sign.
+    /// Plans a root CA rotation. Nothing is stored until the new signer has proved that it can sign.
     pub(super) async fn decide_rotation(
         &self,
         state: State,
@@ -42,7 +42,7 @@ impl Control {
         Ok(Plan::change(old, ca::rotation::with_rotation(old, rotation)))
     }
 
-    /// Plans a change of a signer's address, after a probe shows which root's key the new address holds.
+    /// Plans a change of a signer's address, after a probe shows which root CA's key the new address holds.
     pub(super) async fn decide_signer(
         &self,
         state: State,

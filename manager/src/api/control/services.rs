@@ -64,7 +64,7 @@ pub(super) fn revised(
     }
 }
 
-/// Returns the spec versions that live tasks use.
+/// Returns the versions of the service's spec that its live tasks use.
 pub(super) fn in_use(state: &State, service: &Service) -> BTreeSet<u64> {
     let tasks = state.users_of::<Task>(service);
     tasks
@@ -349,7 +349,7 @@ mod tests {
     }
 
     #[test]
-    fn create_pins_image_and_secrets() {
+    fn service_creation_resolves_image_and_secret_names_to_ids() {
         let mut state = state([image(1, "web:1"), secret(2, "db")]);
         let request = creation(spec());
         let decided = plan(create(&state, &request, 7).expect("planned"));
@@ -364,7 +364,7 @@ mod tests {
     }
 
     #[test]
-    fn scaling_adds_no_version_but_image_change_does() {
+    fn scaling_service_adds_no_spec_version_but_image_change_does() {
         let mut state = state([image(1, "web:1"), image(3, "web:2"), secret(2, "db")]);
         let decided = plan(create(&state, &creation(spec()), 7).expect("planned"));
         apply_plan(&mut state, &[5; 16], decided);
@@ -426,7 +426,7 @@ mod tests {
     }
 
     #[test]
-    fn missing_or_forbidden_reference_is_rejected() {
+    fn service_spec_with_missing_or_forbidden_reference_is_rejected() {
         let state = state([image(1, "web:1"), secret(2, "db")]);
         let check = |edit: fn(&mut ServiceSpec), code, message: &str, hint: &str| {
             let mut spec = spec();
@@ -474,7 +474,7 @@ mod tests {
     }
 
     #[test]
-    fn remove_marks_service_and_is_idempotent() {
+    fn removing_service_marks_it_for_removal_and_is_idempotent() {
         let mut state = state([
             image(1, "web:1"),
             service(9, "shop", 2, |spec| spec.image_id = vec![1; 16]),

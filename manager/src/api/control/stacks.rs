@@ -235,7 +235,7 @@ mod tests {
     }
 
     #[test]
-    fn deploy_applies_changes_and_is_idempotent() {
+    fn stack_deploy_applies_changes_and_is_idempotent() {
         let mut state = state([image(1, "web:1"), image(2, "web:2")]);
         let first = request(
             5,

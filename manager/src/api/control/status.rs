@@ -1,4 +1,4 @@
-//! Builds the `cluster status` response. A manager always responds, and marks the response if its replica may
+//! Builds the `cluster status` response. A manager always responds, and marks the response if its Raft replica may
 //! be stale.
 
 use std::collections::BTreeSet;

@@ -190,7 +190,7 @@ mod tests {
     }
 
     #[test]
-    fn explain_reports_rejecting_node_and_fix() {
+    fn placement_explanation_names_unsuitable_node_and_suggests_fix() {
         let state = fixture();
         let response = explain(
             &state,

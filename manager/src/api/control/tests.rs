@@ -1,4 +1,4 @@
-//! Tests of the control API over mTLS against a real replica.
+//! Tests of the control API over mTLS against a real Raft replica.
 
 use bulkhead_identity::enrollment::join_token::JoinToken as JoinTokenText;
 use bulkhead_oci::{Descriptor, HOST_ARCHITECTURE, Manifest, media_type};

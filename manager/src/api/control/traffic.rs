@@ -21,7 +21,7 @@ const MAX_CONCURRENT_QUERIES: usize = 64;
 /// Time limit for a worker's response.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Returns whether a service has any traffic that is counted.
+/// Returns whether workers count any of this service's network traffic.
 fn has_counted_traffic(spec: &ServiceSpec) -> bool {
     let declared = !spec.upstreams.is_empty() || !spec.egress.is_empty() || !spec.ports.is_empty();
     declared || policy::callers(spec).next().is_some()
@@ -123,7 +123,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn counters_of_several_workers_are_summed() {
+    fn traffic_counters_of_several_workers_are_summed() {
         let stats = |caller: &str, passed, last_ms_ago, reference: &str| TrafficStats {
             source: caller.into(),
             destination: "api".into(),

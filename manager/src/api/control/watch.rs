@@ -19,7 +19,7 @@ use crate::status_error::error_status;
 /// Maximum total size of the events in one message.
 const MAX_BATCH_BYTES: usize = limits::MAX_MESSAGE_BYTES / 4;
 
-/// Streams all past and future events after the request's index.
+/// Streams the state changes after the request's Raft log index: first the past ones, then new ones as they commit.
 pub(super) fn watch(
     replica: Replica,
     request: &WatchRequest,
@@ -129,7 +129,7 @@ mod tests {
     }
 
     #[test]
-    fn batches_filter_by_kind_and_advance_index() {
+    fn watch_batches_filter_events_by_object_kind_and_advance_log_index() {
         let service = put(4, Service::default());
         let messages = batches(&[secret(3, 1), service], &[Kind::Service], 9);
         assert_eq!(
@@ -144,7 +144,7 @@ mod tests {
     }
 
     #[test]
-    fn partial_transaction_reports_previous_index() {
+    fn watch_batch_that_ends_within_transaction_reports_previous_log_index() {
         let large = MAX_BATCH_BYTES / 2 + 1;
         let messages = batches(&[secret(5, large), secret(5, large), secret(6, large)], &[], 6);
         let indexes: Vec<u64> = messages.iter().map(|message| message.index).collect();

@@ -68,7 +68,7 @@ fn constraint(key: &str, value: &str) -> Constraint {
 }
 
 #[test]
-fn full_spec_is_valid() {
+fn fully_populated_service_spec_passes_validation() {
     check(
         |spec| {
             spec.labels = vec![label("team/a.b", "x y")];
@@ -91,7 +91,7 @@ fn full_spec_is_valid() {
 }
 
 #[test]
-fn all_errors_are_reported_with_hints() {
+fn all_service_spec_errors_are_reported_with_hints() {
     let mut invalid = valid_spec();
     invalid.name = "Web".into();
     invalid.replicas = limits::MAX_REPLICAS + 1;
@@ -303,7 +303,7 @@ fn ports_and_constraints_are_validated() {
 }
 
 #[test]
-fn numeric_fields_are_bounded() {
+fn out_of_range_numbers_in_service_spec_are_rejected() {
     let resources = |cpu_millis, memory_bytes, pids| {
         Some(Resources {
             cpu_millis,

@@ -1,4 +1,4 @@
-//! The authorization decision: a pure function of the method table and the replica's knowledge of the
+//! The authorization decision: a pure function of the method table and the Raft replica's knowledge of the
 //! caller's key.
 //!
 //! It runs after the TLS handshake has authenticated the key and `identity` has parsed the certificate, and
@@ -11,19 +11,19 @@ use bulkhead_proto::{Caller, KeyCheck, Method};
 pub enum KeyState {
     /// The key is in the committed list.
     Listed,
-    /// The key is not listed: it was never admitted, has not reached this replica yet, or was removed.
+    /// The key is not listed: it was never admitted, has not reached this Raft replica yet, or was removed.
     Unknown,
     /// A newer key was in use before the connection was opened, so the caller is a clone or was restored from
     /// an old copy.
     Superseded,
 }
 
-/// The freshness of the replica, which decides whether it may authorize requests.
+/// Whether this manager's Raft replica is up to date enough to authorize requests.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ReplicaAge {
-    /// See [`crate::Freshness`].
+    /// The Raft replica is up to date; see [`crate::Freshness`].
     Fresh,
-    /// The replica may have missed a removal or an admission.
+    /// The Raft replica may have missed the removal or admission of a node.
     Stale,
 }
 
@@ -36,9 +36,10 @@ pub enum Decision {
     Denied,
     /// Denied because the key is not listed or was removed.
     Unlisted,
-    /// Denied because the key is superseded, which means that its node has a clone.
+    /// Denied because the node has replaced this key with a newer one, which means that the caller is a copy of the
+    /// node.
     Clone,
-    /// This replica cannot decide; another manager may be able to.
+    /// This Raft replica cannot decide; another manager may be able to.
     Unavailable,
 }
 
@@ -96,7 +97,7 @@ mod tests {
     }
 
     #[test]
-    fn unlisted_key_is_never_allowed_if_listing_is_required() {
+    fn unknown_key_is_never_allowed_for_method_that_requires_known_key() {
         each(|method, caller, key, age, got| {
             let listed = matches!(method.key_check(), KeyCheck::Listed | KeyCheck::ListedMaybeStale);
             if listed && caller != Caller::Local && key != KeyState::Listed {
@@ -111,7 +112,7 @@ mod tests {
     }
 
     #[test]
-    fn stale_replica_does_not_authorize_from_its_key_list() {
+    fn stale_raft_replica_does_not_authorize_callers_from_its_node_keys() {
         each(|method, caller, key, age, got| {
             let applies = method.callers().contains(caller) && method.key_check() == KeyCheck::Listed;
             if applies && age == ReplicaAge::Stale {
@@ -121,7 +122,7 @@ mod tests {
     }
 
     #[test]
-    fn only_fresh_replica_reports_clone() {
+    fn only_up_to_date_raft_replica_reports_cloned_node() {
         each(|method, caller, key, age, got| {
             let listed = matches!(method.key_check(), KeyCheck::Listed | KeyCheck::ListedMaybeStale);
             let applies = method.callers().contains(caller) && listed && caller != Caller::Local;
@@ -136,7 +137,7 @@ mod tests {
     }
 
     #[test]
-    fn permitted_listed_caller_is_allowed_by_fresh_replica() {
+    fn up_to_date_raft_replica_allows_permitted_caller_with_known_key() {
         each(|method, caller, key, age, got| {
             let called_rightly = method.callers().contains(caller);
             let proven = key == KeyState::Listed || caller == Caller::Local;

@@ -1,5 +1,5 @@
 //! Terminates a response when its caller is no longer authorized. Every stream closes at the commit that
-//! removes the caller's key, soon after this manager's replica becomes stale, and when the manager stops.
+//! removes the caller's key, soon after this manager's Raft replica becomes stale, and when the manager stops.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -125,8 +125,8 @@ impl HttpBody for GuardedBody {
     }
 }
 
-/// The conditions for keeping a caller's stream open: a listed key, an unexpired certificate, and a fresh
-/// replica.
+/// The conditions for keeping a caller's stream open: its key is in the cluster state, its certificate has not expired,
+/// and this manager's Raft replica is up to date.
 pub(super) struct StreamAuthorization {
     pub(super) authorizer: Arc<RpcAuthorizer>,
     pub(super) principal: Principal,
@@ -161,7 +161,7 @@ impl StreamAuthorization {
     }
 
     /// Returns the reason if a commit revoked the authorization: the key is no longer listed, or the
-    /// certificate's root was rotated out.
+    /// certificate's root CA was rotated out.
     fn revocation_reason(&self) -> Option<Status> {
         let certificate = self.principal.certificate.as_ref()?; // the kernel authenticates callers on the local socket
         if self.authorizer.key(&self.principal) != KeyState::Listed {
@@ -201,7 +201,7 @@ impl StreamAuthorization {
         }
     }
 
-    /// Returns how much longer a stale replica may serve the stream, out of
+    /// Returns how much longer a stale Raft replica may serve the stream, out of
     /// [`bulkhead_proto::limits::STREAM_GRACE`].
     fn freshness_left(&self) -> Duration {
         limits::STREAM_GRACE.saturating_sub(self.authorizer.fresh.stale_for())

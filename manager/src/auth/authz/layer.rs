@@ -171,7 +171,7 @@ impl RpcAuthorizer {
         Err(error)
     }
 
-    /// Reports the caller as a clone if its key is superseded.
+    /// Reports the caller as a copy of a node if it uses a key that the node has replaced with a newer one.
     fn watch_for_clones(&self, principal: &Principal) {
         if let Some(certificate) = &principal.certificate
             && self.fresh.is_fresh()

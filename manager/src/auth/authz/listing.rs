@@ -17,12 +17,12 @@ use super::KeyState;
 use crate::ca::{clone_detection, trust};
 use crate::ticker::watch_state;
 
-/// A view of the key lists of all nodes. Clones share the same state.
+/// Looks up callers' keys among the node keys in the replicated state. Clones share the same state.
 #[derive(Debug, Clone)]
 pub struct KeyRegistry {
     replica: Replica,
     streams: Arc<Mutex<Streams>>,
-    /// Cache of the roots that were rotated out, with the version of the cluster object that it was computed
+    /// Cache of the root CAs that were rotated out, with the version of the cluster object that it was computed
     /// from.
     dropped: Arc<Mutex<(u64, Vec<Root>)>>,
 }
@@ -67,8 +67,8 @@ impl KeyRegistry {
         key_state(&self.replica.state(), subject, key, opened_ms)
     }
 
-    /// Returns whether the certificate's root was rotated out and is no longer trusted. Returns `false` for a
-    /// root that this replica does not know yet.
+    /// Returns whether the certificate's root CA was rotated out and is no longer trusted. Returns `false` for a
+    /// root CA that this Raft replica does not know yet.
     pub(super) fn is_root_retired(&self, certificate: &Certificate) -> bool {
         let state = self.replica.state();
         let Some(cluster) = state.cluster() else {

@@ -123,7 +123,7 @@ async fn every_method_allows_only_its_listed_callers() {
 }
 
 #[test]
-fn stale_replica_returns_retryable_code() {
+fn rpc_to_stale_raft_replica_fails_with_retryable_code() {
     let status = super::stale_replica_error();
     let code = status.metadata().get(bulkhead_proto::CODE_KEY).expect("a code");
     assert_eq!(code, bulkhead_proto::Code::NoQuorum.as_str());
@@ -180,7 +180,7 @@ async fn shutdown_closes_every_open_stream() {
     }
 }
 
-/// A clock that makes the replica appear an hour stale.
+/// A clock that makes the Raft replica appear an hour stale.
 #[derive(Debug)]
 struct HourLaterClock;
 
@@ -195,7 +195,7 @@ impl Clock for HourLaterClock {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn completed_response_survives_shutdown_and_withheld_one_is_outcome_unknown() {
+async fn completed_response_survives_shutdown_and_withheld_response_reports_unknown_outcome() {
     let done = || {
         let mut trailers = http::HeaderMap::new();
         tonic::Status::ok("").add_header(&mut trailers).expect("a status");
@@ -379,7 +379,7 @@ async fn superseded_key_is_denied_and_audited_once() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn reenroll_with_superseded_key_raises_alarm_only_if_signed() {
+async fn reenrollment_with_replaced_key_raises_clone_alarm_only_if_signed() {
     let manager = Manager::start().await;
     let worker = manager.add_node(Role::Worker, "worker-1").await;
     let grace = i64::try_from(limits::SUPERSEDED_GRACE.as_millis()).expect("short");

@@ -110,7 +110,7 @@ fn role_and_labels_come_from_join_token() {
 }
 
 #[test]
-fn retry_with_same_key_succeeds_after_token_is_used_up() {
+fn join_retry_with_same_key_succeeds_after_join_token_is_used_up() {
     let mut state = state();
     let csr = csr();
     let node = admit(&mut state, request(1, WireRole::Worker, csr.clone()));
@@ -208,7 +208,7 @@ fn join_token_with(n: u8, edit: impl FnOnce(&mut JoinToken)) -> Change {
 }
 
 #[test]
-fn node_bound_token_sets_name_and_rejects_others() {
+fn join_token_for_named_node_sets_that_name_and_rejects_other_names() {
     let mut state = state();
     commit(
         &mut state,
@@ -389,7 +389,7 @@ fn machine_with_two_roles() -> (State, NodeId, NodeId) {
 }
 
 #[test]
-fn second_role_shares_the_name_and_labels_of_its_machine() {
+fn second_node_on_same_machine_shares_name_and_labels_of_first() {
     let (state, manager, worker) = machine_with_two_roles();
     let named = state.named::<Node>("web").expect("the machine");
     assert_eq!(named.id, worker.to_wire());
@@ -400,7 +400,7 @@ fn second_role_shares_the_name_and_labels_of_its_machine() {
 }
 
 #[test]
-fn remaining_record_keeps_the_name_and_loses_the_other_role() {
+fn removing_one_role_of_two_role_machine_leaves_other_node_with_the_name() {
     let (state, manager, worker) = machine_with_two_roles();
     for (removed, role) in [(manager, WireRole::Worker), (worker, WireRole::Manager)] {
         let mut state = state.clone();

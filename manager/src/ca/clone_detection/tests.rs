@@ -37,7 +37,7 @@ fn id(key: &NodeKey) -> KeyId {
 }
 
 #[test]
-fn used_key_supersedes_older_keys_of_same_role() {
+fn using_new_node_key_supersedes_older_keys_of_same_role() {
     const W: Role = Role::Worker;
     const M: Role = Role::Manager;
     const S: Role = Role::Standby;
@@ -119,7 +119,7 @@ fn superseded_keys_are_bounded_and_expire() {
 }
 
 #[test]
-fn only_connection_opened_after_grace_period_is_clone() {
+fn replaced_key_indicates_cloned_node_only_if_connection_opened_after_grace_period() {
     let grace = millis(limits::SUPERSEDED_GRACE);
     let key = SupersededKey {
         at: AT,
@@ -203,7 +203,7 @@ fn cloned_worker_is_quarantined_and_cloned_manager_only_reported() {
 }
 
 #[test]
-fn report_not_confirmed_by_state_raises_no_alarm() {
+fn clone_report_not_confirmed_by_cluster_state_raises_no_alarm() {
     let (state, report) = cloned(WireRole::Worker);
     let raises_alarm = |state: &State, report: CloneReport| alarm(state, &report, AT + HOUR).is_some();
     assert!(raises_alarm(&state, report.clone()));

@@ -32,7 +32,7 @@ struct SignRequestBody {
     version: u32,
     /// The cluster's id.
     cluster: String,
-    /// The id of the root's key: SHA-256 of its SubjectPublicKeyInfo, hexadecimal.
+    /// The id of the root CA's key: SHA-256 of its SubjectPublicKeyInfo, hexadecimal.
     root: String,
     serial: String,
     /// Seconds since 1970.

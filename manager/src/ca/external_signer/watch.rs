@@ -40,7 +40,7 @@ pub(crate) async fn watch(replica: Replica, ca: Ca, stop: CancellationToken) {
     }
 }
 
-/// Returns how soon the signer of this root will be needed.
+/// Returns how soon the signer of this root CA will be needed.
 fn urgency(cluster: &Cluster, root: &[u8]) -> Urgency {
     let rotation = cluster.rotation.as_ref();
     match rotation.is_some_and(|rotation| rotation.phase() == RotationPhase::Bundle && rotation.root == root)
@@ -50,7 +50,7 @@ fn urgency(cluster: &Cluster, root: &[u8]) -> Urgency {
     }
 }
 
-/// Returns the external signers of the current root and of a rotation's new root, with their roots.
+/// Returns the external signers of the current root CA and of a rotation's new root CA, with their root CAs.
 pub(crate) fn external_signers(cluster: &Cluster) -> Vec<(KeyId, &[u8], &ExternalSigner)> {
     let next = cluster.rotation.as_ref().map(trust::next_root);
     let all = [Some(trust::current_root(cluster)), next].into_iter().flatten();

@@ -181,7 +181,7 @@ async fn malicious_registry_responses_are_rejected() {
 }
 
 #[tokio::test]
-async fn index_nesting_is_limited() {
+async fn image_index_nesting_depth_is_limited() {
     for (depth, is_accepted) in [
         (limits::MAX_INDEX_DEPTH, true),
         (limits::MAX_INDEX_DEPTH + 1, false),
@@ -207,7 +207,7 @@ async fn index_nesting_is_limited() {
 }
 
 #[test]
-fn challenge_parameters_are_parsed() {
+fn registry_authentication_challenge_parameters_are_parsed() {
     let text = r#"realm="https://a.example/t?x=1",service="r, s" , scope=plain"#;
     for (name, want) in [
         ("realm", Some("https://a.example/t?x=1")),

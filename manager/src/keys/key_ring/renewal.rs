@@ -2,8 +2,8 @@
 //! old epochs.
 //!
 //! A new epoch starts when an operator requests one, when the latest epoch reaches its lifetime, or when it
-//! has an envelope for a former manager. That manager could decrypt everything up to then, including the root
-//! key, so a root rotation follows. Any leader can continue a rotation that another leader started.
+//! has an envelope for a former manager. That manager could decrypt everything up to then, including the root CA
+//! key, so a root CA rotation follows. Any leader can continue a rotation that another leader started.
 
 use std::time::Duration;
 
@@ -20,11 +20,11 @@ use crate::queries;
 /// Bytes of values to re-encrypt per transaction. Leaves space for one more value of the maximum size.
 const RESEAL_BATCH_BYTES: usize = 256 << 10;
 
-/// Delay from the epoch that a manager's departure started to the root rotation. The departing manager needs
+/// Delay from the epoch that a manager's departure started to the root CA rotation. The departing manager needs
 /// its old certificate to learn that it was removed, and polls several times a second for a few seconds.
 const ROOT_ROTATION_DELAY: Duration = Duration::from_secs(5);
 
-/// Like [`ROOT_ROTATION_DELAY`], but after a restore or recovery. Gives workers time to rejoin with the root
+/// Like [`ROOT_ROTATION_DELAY`], but after a restore or recovery. Gives workers time to rejoin with the root CA
 /// that they know before it is rotated.
 const RECOVERY_ROOT_ROTATION_DELAY: Duration =
     limits::WORKER_RECONNECT_GRACE.saturating_add(ROOT_ROTATION_DELAY);
@@ -32,20 +32,20 @@ const RECOVERY_ROOT_ROTATION_DELAY: Duration =
 /// The next step of a key ring rotation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum RenewalAction {
-    /// Start a new epoch.
+    /// Start a new epoch, that is, add a new encryption key to the ring.
     StartEpoch {
-        /// Whether a former manager can open the latest epoch.
+        /// Whether a former manager can decrypt the newest key of the ring.
         exposed: bool,
     },
     /// Re-encrypt the values of older epochs.
     Reseal,
     /// Remove the older epochs, which no value uses anymore.
     RemoveOldEpochs,
-    /// Start a root rotation, because a former manager could decrypt the root key.
+    /// Start a root CA rotation, because a former manager could decrypt the root CA key.
     RotateRoot,
 }
 
-/// Returns the action that is due, if any.
+/// Returns the step of a key ring rotation that is due, if any.
 fn due_action(state: &State, now_ms: i64) -> Option<RenewalAction> {
     let cluster = state.cluster()?;
     let newest = cluster.key_ring.last()?;
@@ -81,7 +81,7 @@ fn due_action(state: &State, now_ms: i64) -> Option<RenewalAction> {
     (age >= lifetime(cluster)).then_some(RenewalAction::StartEpoch { exposed: false })
 }
 
-/// Returns the transaction for the action that is due, with a description for the log.
+/// Returns the transaction for the key ring rotation step that is due, with a description for the log.
 pub(crate) fn next_step(
     ring: &KeyRing,
     state: &State,
@@ -146,7 +146,7 @@ fn reseal_batch(ring: &KeyRing, state: &State, cluster: &Cluster) -> Result<Step
     Ok(step)
 }
 
-/// Returns the age at which an epoch is replaced.
+/// Returns the age at which the key ring's newest key is replaced.
 fn lifetime(cluster: &Cluster) -> Duration {
     match cluster
         .settings
@@ -166,7 +166,7 @@ pub(crate) fn envelope_recipients(state: &State) -> Vec<(NodeId, &[u8])> {
         .collect()
 }
 
-/// Returns the number of values that are still encrypted under an older epoch.
+/// Returns the number of values that are still encrypted with an older key of the key ring.
 pub(crate) fn count_stale_values(state: &State) -> usize {
     // With a single epoch there are no older values, so skip scanning the secrets.
     let Some(cluster) = state.cluster().filter(|cluster| cluster.key_ring.len() > 1) else {
@@ -239,7 +239,7 @@ mod tests {
         state.cluster().expect("a cluster")
     }
 
-    /// Returns a state with two managers, a root, an unlock key and `secrets` secrets, some of them large.
+    /// Returns a state with two managers, a root CA, an unlock key and `secrets` secrets, some of them large.
     fn state(secrets: u8) -> State {
         let id = [9; 16];
         let authority = Authority::generate(ClusterId::from_bytes(id), NOW).expect("a root");
@@ -314,7 +314,7 @@ mod tests {
     }
 
     #[test]
-    fn expired_epoch_is_rotated_without_data_loss() {
+    fn expired_key_ring_key_is_rotated_without_data_loss() {
         let mut state = state(12);
         let age = i64::try_from(limits::KEY_ROTATION_INTERVAL.as_millis()).expect("small");
         assert_eq!(settle(&mut state, NOW + age - 1), Vec::<&str>::new());

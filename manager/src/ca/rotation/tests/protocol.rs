@@ -20,14 +20,14 @@ use rustls::pki_types::{CertificateDer, UnixTime};
 use super::{DEADLINE, NOW, NodeProgress, TestNode, cluster, id, rotation, state};
 use crate::ca::rotation::*;
 
-/// The roots that a node trusts.
+/// The root CAs that a node trusts.
 const OLD: u8 = 0;
 const BOTH: u8 = 1;
 const NEW: u8 = 2;
 /// The phases; the last one means that the rotation has finished.
 const BUNDLE: u8 = 0;
 const ENDED: u8 = 2;
-/// Number of credential states: the trusted roots, times whether the certificate is from the new root.
+/// Number of credential states: the trusted root CAs, times whether the certificate is from the new root CA.
 const CREDENTIAL_STATES: usize = 6;
 
 /// Index of the manager role in the tables; workers are 0.
@@ -119,7 +119,7 @@ impl World {
     }
 }
 
-/// The real code's results, precomputed for each credential state.
+/// The results of the production rotation logic, precomputed for each credential state of the model.
 struct TransitionTables {
     old: Vec<u8>,
     new: Vec<u8>,
@@ -365,7 +365,7 @@ impl TransitionTables {
     }
 }
 
-/// Returns the roots that a node trusts after it learns of this phase.
+/// Returns the root CAs that a node trusts after it learns of this phase.
 fn trusted(phase: u8) -> u8 {
     if phase == ENDED { NEW } else { BOTH }
 }
