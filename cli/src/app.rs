@@ -106,7 +106,8 @@ impl<'a> App<'a> {
         }
     }
 
-    /// Returns whether no context is selected and this host has a packaged manager, which root may then use.
+    /// Returns whether the CLI falls back to this host's own manager: no context is selected, and the host has a
+    /// manager installed from the package. Only the root user may use that manager's socket.
     fn uses_local_manager(&self) -> bool {
         self.global.context.is_none()
             && self.contexts().current().is_none()
@@ -182,7 +183,7 @@ impl<'a> App<'a> {
         self.print(&text)
     }
 
-    /// Returns whether a list needs only the data in its table columns.
+    /// Returns whether a list will be printed as a plain table, so that only the data in its columns is needed.
     pub(crate) fn prints_table(&self, filters: &Filters) -> bool {
         let is_table = matches!(self.global.format, None | Some(Format::Table));
         (is_table || self.global.quiet) && filters.is_empty()

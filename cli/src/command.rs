@@ -261,7 +261,7 @@ mod tests {
     }
 
     #[test]
-    fn command_tree_is_valid() {
+    fn clap_definition_of_all_commands_is_valid() {
         CommandLine::command().debug_assert();
     }
 

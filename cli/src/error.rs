@@ -184,7 +184,7 @@ mod tests {
     }
 
     #[test]
-    fn status_keeps_its_code_and_hint() {
+    fn grpc_status_converted_to_cli_error_keeps_its_code_and_hint() {
         let mut status = Status::failed_precondition("service web uses it");
         status
             .metadata_mut()

@@ -295,7 +295,7 @@ mod tests {
     }
 
     #[test]
-    fn names_are_in_natural_order() {
+    fn listed_names_are_sorted_in_natural_order() {
         let mut names = ["web.10", "web.2", "api.1", "web", "web.2b"];
         names.sort_by_cached_key(|name| natural_sort_key(name));
         assert_eq!(names, ["api.1", "web", "web.2", "web.2b", "web.10"]);

@@ -2,7 +2,7 @@
 
 use bulkhead_proto::Code;
 
-/// An invalid value, or a file that cannot be added to a service's layer.
+/// An invalid value, or a local file that cannot be added to the image layer that is uploaded with a service.
 ///
 /// Problems within a stack file are not errors of this type: the loader reports them together as findings.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]

@@ -71,7 +71,7 @@ impl Export<'_> {
         name.strip_prefix(&self.prefix).unwrap_or(name).to_owned()
     }
 
-    /// Declares a resource in the file, and returns its key.
+    /// Declares a network, volume, config or secret in the exported stack file, and returns its key in that file.
     fn resource(&mut self, kind: &str, name: &str, is_own: bool) -> String {
         let short = self.short(name).replace(SLOT, "slot");
         let short = short.replace(|c: char| !c.is_ascii_alphanumeric() && !"._-".contains(c), "-");
@@ -213,7 +213,7 @@ mod tests {
     use crate::spec::build_specs;
 
     #[test]
-    fn export_round_trips_to_the_same_specs() {
+    fn exported_stack_file_loads_to_the_same_service_specs() {
         let text = r#"
 services:
   web:

@@ -9,7 +9,7 @@ use crate::location::SourceLocation;
 /// Maximum number of findings per severity. Any more are usually repetitions of one problem.
 const MAX_FINDINGS_PER_SEVERITY: usize = 200;
 
-/// The severity of a finding.
+/// The severity of a problem that was found in a stack file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Severity {
     /// The file is invalid, and nothing is deployed.
@@ -22,7 +22,7 @@ pub(crate) enum Severity {
 
 macro_rules! kinds {
     ($($(#[$doc:meta])* $name:ident = $text:literal, $severity:ident;)*) => {
-        /// The kinds of findings, with stable names for scripts.
+        /// The kinds of problems that can be found in a stack file, with stable names for scripts.
         #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
         pub enum Kind { $($(#[$doc])* $name,)* }
 
@@ -81,15 +81,15 @@ kinds! {
     Device = "device", Denied;
     /// A security option that disables part of the sandbox.
     Unconfined = "unconfined", Denied;
-    /// The host's network.
+    /// The service requests the host's network.
     HostNetwork = "host-network", Denied;
-    /// Another namespace of the host or of another service.
+    /// The service requests a non-network namespace of the host or of another service.
     HostNamespace = "host-namespace", Denied;
-    /// The network of another service.
+    /// The service requests the network namespace of another service.
     SharedNetwork = "shared-network", Denied;
     /// The socket of the host's container engine.
     DockerSocket = "docker-socket", Denied;
-    /// The host's /proc or /sys.
+    /// The service mounts the host's /proc or /sys.
     HostFigures = "host-figures", Denied;
     /// A bind mount of a host directory or file.
     BindMount = "bind-mount", Denied;
@@ -126,7 +126,7 @@ impl Serialize for Kind {
     }
 }
 
-/// An error, denial or warning at one location.
+/// An error, a denied setting or a warning at one location in a stack file.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Finding {
     /// The file, if it is not the stack file itself.
@@ -141,7 +141,7 @@ pub struct Finding {
     pub what: String,
     /// The suggested fix.
     pub help: String,
-    /// Whether a grant can allow the denied setting.
+    /// Whether an operator can allow the denied setting by creating a grant.
     #[serde(skip)]
     pub is_grantable: bool,
 }
@@ -175,7 +175,7 @@ impl Finding {
     }
 }
 
-/// A set of findings, with at most one per location and kind.
+/// The problems that were found in a stack file, with at most one per location and kind.
 #[derive(Debug, Default)]
 pub(crate) struct Findings(Vec<Finding>);
 

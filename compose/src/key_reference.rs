@@ -46,7 +46,7 @@ fn rows<T>(path: &str, keys: &[Key<T>]) -> String {
 #[cfg(test)]
 mod tests {
     #[test]
-    fn documentation_contains_current_table() {
+    fn documentation_contains_up_to_date_table_of_stack_file_keys() {
         let page = include_str!("../../docs/reference/stack-files.md");
         assert!(
             page.contains(&super::key_reference()),

@@ -162,7 +162,7 @@ mod tests {
     use crate::model::LocalFile;
 
     #[test]
-    fn layer_has_fixed_paths_owners_and_modes() {
+    fn layer_of_local_files_has_fixed_paths_owners_and_modes() {
         let directory = tempfile::tempdir().expect("a directory");
         fs::create_dir_all(directory.path().join("conf/d")).expect("create directories");
         fs::write(directory.path().join("conf/d/a.ini"), "a").expect("the file is writable");

@@ -48,7 +48,7 @@ impl Application {
         config.is_some_and(|config| config.external || config.template)
     }
 
-    /// Returns the denied settings that no grant can allow.
+    /// Returns the settings that the sandbox denies and that an operator cannot allow with a grant.
     pub fn ungrantable_denials(&self) -> impl Iterator<Item = &Finding> {
         self.denied.iter().filter(|finding| !finding.is_grantable)
     }

@@ -14,7 +14,7 @@ use crate::value::mount::SLOT;
 #[derive(Debug, Default)]
 pub struct Specs {
     pub services: Vec<ServiceSpec>,
-    /// Deviations from the file.
+    /// Notes on where the deployed services will differ from what the stack file requests.
     pub notes: Vec<String>,
     /// Errors that prevent deployment.
     pub errors: Vec<String>,

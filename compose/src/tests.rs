@@ -52,7 +52,7 @@ fn unset_variable_as_volume_source_is_an_error() {
 }
 
 #[test]
-fn all_errors_are_reported_together_with_locations() {
+fn all_stack_file_errors_are_reported_together_with_locations() {
     let text = "\
 services:
   web:
@@ -104,7 +104,7 @@ services:
 }
 
 #[test]
-fn malformed_and_hostile_files_are_rejected_quickly() {
+fn malformed_and_hostile_stack_files_are_rejected_quickly() {
     for (text, expected) in [
         ("", "wrong-type :0 "),
         ("- web", "wrong-type :1 "),
@@ -194,7 +194,7 @@ volumes:
 }
 
 #[test]
-fn warnings_are_reported_once_per_location() {
+fn stack_file_warnings_are_reported_once_per_location() {
     let text = "\
 x-both: &both
   image: web
@@ -442,7 +442,7 @@ services:
 }
 
 #[test]
-fn values_of_the_wrong_type_are_reported() {
+fn stack_file_values_of_the_wrong_type_are_reported() {
     for (service, key) in [
         ("ulimits: [nofile=1]", "ulimits"),
         ("devices: /dev/sda", "devices"),
@@ -464,7 +464,7 @@ fn values_of_the_wrong_type_are_reported() {
 }
 
 #[test]
-fn awaited_service_runs_once_and_empty_entrypoint_is_dropped() {
+fn service_whose_completion_others_await_runs_once_and_empty_entrypoint_is_dropped() {
     let text = "\
 services:
   migrate: {image: \"a:1\", entrypoint: \"\", command: up}
@@ -491,7 +491,7 @@ services:
 }
 
 #[test]
-fn shared_bind_mount_does_not_make_other_findings_grantable() {
+fn grant_for_a_shared_bind_mount_cannot_allow_other_denied_settings() {
     let text = "services:\n  a: &a {image: \"a:1\", volumes: [\"/srv:/srv\"], privileged: true}\n  b: *a\n";
     let application = crate::loader::read_document(text);
     let never: Vec<&str> = application
@@ -502,7 +502,7 @@ fn shared_bind_mount_does_not_make_other_findings_grantable() {
 }
 
 #[test]
-fn error_is_reported_despite_many_warnings() {
+fn stack_file_error_is_reported_despite_many_warnings() {
     let unset = ["$UNSET"; 300].join(", ");
     let text = format!("services:\n  a: {{image: \"a:1\", command: [{unset}], usre: x}}\n");
     check(&text, "errors", &["unknown-key :2 services.a.usre"]);

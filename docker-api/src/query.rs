@@ -146,7 +146,7 @@ mod tests {
     }
 
     #[test]
-    fn filters_parse_in_current_and_legacy_format() {
+    fn docker_api_filters_are_parsed_in_current_and_legacy_format() {
         let web = replicated_service("abcd", "shop_web");
         for (query, expected) in [
             ("", true),

@@ -149,7 +149,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn malformed_field_does_not_affect_other_fields() {
+    fn malformed_field_in_docker_api_request_does_not_affect_other_fields() {
         let body =
             json!({ "Name": "site", "Labels": null, "Data": "aGk=", "Templating": ["golang"], "Other": 1 });
         let config: ConfigSpec = parse(&body);

@@ -179,10 +179,10 @@ pub struct Resources {
     #[serde(rename = "NanoCPUs")]
     pub nano_cpus: u64,
     pub memory_bytes: u64,
-    /// Absent for a node.
+    /// The maximum number of processes. Absent when the structure describes a node's capacity.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub pids: Option<u32>,
-    /// Absent for limits.
+    /// User-defined resources, such as GPUs. Absent when the structure describes a task's limits.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub generic_resources: Option<Vec<GenericResource>>,
 }
@@ -473,7 +473,7 @@ pub struct Task {
     pub spec: TaskSpec,
     #[serde(rename = "ServiceID")]
     pub service_id: String,
-    /// Not part of Docker's API. The `service` filter matches it.
+    /// The name of the task's service, which the `service` filter matches. Not part of Docker's API.
     pub service_name: String,
     pub slot: u32,
     #[serde(rename = "NodeID")]
@@ -481,7 +481,7 @@ pub struct Task {
     pub status: TaskStatus,
     pub desired_state: &'static str,
     pub networks_attachments: Vec<NetworkAttachment>,
-    /// Equal to that of the service if the task is up to date.
+    /// A hash of the task's spec. It equals the service's `spec_version` if the task is up to date.
     pub spec_version: ObjectVersion,
 }
 
@@ -679,7 +679,7 @@ pub struct EventActor {
 #[derive(Debug, Clone, Default, PartialEq, Serialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct EventAttributes {
-    /// Empty if the object was removed.
+    /// The name of the object that the event is about. Empty if the object was removed.
     #[serde(rename = "name")]
     pub name: String,
 }

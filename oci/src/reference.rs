@@ -111,7 +111,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn references_follow_docker_conventions() {
+    fn image_references_follow_docker_conventions() {
         let check = |text: &str, want: Option<(&str, &str, &str)>| {
             let found = text.parse::<Reference>().ok();
             let found = found

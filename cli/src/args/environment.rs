@@ -9,7 +9,7 @@ use std::path::PathBuf;
 pub struct Environment {
     /// Configuration directory, which holds contexts and their keys.
     pub config: PathBuf,
-    /// The user's name, for the first operator.
+    /// The login name of the user, which is the default name of a new cluster's first operator.
     pub user: String,
     /// Whether results go to a terminal.
     pub stdout_terminal: bool,

@@ -159,7 +159,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ports_have_a_short_and_a_long_form() {
+    fn publish_flag_accepts_short_and_long_port_syntax() {
         use bulkhead_proto::wire::PublishMode::Host;
         let read = |text: &str| {
             let one = |port: PublishedPort| {
@@ -215,7 +215,7 @@ mod tests {
     }
 
     #[test]
-    fn invalid_variable_is_not_echoed() {
+    fn invalid_environment_variable_is_not_echoed_in_the_error() {
         let error = environment_entry("1hunter2=x").expect_err("names do not start with a digit");
         assert!(!error.to_string().contains("hunter2"));
         assert!(environment_entry("HOME").is_err());

@@ -38,7 +38,7 @@ fn source_name(path: &Path) -> String {
     }
 }
 
-/// Reads possibly secret input: at most `limit` + 1 bytes, so that the caller can detect oversized input.
+/// Reads input that may be secret. Reads at most `limit` + 1 bytes, so that the caller can detect oversized input.
 /// `help` is the hint for a read error.
 pub(crate) fn read(path: &Path, limit: usize, help: &str) -> Result<Input, CliError> {
     // Allocate once: a growing buffer would leave unwiped copies behind.

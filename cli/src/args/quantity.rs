@@ -45,7 +45,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn since_accepts_a_duration_or_a_timestamp() {
+    fn since_flag_accepts_a_duration_or_a_timestamp() {
         assert_eq!(since("10m"), Ok(Since::Ago(Duration::from_secs(600))));
         assert_eq!(since("1970-01-01T00:00:01Z"), Ok(Since::At(1_000)));
         assert!(since("yesterday").is_err());

@@ -122,7 +122,7 @@ mod tests {
     }
 
     #[test]
-    fn token_is_removed_from_cluster_and_operator_join() {
+    fn join_token_is_removed_from_cluster_join_and_operator_join_command_lines() {
         const BARE: &str = "cluster join --token-file - m:1";
         check("b cluster join --token T m:1", Some(("T", BARE)));
         check("b cluster join --token=T m:1", Some(("T", BARE)));
@@ -144,7 +144,7 @@ mod tests {
     }
 
     #[test]
-    fn token_is_removed_only_from_the_join_command() {
+    fn positional_join_token_is_redacted_only_for_the_join_command() {
         let rest = |line: &str| {
             let line: Vec<OsString> = line.split(' ').map(OsString::from).collect();
             without_join_token(&line).map(|redacted| redacted.rest.join(OsStr::new(" ")))
@@ -159,7 +159,7 @@ mod tests {
     }
 
     #[test]
-    fn other_command_lines_are_unchanged() {
+    fn join_token_redaction_leaves_other_command_lines_unchanged() {
         for line in [
             "b",
             "b cluster join --token-file token m:1",

@@ -64,7 +64,8 @@ impl Default for RequestTimeouts {
 }
 
 impl RequestTimeouts {
-    /// Timeouts for requests in which a manager may contact an external signer, twice in the case of a rotation.
+    /// Timeouts for requests in which a manager may contact an external certificate signer. A root CA rotation contacts
+    /// the signer twice.
     pub(crate) const SIGNING: Self = Self {
         attempt: ATTEMPT_TIMEOUT.saturating_add(limits::SIGNER_REQUEST_TIMEOUT.saturating_mul(2)),
         total: TOTAL_TIMEOUT.saturating_add(limits::SIGNER_REQUEST_TIMEOUT.saturating_mul(2)),
@@ -187,13 +188,13 @@ impl Connection {
         }
     }
 
-    /// Lists all objects of a kind, without their derived status.
+    /// Lists all objects of a kind as they are stored, without the status that managers compute for lists.
     pub(crate) async fn all<T: Stored>(&mut self) -> Result<Vec<T>, CliError> {
         let all = self.list(ListRequest::of(T::KIND)).await?;
         Ok(all.iter().filter_map(|listed| listed.of().cloned()).collect())
     }
 
-    /// Fetches the object that a selector names.
+    /// Fetches the object of the given kind whose name or ID is `selector`.
     pub(crate) async fn one(&mut self, kind_info: KindInfo, selector: &str) -> Result<ListItem, CliError> {
         let request = ListRequest {
             selector: selector.to_owned(),
@@ -208,7 +209,7 @@ impl Connection {
         })
     }
 
-    /// Fetches the object that a selector names, without its derived status.
+    /// Fetches the stored object with the name or ID `selector`, without the status that managers compute for lists.
     pub(crate) async fn get<T: Stored + Default>(&mut self, selector: &str) -> Result<T, CliError> {
         let found = self.one(T::ABOUT, selector).await?;
         Ok(found.of().cloned().unwrap_or_default())
@@ -295,7 +296,7 @@ impl Connection {
         }
     }
 
-    /// Returns the cluster status, even from a stale manager.
+    /// Returns the cluster status, even if the manager that responds is not up to date.
     pub(crate) async fn status(&mut self) -> Result<ClusterStatus, CliError> {
         let request = GetClusterStatusRequest {};
         self.query("cluster status", request, Control::get_cluster_status)
@@ -365,8 +366,8 @@ impl Connection {
             .collect()
     }
 
-    /// Returns the endpoint in use. If there is none, selects the first up-to-date manager, or else a stale
-    /// one.
+    /// Returns the index of the manager in use. If there is none, selects the first up-to-date manager, or else one
+    /// whose state may be outdated.
     async fn choose(&mut self) -> Result<usize, CliError> {
         if let Some(at) = self.chosen {
             return Ok(at);
@@ -377,9 +378,9 @@ impl Connection {
         }
     }
 
-    /// Recovers from a rejected certificate, whose root may have been rotated out. Switches to a newer
-    /// certificate that another command has stored, or re-enrolls with the operator's key. Returns whether
-    /// the credentials changed.
+    /// Recovers after the operator's certificate was rejected, which can follow a root CA rotation. Switches to a newer
+    /// certificate that another command has stored, or re-enrolls with the operator's key. Returns whether the
+    /// credentials changed.
     async fn refresh_credentials(&mut self, error: &CliError) -> bool {
         let Some(context) = self.context.clone() else {
             return false;
@@ -448,8 +449,8 @@ impl Connection {
         None
     }
 
-    /// Selects an up-to-date manager, saves the managers' addresses in the context, and follows a root
-    /// rotation.
+    /// Selects an up-to-date manager and saves the managers' addresses in the context. After a root CA rotation, also
+    /// updates the operator's credentials.
     async fn select_manager(&mut self, at: usize, status: &ClusterStatus) -> Result<usize, CliError> {
         self.chosen = Some(at);
         let Some(context) = self.context.clone() else {
@@ -506,7 +507,7 @@ pub(crate) fn listing_of(kind_info: KindInfo) -> ListRequest {
     }
 }
 
-/// Returns the subject of a list request, for error messages.
+/// Returns the text that names a list request in error messages.
 fn list_subject(request: &ListRequest) -> String {
     let noun = kind_info(request.kind(), request.operators).map_or("object", |kind| kind.noun);
     match (&*request.selector, &*request.service, &*request.node) {
@@ -593,7 +594,7 @@ fn causes(status: &Status) -> impl Iterator<Item = &(dyn Error + 'static)> {
     std::iter::successors(status.source(), |&cause| cause.source())
 }
 
-/// Returns the innermost cause. The outer layers add no information.
+/// Returns the message of the innermost error that caused a gRPC status. The outer errors add no information.
 fn root_cause(status: &Status) -> String {
     let innermost = causes(status).last();
     innermost.map_or_else(|| status.message().to_owned(), ToString::to_string)
@@ -625,7 +626,7 @@ mod tests {
     }
 
     #[test]
-    fn only_transient_errors_are_retried() {
+    fn manager_request_is_retried_only_after_transient_errors() {
         let connect = tonic::ConnectError("refused".into());
         let refused = Status::from_error(Box::new(connect));
         let cases = [
@@ -681,7 +682,7 @@ mod tests {
     }
 
     #[test]
-    fn outcome_is_unknown_only_for_a_sent_change() {
+    fn failed_request_has_unknown_outcome_only_if_a_change_was_sent() {
         let last = || CliError::new(Code::NoQuorum, "x", "no leader", "wait");
         assert_eq!(
             give_up(Effect::Change, true, "x", last()).code(),

@@ -32,7 +32,7 @@ pub(crate) struct Contexts {
     root: PathBuf,
 }
 
-/// One context.
+/// A CLI context: a named directory with the operator's key and the managers' addresses for one cluster.
 #[derive(Debug, Clone)]
 pub(crate) struct Context {
     /// The context's name.
@@ -110,7 +110,7 @@ impl Contexts {
         }
     }
 
-    /// Removes a new context that did not get its key, so that it does not block the next attempt.
+    /// Removes a newly created context for which no operator key was stored, so that its name can be used again.
     pub(crate) fn discard(&self, context: &Context) {
         let _ = self.remove(&context.name); // if this fails, the next attempt reports it
     }
@@ -237,7 +237,7 @@ mod tests {
     }
 
     #[test]
-    fn name_with_path_traversal_is_rejected() {
+    fn context_name_with_path_traversal_is_rejected() {
         for bad in ["", ".", "..", "../x", "a/b", "-x", ".hidden"] {
             assert!(name(bad).is_err(), "{bad}");
         }
@@ -245,7 +245,7 @@ mod tests {
     }
 
     #[test]
-    fn reorder_puts_responder_first_and_drops_removed_managers() {
+    fn saved_manager_addresses_list_responder_first_and_drop_removed_managers() {
         let list = |text: &str| text.split_whitespace().map(str::to_owned).collect::<Vec<_>>();
         for (kept, answered, members, want) in [
             ("a b c", 1, "a b d", Some("b a d")),

@@ -17,7 +17,7 @@ pub(crate) const READY_TIMEOUT: Duration = Duration::from_secs(120);
 const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-/// One of the two roles that a host can run.
+/// One of the two daemons that a host can run: the manager or the worker.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Daemon {
     Manager,
@@ -78,13 +78,13 @@ impl Daemon {
             .filter(|status| !status.cluster_id.is_empty())
     }
 
-    /// Enables and starts the unit, and returns the daemon's first status.
+    /// Enables and starts the daemon's systemd unit, and returns the first status that the daemon reports.
     pub(crate) async fn start(self) -> Result<LocalStatus, CliError> {
         self.systemctl("enable").await?;
         self.wait_until(|_| true).await
     }
 
-    /// Stops and disables the unit.
+    /// Stops and disables the daemon's systemd unit.
     pub(crate) async fn stop(self) -> Result<(), CliError> {
         self.systemctl("disable").await
     }
@@ -123,7 +123,7 @@ impl Daemon {
         CliError::new(Code::NotReady, self.unit(), reason, help)
     }
 
-    /// Returns whether the unit is enabled although the daemon does not respond.
+    /// Returns whether the daemon's systemd unit is enabled although the daemon does not respond.
     pub(crate) async fn is_unresponsive(self) -> bool {
         let mut command = Command::new("systemctl");
         command.args(["is-enabled", "--quiet", &self.unit()]);
@@ -176,7 +176,7 @@ pub(crate) fn phase_name(status: &LocalStatus) -> &'static str {
     }
 }
 
-/// Fails if only one of this host's daemons could leave the cluster, before either one has left.
+/// Checks, before either daemon of this host leaves the cluster, that both can leave. Fails if only one could.
 pub(crate) async fn check_may_leave() -> Result<(), CliError> {
     for daemon in Daemon::ALL {
         if daemon.is_unresponsive().await {

@@ -39,7 +39,7 @@ pub(crate) struct JoinChecklist {
 }
 
 impl JoinChecklist {
-    /// Records a step and shows its line.
+    /// Records one step of a join, and passes the step's progress line to `show`.
     pub(crate) fn record(&mut self, step: &JoinProgress, show: &mut impl FnMut(&JoinProgress, &str)) {
         let detail = match step.detail.as_str() {
             "" => String::new(),
@@ -120,7 +120,7 @@ mod tests {
     }
 
     #[test]
-    fn each_step_is_printed_as_a_line() {
+    fn each_join_progress_step_is_printed_as_a_line() {
         use StepState::{Done, Failed, Started};
         let (text, end) = joined(&[
             step("tcp", Started, "", &[]),

@@ -16,11 +16,11 @@ use tonic::transport::Channel;
 
 use crate::client::context::Context;
 
-/// Time limit for a refresh, which the current command does not depend on.
+/// Time limit for refreshing the operator's credentials. The current command does not depend on the refresh.
 const REFRESH_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Updates the context's key file to match the cluster's roots, and returns whether it changed. Errors are
-/// ignored: the current command does not depend on the refresh, and the next one retries it.
+/// Updates the context's key file to match the cluster's current root CAs, and returns whether the file changed. Errors
+/// are ignored: the current command does not depend on the refresh, and the next command retries it.
 pub(crate) async fn refresh_credentials(context: &Context, channel: Channel, status: &ClusterStatus) -> bool {
     let refreshed = timeout(REFRESH_TIMEOUT, try_refresh(context, channel, status)).await;
     matches!(refreshed, Ok(Ok(true)))

@@ -64,7 +64,7 @@ mod tests {
     }
 
     #[test]
-    fn every_example_is_accepted_by_the_parser() {
+    fn every_help_example_is_accepted_by_the_command_line_parser() {
         let parse_error = |line: &str| {
             let words = shlex::split(line).expect("balanced quotes");
             let error = CommandLine::try_parse_from(words).err()?;

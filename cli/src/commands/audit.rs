@@ -141,7 +141,7 @@ fn format_actor(record: &AuditRecord) -> String {
     }
 }
 
-/// Formats the action-specific fields of a record.
+/// Formats the fields of an audit log record that are specific to the recorded action.
 fn detail(record: &AuditRecord) -> String {
     // Omit the related object if it is the actor.
     let other = |_: &&ObjectRef| record.related_name.is_empty() || record.related_name != record.actor_name;
@@ -251,7 +251,7 @@ mod tests {
     }
 
     #[test]
-    fn record_is_formatted_as_table_row() {
+    fn audit_record_is_formatted_as_table_row() {
         let join_token = text::short(&text::id(&[7; 16]));
         assert_eq!(
             row(&join()).cells,
@@ -277,7 +277,7 @@ mod tests {
     }
 
     #[test]
-    fn records_are_filtered_by_object_and_actor() {
+    fn audit_records_are_filtered_by_object_and_actor() {
         let object = |text: &str| parse_object_filter(text).expect("an object");
         for (given, found) in [
             ("node/worker-1", true),

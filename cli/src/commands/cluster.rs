@@ -385,7 +385,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn addresses_get_default_port_or_are_rejected() {
+    fn manager_address_flags_get_default_port_or_are_rejected() {
         for (text, want) in [
             ("10.0.0.1", Some("10.0.0.1:7443")),
             ("10.0.0.1:99", Some("10.0.0.1:99")),

@@ -266,7 +266,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn task_path_needs_colon_without_preceding_slash() {
+    fn copy_argument_is_a_task_path_only_if_no_slash_precedes_its_colon() {
         for (text, expected) in [
             ("web:/a", Some(("web", "/a"))),
             ("web.2:b", Some(("web.2", "b"))),

@@ -229,7 +229,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn bind_replaces_only_a_stale_socket() {
+    async fn binding_docker_api_socket_replaces_only_a_stale_socket_file() {
         let directory = tempfile::tempdir().expect("temporary directory");
         let path = directory.path().join("docker.sock");
         drop(UnixListener::bind(&path).expect("stale socket"));

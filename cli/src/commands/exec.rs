@@ -233,7 +233,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn exit_code_matches_the_remote_command() {
+    fn exec_exits_with_the_exit_code_of_the_remote_command() {
         let end = |exit_code, signal, error: &str| ExecEnd {
             exit_code,
             signal,

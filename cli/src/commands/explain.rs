@@ -12,7 +12,7 @@ use crate::error::CliError;
 use crate::output::{lines, table, text};
 use crate::resource::Printable as _;
 
-/// Explains a service or a task. The other argument is empty.
+/// Explains the scheduling of a service or a task. Exactly one of `service` and `task` is non-empty.
 pub(crate) async fn run(app: &mut App<'_>, service: String, task: String) -> Result<(), CliError> {
     let subject = if service.is_empty() {
         format!("task {task}")
@@ -115,7 +115,7 @@ mod tests {
     use bulkhead_proto::wire::{FilterFailure as Filtered, NodeVerdict};
 
     #[test]
-    fn every_filter_reason_of_every_node_is_shown() {
+    fn scheduling_explanation_shows_every_rejection_reason_of_every_node() {
         let failure = |filter: &str, reason: &str| Filtered {
             filter: filter.into(),
             reason: reason.into(),

@@ -30,7 +30,7 @@ use crate::error::CliError;
 use crate::output::{Filters, Format, Listing, Row, text};
 use crate::resource::{self, Selectors};
 
-/// Name of the feature entries with which a worker reports that its machine lacks something.
+/// The name of those entries in a worker's feature list that report a sandbox feature as unavailable on its machine.
 const FALLBACK_FEATURE: &str = "fallback";
 
 /// The columns of `node ls`.

@@ -136,7 +136,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn any_kind_is_printed_by_its_protobuf_fields() {
+    fn object_of_any_kind_is_printed_with_its_protobuf_field_names() {
         let label = Label {
             key: "team".into(),
             value: "web".into(),

@@ -605,7 +605,7 @@ mod tests {
     }
 
     #[test]
-    fn suggestion_allows_only_observed_traffic() {
+    fn suggested_policy_allows_only_observed_traffic() {
         let seen = |caller: &str, request: &str, passed| TrafficStats {
             source: caller.into(),
             destination: "api".into(),

@@ -257,7 +257,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn value_is_read_verbatim_within_its_limit() {
+    fn secret_value_is_read_verbatim_within_its_size_limit() {
         let file = tempfile::NamedTempFile::new().expect("a file");
         let read = |bytes: &[u8]| {
             std::fs::write(&file, bytes).expect("the file is writable");

@@ -186,7 +186,7 @@ fn count(count: usize, noun: &str) -> String {
 struct Stack {
     name: String,
     application: Application,
-    /// The file's name, as findings show it.
+    /// The stack file's name, as errors and warnings show it.
     file: String,
     directory: PathBuf,
     variables: Variables,
@@ -280,7 +280,7 @@ impl Stack {
         })
     }
 
-    /// Reads the stack file and prints its findings. Fails if the stack cannot be deployed.
+    /// Reads the stack file and prints its errors, denied settings and warnings. Fails if the stack cannot be deployed.
     fn prepare(app: &mut App<'_>, wanted: &DeployOptions) -> Result<Self, CliError> {
         let mut stack = Self::read(&wanted.source)?;
         if let Some(name) = &wanted.stack {
@@ -453,7 +453,8 @@ impl Stack {
         Ok(Zeroizing::new(value.as_bytes().to_vec()))
     }
 
-    /// Attaches each service's layer of local files. A missing layer is uploaded only if `upload` is set.
+    /// Adds to each service's spec the image layer that contains its local files. A layer that the cluster does not
+    /// have is uploaded only if `upload` is set.
     async fn attach_files(
         &mut self,
         app: &mut App<'_>,

@@ -252,7 +252,7 @@ mod tests {
     }
 
     #[test]
-    fn reason_depends_on_task_state() {
+    fn reason_shown_for_a_task_depends_on_its_state() {
         let status = |state: TaskState| TaskStatus {
             state: state.into(),
             ..Default::default()

@@ -210,7 +210,7 @@ mod tests {
     }
 
     #[test]
-    fn graph_has_one_edge_per_pair() {
+    fn traffic_graph_has_one_edge_per_pair_of_services() {
         let entries = [
             entry("", "web", 7, 0),
             entry("web", "api", 3, 0),
@@ -230,7 +230,7 @@ digraph traffic {
     }
 
     #[test]
-    fn live_mode_shows_deltas() {
+    fn live_traffic_view_shows_counter_increases_since_previous_poll() {
         let before = [(stats_key(&entry("", "web", 0, 0)), [7, 1, 0])].into();
         assert_eq!(delta_since(&before, entry("", "web", 7, 1)), None);
         assert_eq!(
@@ -245,7 +245,7 @@ digraph traffic {
     }
 
     #[test]
-    fn row_shows_mean_duration() {
+    fn traffic_table_row_shows_mean_duration() {
         let row = row(&TrafficStats {
             unlisted: 2,
             open: 1,

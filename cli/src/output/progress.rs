@@ -26,7 +26,7 @@ pub(crate) enum ProgressKind {
     None,
 }
 
-/// Lines that change while a command waits.
+/// A progress display: status lines that are updated while a command waits.
 pub(crate) struct Progress<'a> {
     kind: ProgressKind,
     out: &'a mut dyn Write,
@@ -111,7 +111,7 @@ mod tests {
     }
 
     #[test]
-    fn unchanged_state_is_printed_once() {
+    fn unchanged_progress_line_is_printed_only_once() {
         assert_eq!(
             render(ProgressKind::Auto, false),
             "web.1: pending\nweb.1: running\n"

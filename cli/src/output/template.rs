@@ -109,7 +109,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn template_resolves_columns_and_fields() {
+    fn format_template_resolves_table_columns_and_json_fields() {
         let row = Row {
             id: "a".into(),
             cells: vec!["web".into(), "2/3".into()],

@@ -102,7 +102,7 @@ const RESOURCES: &[Key<ServiceSpec>] = &[
     .export(|object| exported(AMOUNTS, &mut reserved(object))),
 ];
 
-/// A limit or a reservation, with its generic resources.
+/// The resource limits or reservations of a task, with its user-defined resources such as GPUs.
 type Amounts = (Resources, Vec<GenericResource>);
 
 fn reserved(spec: &ServiceSpec) -> Amounts {

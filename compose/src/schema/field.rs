@@ -13,7 +13,8 @@ use crate::value::service::ratio;
 /// Accessor for the field of `T` that stores a value.
 type FieldAccessor<T, V> = fn(&mut T) -> &mut V;
 
-/// A value's type and its accessor. Zero and empty values are defaults and are not exported.
+/// The type of a stack file value, with the accessor for the field of `T` that stores the value. Zero and empty values
+/// are defaults and are not exported.
 pub(crate) enum Field<T: 'static> {
     Text(FieldAccessor<T, String>),
     Texts(FieldAccessor<T, Vec<String>>),

@@ -70,7 +70,7 @@ impl<T> Key<T> {
         Self::new(name, KeyHandler::Field(field))
     }
 
-    /// Defines a key that a custom function reads and shows.
+    /// Defines a stack file key that the function `read` parses and records for the output of `stack config`.
     pub(crate) const fn custom(names: &'static str, read: Read<T>) -> Self {
         Self::new(names, KeyHandler::Custom(read))
     }

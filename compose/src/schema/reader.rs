@@ -65,7 +65,7 @@ impl<'a> Reader<'a> {
             .push((undefined, name.to_owned(), location.clone()));
     }
 
-    /// Adds a finding.
+    /// Records an error, a denied setting or a warning at a location in the stack file.
     pub(crate) fn add(
         &mut self,
         kind: Kind,
@@ -97,7 +97,7 @@ impl<'a> Reader<'a> {
         self.add(Kind::BadValue, location, what, help);
     }
 
-    /// Returns the items of a list. Any other type is reported.
+    /// Returns the items of a YAML list. Reports a type error for any other value.
     pub(crate) fn items<'n>(&mut self, node: &'n Node, help: &str) -> &'n [Node] {
         if let Value::Text(_) | Value::Map(_) = node.value {
             self.wrong_type(node, "a list", help);
@@ -105,7 +105,7 @@ impl<'a> Reader<'a> {
         node.items()
     }
 
-    /// Returns the entries of a map. Any other type is reported.
+    /// Returns the entries of a YAML map. Reports a type error for any other value.
     pub(crate) fn entries<'n>(&mut self, node: &'n Node) -> &'n [(Rc<str>, Node)] {
         if let Value::Text(_) | Value::List(_) = node.value {
             self.wrong_type(node, "a map", "write NAME: with its settings below it");
@@ -113,7 +113,7 @@ impl<'a> Reader<'a> {
         node.entries()
     }
 
-    /// Returns a map, converting a list of names to one. Any other type is reported.
+    /// Returns a YAML map, converting a list of names to a map. Reports a type error for any other value.
     pub(crate) fn named(&mut self, node: &Node, help: &str) -> Node {
         if let Value::Text(_) = node.value {
             self.wrong_type(node, "a list", help);

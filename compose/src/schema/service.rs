@@ -255,7 +255,7 @@ fn health_test(check: &HealthCheck) -> Vec<String> {
     }
 }
 
-/// Reads a command line, and shows it even if it is empty.
+/// Reads a command line, and records it for the output of `stack config` even if it is empty.
 fn words(reader: &mut Reader<'_>, name: &str, node: &Node) -> Vec<String> {
     let words = reader.command(node);
     let shown = words.as_ref().map(|words| (name.to_owned(), json!(words)));
@@ -407,7 +407,7 @@ fn depends_on(reader: &mut Reader<'_>, node: &Node, to: &mut ServiceBuilder) {
         "service_healthy",
         "service_completed_successfully",
     ];
-    /// The condition to wait for, and whether the dependency must be defined in the file.
+    /// The keys of a `depends_on` entry: the condition to wait for, and whether the file must define the dependency.
     const DEPENDENCY: &[Key<(Option<&str>, bool)>] = &[
         Key::custom("condition", |reader, node, to| {
             to.0 = reader.word(node, CONDITIONS)

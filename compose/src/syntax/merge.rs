@@ -6,7 +6,7 @@ use crate::syntax::yaml::{Map, Merge, Node, Value};
 
 /// Lists that are replaced as a whole, because concatenating two commands makes no sense.
 const REPLACED_LISTS: &[&str] = &["command", "entrypoint", "test"];
-/// Lists that are another way to write a map.
+/// The stack file keys whose value can be written as either a list or a map.
 const MAP_LIKE_LISTS: &[&str] = &[
     "environment",
     "labels",

@@ -79,7 +79,7 @@ impl Node {
         self.with(Value::Map(Rc::new(entries)))
     }
 
-    /// Returns another value with this node's location and merge mode.
+    /// Returns a new YAML node that holds `value` and keeps this node's source location and merge mode.
     pub(crate) fn with(&self, value: Value) -> Self {
         let location = self.location.clone();
         let merge = self.merge;

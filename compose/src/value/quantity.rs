@@ -187,7 +187,7 @@ mod tests {
     }
 
     #[test]
-    fn sizes_are_binary_and_exact() {
+    fn sizes_are_parsed_exactly_with_binary_units() {
         for (text, bytes) in [
             ("0", 0),
             ("4096", 4096),

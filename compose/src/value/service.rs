@@ -48,7 +48,7 @@ pub fn constraint(text: &str) -> Result<Constraint, ComposeError> {
     }
 }
 
-/// Parses a label key, also in Docker's form: `spread=node.labels.zone`.
+/// Parses the node label over whose values tasks are spread: a bare key, or Docker's `spread=node.labels.zone`.
 pub fn spread(text: &str) -> Result<String, String> {
     let key = text.strip_prefix("spread=").unwrap_or(text);
     match key.strip_prefix("node.labels.").unwrap_or(key) {
@@ -103,7 +103,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn constraint_requires_a_known_key() {
+    fn placement_constraint_requires_a_known_key() {
         for (text, key, equal, value) in [
             ("node.role==worker", "node.role", true, "worker"),
             ("node.labels.zone != a", "node.labels.zone", false, "a"),

@@ -36,7 +36,7 @@ pub(super) fn object<'de, D: Deserializer<'de>, T: DeserializeOwned + Default>(
     Ok(parse(&Value::deserialize(input)?))
 }
 
-/// Deserializes a structure whose absence matters.
+/// Deserializes an optional structure, for fields where the caller must tell an absent structure from an empty one.
 pub(super) fn optional_object<'de, D: Deserializer<'de>, T: DeserializeOwned>(
     input: D,
 ) -> Result<Option<T>, D::Error> {

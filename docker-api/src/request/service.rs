@@ -97,7 +97,7 @@ pub(crate) struct ContainerSpec {
     pub(crate) init: Value,
     pub(crate) read_only: Value,
     pub(crate) stop_signal: Value,
-    /// In nanoseconds.
+    /// The time that a container gets to stop before it is killed, in nanoseconds.
     #[serde(deserialize_with = "lenient::or_default")]
     pub(crate) stop_grace_period: u64,
     #[serde(rename = "DNSConfig", deserialize_with = "lenient::object")]

@@ -17,7 +17,8 @@ use source::Source;
 use tar::{Archive, Entry};
 use tree::Tree;
 
-/// The limits on a layer. They are far above real images, and far below what could fill a node unnoticed.
+/// The size and count limits for unpacking an image layer. They are far above what real images need, and far below what
+/// could fill a node unnoticed.
 #[derive(Debug, Clone)]
 pub struct Limits {
     /// Sum of file sizes.
@@ -130,7 +131,7 @@ pub enum ExistingEntry {
     Nothing,
     /// A directory, which keeps its contents and gets the new owner and mode.
     Directory,
-    /// An entry that is replaced, including its contents.
+    /// An entry already exists and will be replaced, together with its contents.
     Other,
 }
 
@@ -190,7 +191,7 @@ impl<'a> Layer<'a> {
         })
     }
 
-    /// Returns the next step, or `None` after the last entry.
+    /// Returns the file system operation for the layer's next entry, or `None` after the last entry.
     ///
     /// # Errors
     /// Fails on an invalid entry. The error includes the entry's name.
@@ -203,7 +204,7 @@ impl<'a> Layer<'a> {
         Ok(None)
     }
 
-    /// Reads content of the file from the last step. Returns 0 at the end of the file.
+    /// Reads content of the regular file that `next_step` returned last. Returns 0 at the end of the file.
     ///
     /// # Errors
     /// Fails if the archive cannot be read or is truncated.
@@ -211,7 +212,7 @@ impl<'a> Layer<'a> {
         self.archive.read_content(buffer)
     }
 
-    /// Returns the totals. Call this after the last step.
+    /// Returns the totals of the whole layer. Call this after `next_step` has returned `None`.
     pub fn finish(self) -> Summary {
         Summary {
             digest: self.archive.into_source().digest(),

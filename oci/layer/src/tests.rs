@@ -59,7 +59,7 @@ fn steps(entries: &[&str]) -> Result<String, String> {
 }
 
 #[test]
-fn entries_resolve_through_symlinks_within_layer() {
+fn tar_entry_paths_resolve_through_symlinks_within_the_image_layer() {
     for (entries, expected) in [
         (&["d ./", "f ./a/b"][..], "/ (a) a/b"),
         (&["f /a", "f a"], "a !a"),
@@ -88,7 +88,7 @@ fn entries_resolve_through_symlinks_within_layer() {
 }
 
 #[test]
-fn invalid_entry_is_rejected_with_its_name() {
+fn invalid_layer_entry_is_rejected_with_its_name_in_the_error() {
     for (entries, reason) in [
         (&["f a", "f a/b"][..], "whose parent is not a directory: a/b"),
         (&["s a /nowhere", "f a/b"], "whose parent is not a directory: a/b"),
@@ -137,7 +137,7 @@ fn total_name_length_and_entry_count_are_limited() {
 }
 
 #[test]
-fn digest_covers_whole_archive() {
+fn layer_digest_covers_whole_tar_archive() {
     use sha2::Digest as _;
     let archive = [&archive(&["f a"])[..], b"something after its end"].concat();
     let expected: String = sha2::Sha256::digest(&archive)

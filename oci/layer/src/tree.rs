@@ -39,7 +39,7 @@ impl Tree {
         }
     }
 
-    /// Charges a stored name against the budget.
+    /// Subtracts the length of a stored name from the layer's memory budget for names.
     pub(crate) fn charge_name(&mut self, bytes: usize) -> Result<(), LayerError> {
         let budget = self.name_budget.checked_sub(bytes);
         self.name_budget = budget.ok_or(LayerError::Malformed("longer names than a layer may have"))?;

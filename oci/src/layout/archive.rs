@@ -337,7 +337,7 @@ mod tests {
     }
 
     #[test]
-    fn link_resolves_within_the_archive() {
+    fn link_in_image_archive_resolves_to_a_path_within_the_archive() {
         for (link, target, name) in [
             ("a/layer.tar", "../b/layer.tar", "b/layer.tar"),
             ("a", "b", "b"),

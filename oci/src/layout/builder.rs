@@ -70,7 +70,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn documents_have_a_stable_encoding() {
+    fn oci_json_documents_of_a_built_image_have_a_stable_encoding() {
         let image = SingleLayerImage::new(b"layer", "amd64", &serde_json::json!({ "User": "1" }));
         let layer = Digest::of(b"layer");
         let config = format!(

@@ -69,7 +69,7 @@ pub struct LayoutImage {
     pub skipped_entries: Option<u64>,
 }
 
-/// An opened layout.
+/// An opened OCI image layout: a directory or an archive that contains images.
 #[derive(Debug)]
 pub struct Layout {
     name: String,
@@ -350,7 +350,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn supported_platform_is_selected_among_several() {
+    fn supported_platform_is_selected_from_multi_platform_image() {
         let select = |architectures: &[&str]| {
             let entries = architectures.iter().map(|architecture| {
                 let platform = serde_json::json!({ "architecture": architecture, "os": "linux" });

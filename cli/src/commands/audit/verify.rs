@@ -14,20 +14,20 @@ use crate::output::lines;
 
 /// Maximum number of attempts to read the log, which keeps changing while it is read.
 const MAX_ATTEMPTS: usize = 5;
-/// The subject of most errors in this module.
+/// The text that most errors in this module show as the thing that failed.
 const ERROR_SUBJECT: &str = "audit log";
-/// Maximum size of a file that contains a head.
+/// Maximum size of a file that contains a saved head of the audit log's hash chain.
 const MAX_HEAD_FILE_BYTES: u64 = 4 << 10;
 
 /// The retained part of the audit log.
 #[derive(Debug, Default)]
 pub(super) struct AuditLog {
-    /// The head of the chain just before the first retained record.
+    /// The head of the audit log's hash chain just before the oldest retained record. Verification starts here.
     anchor: Head,
     pub(super) records: Vec<AuditRecord>,
 }
 
-/// Parses `--head`: the head itself, or the path of a file that contains it.
+/// Parses `--head`: a saved head of the audit log's hash chain, or the path of a file that contains one.
 pub(super) fn parse_head(value: &str) -> Result<Head, String> {
     let from_file = || -> anyhow::Result<Head> {
         let size = std::fs::metadata(value)?.len();
@@ -89,22 +89,22 @@ async fn try_fetch(connection: &mut Connection) -> Result<Option<AuditLog>, CliE
     }
 }
 
-/// The log head that one manager reports.
+/// The head of the audit log's hash chain, as one manager reports it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct ReportedHead {
     who: String,
-    /// The head, or the reason why the manager reported none.
+    /// The head of the manager's audit hash chain, or the reason why the manager reported none.
     head: Result<Head, String>,
 }
 
-/// The result of comparing a manager's head with the log that was read.
+/// The result of comparing the head of a manager's audit hash chain with the audit log that the CLI has read.
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum HeadComparison {
-    /// The head is a record of this log, or its anchor.
+    /// The manager's chain head matches a retained audit record, or the point just before the oldest one.
     Agrees(u64),
-    /// The head is newer than the log that was read, so the log must be read again.
+    /// The manager's chain head is newer than the audit log that was read, so the log must be read again.
     Ahead,
-    /// The head is older than the retained records.
+    /// The manager's chain head is older than the retained audit records.
     Behind(u64),
     Unavailable(String),
 }
@@ -164,7 +164,8 @@ fn reported_head(ManagerStatusResult { who, status }: ManagerStatusResult) -> Re
     ReportedHead { who, head }
 }
 
-/// Verifies the hash chain, and checks each manager's head and the saved head against it.
+/// Verifies the audit log's hash chain. Checks the chain head that each manager reports, and any head that the user
+/// saved earlier, against that chain.
 fn verify_chain(
     log: &AuditLog,
     reported: &[ReportedHead],
@@ -210,7 +211,7 @@ fn verify_chain(
     })
 }
 
-/// Checks that a previously saved head is part of this log.
+/// Checks that a chain head that the user saved earlier is part of this audit log's hash chain.
 fn check_saved_head(
     anchor: &Head,
     head: &Head,
@@ -331,7 +332,7 @@ mod tests {
     }
 
     #[test]
-    fn intact_log_verifies() {
+    fn intact_audit_log_passes_verification() {
         let (whole, heads) = log(6, 4);
         let verdict = verify_chain(&whole, &[manager(heads[5])], Some(heads[3])).expect("the log verifies");
         assert_eq!((verdict.anchor, verdict.head), (heads[2], heads[6]));
@@ -352,7 +353,7 @@ mod tests {
     }
 
     #[test]
-    fn rewritten_record_is_detected() {
+    fn rewritten_audit_record_is_detected() {
         for at in 0..4 {
             let (mut log, heads) = log(6, 4);
             log.records[at].detail.push('.');
@@ -376,7 +377,7 @@ mod tests {
     }
 
     #[test]
-    fn truncated_log_is_detected() {
+    fn truncated_audit_log_is_detected() {
         let (mut log, heads) = log(6, 6);
         log.records.truncate(4);
         assert_eq!(code(&log, &[], Some(heads[5])), Err(Code::AuditBroken));
@@ -386,7 +387,7 @@ mod tests {
     }
 
     #[test]
-    fn managers_that_cannot_be_compared_are_reported() {
+    fn audit_verification_reports_managers_whose_chain_head_cannot_be_compared() {
         let (log, heads) = log(6, 2);
         let silent = ReportedHead {
             who: "manager-2".into(),
@@ -403,7 +404,7 @@ mod tests {
     }
 
     #[test]
-    fn head_is_parsed_from_argument_or_file() {
+    fn audit_chain_head_is_parsed_from_argument_or_file() {
         let (_, heads) = log(2, 2);
         let text = heads[2].to_string();
         assert_eq!(parse_head(&text), Ok(heads[2]));

@@ -127,13 +127,13 @@ struct BackupContents {
     manifest: BackupManifest,
     objects: u64,
     digest: StateDigest,
-    /// The signing root, as `cluster ca status` displays it.
+    /// The root CA that signs certificates, as `cluster ca status` displays it.
     root: String,
     kinds: BTreeMap<String, u64>,
 }
 
 impl BackupContents {
-    /// Adds the next chunk to the summary. Returns the reason if it is corrupt.
+    /// Adds the next decrypted backup chunk to the summary. Fails with the reason if the chunk is corrupt.
     fn add_chunk(&mut self, mut chunk: &[u8]) -> Result<(), &'static str> {
         self.chunks += 1;
         if self.chunks == 1 {

@@ -23,7 +23,7 @@ use crate::client::wait::{self, WaitOptions};
 use crate::error::{CHECK_PATH_HINT, CliError, Code};
 use crate::output::{lines, table, text};
 
-/// The subject of rotation errors.
+/// The command name that errors of a root CA rotation show.
 const ROTATE_SUBJECT: &str = "cluster ca rotate";
 
 /// Subcommands of `cluster ca`.
@@ -184,7 +184,7 @@ async fn rotation_status(connection: &mut Connection) -> Result<RotationStatus, 
         .await
 }
 
-/// Prints the root and the state of its rotation.
+/// Prints the cluster's root CA and the state of the root CA rotation.
 async fn show(connection: &mut Connection, app: &mut App<'_>) -> Result<(), CliError> {
     let status = rotation_status(connection).await?;
     app.show(|| format_text(&status), || json(&status))
@@ -222,7 +222,7 @@ async fn rotate(options: Rotate, app: &mut App<'_>) -> Result<(), CliError> {
     show(&mut connection, app).await
 }
 
-/// Shows the progress of a rotation until it finishes.
+/// Shows the progress of a root CA rotation until the rotation finishes.
 async fn watch_rotation(connection: &mut Connection, app: &mut App<'_>) -> Result<(), CliError> {
     let mut progress = app.progress();
     let mut next = Vec::new();
@@ -270,7 +270,7 @@ fn describe_node(node: &RotationNode) -> String {
     text::joined(&[&state, &node.lag_reason], ": ")
 }
 
-/// Returns the short ID of a root: the first 16 characters of its key ID.
+/// Returns the short ID of a root CA: the first 16 characters of its key ID.
 pub(super) fn root(id: &[u8]) -> String {
     bulkhead_proto::KeyId::try_from(id).map_or_else(|_| "-".into(), |id| id.to_string()[..16].to_owned())
 }

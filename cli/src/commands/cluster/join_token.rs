@@ -88,7 +88,7 @@ impl Create {
         }
     }
 
-    /// Returns the options for a single-use token that adds a role to the machine of an existing node.
+    /// Returns the options for a single-use join token that adds a manager or worker to an existing node's machine.
     pub(crate) fn for_node_id(role: Role, node_id: &[u8]) -> Self {
         Self {
             add_to_node: Some(text::id(node_id)),
@@ -189,7 +189,7 @@ pub(crate) async fn issue_for(
     Ok(Zeroizing::new(std::mem::take(&mut response.join_token)))
 }
 
-/// Creates a single-use token that adds a role to the machine of an existing node.
+/// Creates a single-use join token that adds a manager or worker to an existing node's machine.
 pub(crate) async fn issue_for_node(
     connection: &mut Connection,
     role: Role,

@@ -71,7 +71,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn rotation_completes_when_one_epoch_remains_and_all_stores_are_reencrypted() {
+    fn key_ring_rotation_completes_when_one_key_epoch_remains_and_all_stores_are_reencrypted() {
         let member = |name: &str, resealed| MemberStatus {
             name: name.into(),
             resealed,

@@ -29,7 +29,7 @@ const UNLOCK_TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum time to wait for the managers to adopt a new key. A running manager does so within seconds.
 const KEY_ADOPTION_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The subject of errors in this module.
+/// The text that errors in this module show as the thing that failed.
 const ERROR_SUBJECT: &str = "unlock key";
 /// The notice that is printed with every new unlock key.
 pub(super) const STORE_KEY_NOTICE: &str = "store this unlock key separately from the managers; without it, a restarted manager cannot be \
@@ -87,14 +87,14 @@ async fn fetch_key(connection: &mut Connection, generation: u32) -> Result<GetUn
         .await
 }
 
-/// Prints the latest key, and waits until the running managers are locked with it.
+/// Prints the latest unlock key, and waits until all running managers use that key.
 pub(super) async fn show_new(connection: &mut Connection, app: &mut App<'_>) -> Result<(), CliError> {
     let key = fetch_key(connection, 0).await?;
     app.print(&format!("{}\n", key.unlock_key))?;
     confirm(connection, key.generation, app).await
 }
 
-/// Confirms that a key was shown to the user, so that the managers start using it.
+/// Tells the cluster that the user has seen the unlock key of this generation, so that the managers start using it.
 async fn confirm(connection: &mut Connection, generation: u32, app: &mut App<'_>) -> Result<(), CliError> {
     app.info(STORE_KEY_NOTICE);
     let request_id = text::new_id().to_vec();
@@ -238,7 +238,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn invalid_key_is_rejected_without_being_echoed() {
+    fn invalid_unlock_key_is_rejected_without_being_echoed() {
         let key = UnlockKey::from_bytes(2, &[5; 32])
             .expect("the key has the right length")
             .to_text();

@@ -28,7 +28,7 @@ use crate::output::text;
 const RESTORE_TIMEOUT: Duration = Duration::from_secs(900);
 /// Timeout for a recover request, which only reads the state before it responds.
 const RECOVER_REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
-/// Timeout for a recovery, in which the old member stops, its log is read, and a new member starts.
+/// Timeout for a recovery, in which the manager stops its old Raft member, reads the Raft log and starts a new member.
 const RECOVER_TIMEOUT: Duration = Duration::from_secs(180);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -183,7 +183,8 @@ async fn request_recovery(
     call_once("cluster recover", RECOVER_REQUEST_TIMEOUT, READ_LOG_HINT, call).await
 }
 
-/// Waits until the manager is ready in the new epoch. Fails if it returns to the old one.
+/// Waits until the manager is ready in the new cluster epoch, which the recovery begins. Fails if the manager returns
+/// to the old epoch.
 async fn wait_for_recovery(manager: &Connection, epoch: u64) -> Result<(), CliError> {
     let until = Instant::now() + RECOVER_TIMEOUT;
     let help = "see the manager's log for the cause; 'bulkhead health --socket' shows its state";

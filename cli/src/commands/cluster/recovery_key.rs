@@ -20,7 +20,7 @@ use crate::error::{CliError, CliResultExt as _, Code};
 use crate::output::new_file::{create_private, discard, unwritable};
 use crate::output::text;
 
-/// The subject of errors in this module.
+/// The text that errors in this module show as the thing that failed.
 const ERROR_SUBJECT: &str = "recovery key";
 
 /// Subcommands of `cluster recovery-key`.

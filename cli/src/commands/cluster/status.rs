@@ -301,7 +301,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn single_or_even_manager_count_gets_advice() {
+    fn cluster_status_warns_about_a_single_manager_or_an_even_number_of_managers() {
         for (voters, want) in [
             (1, Some("1 manager: if it fails, the cluster cannot be changed")),
             (2, Some("2 managers: a quorum is 2, so the failure of either")),
@@ -324,7 +324,7 @@ mod tests {
     }
 
     #[test]
-    fn status_names_unreachable_managers_and_omits_healthy_internals() {
+    fn cluster_status_names_unreachable_managers_and_omits_details_of_healthy_components() {
         let member = |id: u64, leader| MemberStatus {
             member_id: id,
             node_id: vec![u8::try_from(id).expect("the number fits"); 16],

@@ -19,12 +19,12 @@ use crate::error::{CliError, Code};
 const KILL_TIMEOUT: Duration = Duration::from_secs(20);
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
-/// The processes of one node, or of all nodes.
+/// The processes of one node, or of all nodes, of a local development cluster.
 #[derive(Debug, Clone)]
 pub(super) enum ProcessGroup {
     /// The cgroup at this path.
     Cgroup(PathBuf),
-    /// The processes that the units started.
+    /// The nodes' supervisor processes and their descendants, for a cluster that has no cgroup.
     Started(UnitProcesses),
 }
 
@@ -222,7 +222,7 @@ mod tests {
     }
 
     #[test]
-    fn populated_flag_is_parsed() {
+    fn cgroup_populated_flag_is_parsed() {
         assert!(populated("populated 1\nfrozen 0\n"));
         assert!(!populated("populated 0\nfrozen 0\n"));
     }

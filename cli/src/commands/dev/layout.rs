@@ -14,8 +14,8 @@ use super::group::ProcessGroup;
 use super::started::UnitProcesses;
 use crate::error::{CliError, Code};
 
-/// The default directory for root. Every user can traverse its parent, because each manager runs as its own
-/// user.
+/// The default directory of a development cluster that the root user starts. Every user can traverse the parent
+/// directory, because each manager runs as its own user.
 const DEFAULT_ROOT_DIR: &str = "/var/lib/bulkhead-dev";
 /// First UID for nodes: above regular accounts and below the UIDs of tasks.
 const FIRST_UID: u32 = 0x6fff_f000;
@@ -47,7 +47,7 @@ impl Kind {
         }
     }
 
-    /// Returns the binary that the node's unit starts.
+    /// Returns the binary that the node's supervisor process starts.
     pub(super) fn binary(self) -> &'static str {
         self.binaries()[0]
     }
@@ -87,7 +87,7 @@ impl Node {
 /// The description of a local cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Cluster {
-    /// The context that `up` created.
+    /// The name of the CLI context that `dev up` created.
     pub(super) context: String,
     /// The parent cgroup of all nodes. `None` in rootless mode.
     pub(super) group: Option<PathBuf>,
@@ -146,8 +146,8 @@ impl Cluster {
         self.nodes.iter().filter(|node| node.kind != Kind::Simulated)
     }
 
-    /// Returns whether a context with these managers belongs to this cluster. Its name may have been reused
-    /// for another cluster, whose only key it holds.
+    /// Returns whether a CLI context with these manager addresses belongs to this development cluster. The context's
+    /// name may have been reused for another cluster, and the context may then hold the only key to that cluster.
     pub(super) fn owns_context(&self, managers: &[String]) -> bool {
         self.of(Kind::Manager)
             .any(|manager| managers.contains(&manager.listen()))
@@ -387,7 +387,7 @@ mod tests {
     }
 
     #[test]
-    fn nodes_get_distinct_names_addresses_and_uids() {
+    fn dev_cluster_nodes_get_distinct_names_addresses_and_uids() {
         let cluster = plan(3, 2);
         let shown: Vec<String> = cluster
             .nodes
@@ -426,7 +426,7 @@ mod tests {
     }
 
     #[test]
-    fn only_loopback_subnets_are_accepted() {
+    fn dev_cluster_accepts_only_loopback_subnets() {
         assert_eq!(subnet("127.77.0"), Ok([127, 77, 0]));
         for bad in [
             "127.0.0",
@@ -442,7 +442,7 @@ mod tests {
     }
 
     #[test]
-    fn cluster_dir_round_trips_and_foreign_dirs_are_rejected() {
+    fn dev_cluster_directory_round_trips_and_unrelated_directories_are_rejected() {
         let temp = tempfile::tempdir().expect("a directory");
         let directory = ClusterDir::at(&temp.path().join("dev")).expect("short enough");
         assert_eq!(directory.cluster().map_err(|e| e.code()), Err(Code::DevAbsent));

@@ -79,7 +79,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn last_lines_returns_complete_lines() {
+    fn tail_of_dev_node_log_contains_only_complete_lines() {
         for (text, count, want) in [
             ("a\nb\nc\n", 2, "b\nc\n"),
             ("a\nb\nc", 1, "c"),

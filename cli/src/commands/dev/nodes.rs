@@ -246,8 +246,8 @@ pub(super) async fn down(directory: &ClusterDir, app: &mut App<'_>) -> Result<Ex
     Ok(Exit::Done)
 }
 
-/// Runs the launcher to delete its data directory, whose files belong to users that only it can act as, and
-/// its external state: cgroups and allocated IDs.
+/// Runs a worker's launcher so that it deletes its own data directory, cgroups and allocated IDs. The files belong to
+/// users that only the launcher can act as.
 fn delete(data: &Path) -> Result<(), CliError> {
     let help = "fix the cause, and run 'bulkhead dev down' again";
     let failed = |reason: String| path_error(data, Code::DevFailed, reason, help);

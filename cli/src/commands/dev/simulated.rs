@@ -25,7 +25,7 @@ pub(super) const MAX_WORKERS: i64 = 5_000;
 /// Maximum time for all workers to connect. A thousand join within 30 seconds, but a loaded machine takes
 /// longer.
 const READY_TIMEOUT: Duration = Duration::from_secs(600);
-/// Extra token uses, because a batch of joins that fails wastes its uses.
+/// Number of extra uses allowed for a join token, because a failed batch of joins still consumes uses.
 const SPARE_TOKEN_USES: u32 = 200;
 
 /// Removes the ready marker before the simulated workers are restarted.

@@ -7,7 +7,7 @@ use std::path::PathBuf;
 
 use rustix::process::{Pid, Signal, getpid, getuid, kill_process, set_child_subreaper};
 
-/// One or all of the units of a local cluster, with their descendants.
+/// The supervisor processes (units) of one or all nodes of a development cluster, with their descendants.
 #[derive(Debug, Clone)]
 pub(super) struct UnitProcesses {
     pub(super) directory: PathBuf,
@@ -39,8 +39,8 @@ impl UnitProcesses {
         with_descendants(&all, units.map(|entry| entry.pid).collect())
     }
 
-    /// Kills the processes. Units are suspended first, so that they restart nothing, and killed last, so that
-    /// no orphan escapes.
+    /// Kills the node supervisors and their descendants. Supervisors are suspended first, so that they restart nothing,
+    /// and killed last, so that no orphan escapes.
     pub(super) fn kill(&self) {
         let signal = |pid: i32, signal| {
             let _ = Pid::from_raw(pid).map(|pid| kill_process(pid, signal)); // the process may have exited already
@@ -53,8 +53,8 @@ impl UnitProcesses {
         }
     }
 
-    /// Returns whether `pid` is one of the units. Also checks the owner, because any user can start a process
-    /// with these arguments.
+    /// Returns whether `pid` is one of the selected node supervisors. Also checks the process's owner, because any user
+    /// can start a process with a supervisor's arguments.
     fn is_unit(&self, pid: i32) -> bool {
         let line = std::fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
         let arguments: Vec<&[u8]> = line.split(|byte| *byte == 0).skip(1).collect();
@@ -115,7 +115,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn all_running_descendants_of_a_unit_are_found() {
+    fn all_running_descendants_of_a_dev_node_supervisor_are_found() {
         let of = |pid, parent, state: &str| {
             parse_stat(pid, &format!("{pid} (a b) c) {state} {parent} 1 1")).expect("valid stat line")
         };

@@ -26,7 +26,7 @@ const FATAL_EXIT_CODES: [i32; 2] = [65, 78];
 
 /// Offset from a worker's user ID to that of its proxy. Larger than the maximum number of nodes.
 const PROXY_UID_OFFSET: u32 = 0x100;
-/// Prefix of the log lines that the unit itself writes.
+/// Prefix of the log lines that a node's supervisor process writes, as opposed to the daemon's lines.
 const EXIT_LOG_PREFIX: &str = "unit: ";
 
 /// Returns how often a node's daemon has exited, and its last log line.
@@ -62,7 +62,7 @@ pub(super) fn binary_path(name: &str) -> Result<PathBuf, CliError> {
     Err(path_error(&path, Code::DevFailed, "binary not found", help))
 }
 
-/// Starts a node's unit, which outlives this command.
+/// Starts a node's unit: the supervisor process that runs and restarts its daemon. The unit outlives this command.
 pub(super) fn spawn(directory: &ClusterDir, node: &Node) -> Result<(), CliError> {
     let log = directory.log(node);
     let output = || {
@@ -85,7 +85,7 @@ pub(super) fn spawn(directory: &ClusterDir, node: &Node) -> Result<(), CliError>
         .map_err(|e| io_error(directory.path(), &e))
 }
 
-/// Runs until SIGTERM, or until the daemon exits and should not be restarted.
+/// Supervises a node's daemon until SIGTERM, or until the daemon exits and should not be restarted.
 pub(super) async fn run(directory: &ClusterDir, name: &str) -> Result<Exit, CliError> {
     let cluster = directory.cluster()?;
     let node = cluster.node(name)?;

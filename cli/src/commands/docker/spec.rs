@@ -121,7 +121,7 @@ mod tests {
     }
 
     #[test]
-    fn update_applies_only_the_clients_changes() {
+    fn docker_service_update_applies_only_fields_that_the_client_changed() {
         let networks = [front_network()];
         let mut current = ServiceSpec {
             allow_from: vec!["proxy".into()],

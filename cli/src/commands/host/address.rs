@@ -102,7 +102,7 @@ mod tests {
     }
 
     #[test]
-    fn loopback_link_local_and_bridge_addresses_are_ignored() {
+    fn advertise_address_detection_ignores_loopback_link_local_and_bridge_addresses() {
         let local = [
             ("lo", "127.0.0.1"),
             ("eth0", "fe80::1"),

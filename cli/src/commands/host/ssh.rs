@@ -24,7 +24,8 @@ use crate::output::text;
 const MAX_OUTPUT_BYTES: u64 = 4 * MAX_JOIN_TOKEN_BYTES as u64;
 /// Maximum number of bytes of a remote command's stderr that are printed as one line.
 const MAX_LINE_BYTES: u64 = 4_096;
-/// Maximum number of retries of a join. A root rotation changes the trusted roots twice.
+/// Maximum number of retries of a join. A root CA rotation changes the set of trusted root CAs twice, and each change
+/// can invalidate a join token.
 const MAX_JOIN_RETRIES: usize = 2;
 /// Shell snippet that sets `$root` to the prefix that runs a command as root.
 const AS_ROOT: &str = r#"root=; [ "$(id -u)" = 0 ] || root='sudo -n';"#;
@@ -153,7 +154,7 @@ pub(crate) async fn add_manager(
     join(destination, &token_options, None, connection, app).await
 }
 
-/// Runs `join` on the server, and repeats it if a root rotation may have invalidated the token.
+/// Runs `join` on the server, and repeats it if a root CA rotation may have invalidated the join token.
 ///
 /// The removal of a manager starts a rotation, so this is common when a server is replaced.
 async fn join(

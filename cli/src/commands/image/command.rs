@@ -364,7 +364,7 @@ mod tests {
     use bulkhead_proto::limits;
 
     #[test]
-    fn existing_file_is_not_overwritten() {
+    fn image_output_does_not_overwrite_an_existing_file() {
         let directory = tempfile::tempdir().expect("a temporary directory");
         let path = directory.path().join("x.tar");
         write_new(&path, b"one").expect("a new file");

@@ -64,7 +64,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn only_static_binaries_are_accepted() {
+    fn image_pack_accepts_only_static_elf_binaries() {
         assert_eq!(static_architecture(&elf_binary(&[1, 1])), Ok("amd64"));
         let with = |at: usize, byte: u8| {
             let mut file = elf_binary(&[1]);

@@ -123,7 +123,7 @@ mod tests {
     }
 
     #[test]
-    fn links_and_path_traversal_are_rejected() {
+    fn links_and_path_traversal_in_image_archive_are_rejected() {
         let hostile = |kind, path: &[u8]| {
             let mut header = tar::Header::new_ustar();
             header.as_old_mut().name[..path.len()].copy_from_slice(path);
@@ -148,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn symlink_in_directory_is_not_followed() {
+    fn symlink_in_oci_layout_directory_is_not_followed() {
         let directory = tempfile::tempdir().expect("a temporary directory");
         tar::Archive::new(packed().as_slice())
             .unpack(directory.path())

@@ -146,7 +146,7 @@ mod tests {
     use crate::commands::image::elf::tests::elf_binary;
 
     #[test]
-    fn packing_is_reproducible() {
+    fn packing_a_binary_into_an_image_is_reproducible() {
         let options = PackOptions {
             binary_name: "web".into(),
             ..Default::default()
@@ -168,7 +168,7 @@ mod tests {
     }
 
     #[test]
-    fn dynamic_binary_or_invalid_name_is_rejected() {
+    fn image_pack_rejects_dynamic_binary_or_invalid_name() {
         let named = |name: &str| PackOptions {
             binary_name: name.into(),
             ..Default::default()

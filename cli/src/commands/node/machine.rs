@@ -9,20 +9,20 @@ use crate::client::connection::Connection;
 use crate::error::{CliError, Code};
 use crate::output::text;
 
-/// The JSON fields of a machine that come from its manager's record.
+/// The JSON fields of a machine that come from the node object of its manager.
 const MANAGER_FIELDS: [&str; 6] = ["role", "address", "leader", "desired_role", "voter", "member_id"];
 
-/// A machine with its roles.
+/// One host of the cluster. A host that runs both a worker and a manager has a node object for each.
 #[derive(Debug)]
 pub(crate) struct Machine {
-    /// The record that holds the name: the worker's if the machine has a worker.
+    /// The node object that holds the machine's name: the worker's, if the machine has a worker.
     pub(crate) node: Node,
-    /// The manager's or standby's record, if the machine has two roles.
+    /// The node object of the manager or standby manager, if the machine also runs a worker.
     pub(crate) companion: Option<Node>,
 }
 
 impl Machine {
-    /// Groups the records of a cluster by machine.
+    /// Groups node objects by the machine that they run on.
     pub(crate) fn group(nodes: &[Node]) -> Vec<Self> {
         let by_id: BTreeMap<&[u8], &Node> = nodes.iter().map(|node| (&*node.id, node)).collect();
         let machine = |node: &Node| Self {
@@ -36,7 +36,7 @@ impl Machine {
             .collect()
     }
 
-    /// Fetches the machine that a name or the ID of either record selects.
+    /// Fetches a machine by its name, or by the node ID of its worker or manager.
     pub(crate) async fn get(connection: &mut Connection, selector: &str) -> Result<Self, CliError> {
         let node: Node = connection.get(selector).await?;
         if node.companion_id.is_empty() {
@@ -57,7 +57,7 @@ impl Machine {
         })
     }
 
-    /// Drops the manager's record if `worker_only` is set, which requires a worker.
+    /// Drops the manager's node object if `worker_only` is set. The machine must then have a worker.
     pub(crate) fn narrow(self, worker_only: bool) -> Result<Self, CliError> {
         if worker_only && !self.node.role().runs_tasks() {
             let reason = format!("node {} has no worker", self.node.name);
@@ -75,12 +75,12 @@ impl Machine {
         })
     }
 
-    /// Returns the manager's or standby's record, or the only record.
+    /// Returns the node object of the manager or standby manager, or else the machine's only node object.
     pub(crate) fn manager(&self) -> &Node {
         self.companion.as_ref().unwrap_or(&self.node)
     }
 
-    /// Returns the records, the manager's first.
+    /// Returns the machine's node objects, the manager's first.
     pub(crate) fn records(&self) -> impl Iterator<Item = &Node> {
         self.companion.iter().chain([&self.node])
     }

@@ -81,7 +81,7 @@ fn demotion_step(node: &Node, votes: bool) -> Option<&'static str> {
     }
 }
 
-/// Demotes a manager to a standby.
+/// Demotes a manager to a standby, which does not vote in Raft.
 pub(super) async fn demote(
     app: &mut App<'_>,
     node: String,
@@ -182,7 +182,7 @@ pub(super) async fn leave_quorum(
     }
 }
 
-/// Shows a node's current step until none is left.
+/// Shows the current step of a node's promotion or demotion until the role change is complete.
 async fn wait_for_role_change(
     app: &mut App<'_>,
     connection: &mut Connection,

@@ -17,7 +17,7 @@ use crate::commands::{explain, task};
 use crate::error::{CliError, Code, Exit};
 use crate::output::Progress;
 
-/// Interval between scheduling explanations for a pending replica.
+/// Interval at which the CLI asks the cluster why a pending service replica has not been scheduled.
 const EXPLAIN_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Maximum number of replicas that get their own progress line. Above it, counts per state are shown.
@@ -155,7 +155,7 @@ fn evaluate<'a>(
     ServiceProgress { lines, verdict }
 }
 
-/// Returns whether the newest attempt of a slot should be running.
+/// Returns whether the newest of the tasks that were created for one service replica should be running.
 fn is_wanted(attempts: &[(&Task, &ListItem)]) -> bool {
     let newest = attempts.last();
     newest.is_some_and(|(task, _)| task.desired() <= DesiredState::Running)
@@ -166,7 +166,7 @@ fn is_alive(task: &Task) -> bool {
     status.is_none_or(|status| status.state() < TaskState::Complete)
 }
 
-/// Groups tasks by slot, with the newest attempt last.
+/// Groups tasks by replica number (slot), with the newest task of each replica last.
 fn by_slot(tasks: &[ListItem]) -> BTreeMap<u32, Vec<(&Task, &ListItem)>> {
     let mut slots: BTreeMap<u32, Vec<_>> = BTreeMap::new();
     for summary in tasks {

@@ -20,7 +20,7 @@ const LOG_TAIL_LINES: u64 = 5;
 /// Time limit for fetching those lines.
 const LOG_TAIL_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The outcome of a replica so far.
+/// Whether a service replica has completed, keeps failing, or may still start.
 #[derive(Debug, PartialEq)]
 pub(super) enum ReplicaOutcome<'a> {
     /// The replica may still come up.
@@ -64,8 +64,8 @@ pub(super) fn on_node(task: &ListItem) -> String {
     }
 }
 
-/// Evaluates a slot's attempts (newest last) that match `spec`. The tasks in `before` had already exited when
-/// the command started.
+/// Determines a replica's outcome from those of its tasks (newest last) that match `spec`. The tasks in `before` had
+/// already exited when the command started.
 pub(super) fn replica_outcome<'a>(
     attempts: &[(&'a Task, &'a ListItem)],
     spec: &ServiceSpec,
@@ -231,7 +231,7 @@ mod tests {
     }
 
     #[test]
-    fn exits_before_the_command_are_not_counted() {
+    fn task_exits_before_the_command_started_do_not_count_as_a_crash_loop() {
         let tasks = attempts(&[
             TaskState::Failed,
             TaskState::Failed,

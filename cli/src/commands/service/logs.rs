@@ -70,7 +70,7 @@ pub(crate) async fn of_stack(logs: StackLogs, app: &mut App<'_>) -> Result<Exit,
     follow(String::new(), logs.stack, logs.lines, app).await
 }
 
-/// Prints the logs of a service or a stack. The other name is empty.
+/// Prints the logs of a service or a stack. Only one of the two names is non-empty.
 async fn follow(
     service: String,
     stack: String,
@@ -227,7 +227,7 @@ mod tests {
     }
 
     #[test]
-    fn line_names_its_task_and_escapes_control_characters() {
+    fn log_line_names_its_task_and_escapes_control_characters() {
         let line = LogLine {
             task_id: vec![0; 16],
             at: 1_000,

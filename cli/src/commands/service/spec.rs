@@ -530,7 +530,7 @@ mod tests {
     }
 
     #[test]
-    fn omitted_flags_use_safe_defaults() {
+    fn omitted_service_create_flags_use_safe_defaults() {
         let spec = json(&created("--name web web:1").expect("the command line is valid"));
         assert_eq!(
             spec["limit"]["memory_bytes"],
@@ -566,7 +566,7 @@ mod tests {
     }
 
     #[test]
-    fn update_changes_only_the_given_fields() {
+    fn service_update_changes_only_the_given_fields() {
         let before = ServiceSpec {
             image_id: vec![1],
             image_digest: vec![2],

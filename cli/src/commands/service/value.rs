@@ -107,7 +107,7 @@ pub(super) fn capability(text: &str) -> Result<String, String> {
     }
 }
 
-/// Parses an upstream: `db`, `db:5432` or `database=db:5432`.
+/// Parses an upstream, which is a service that this service connects to: `db`, `db:5432` or `database=db:5432`.
 pub(super) fn upstream(text: &str) -> Result<Upstream, String> {
     let (alias, text) = text.split_once('=').unwrap_or(("", text));
     let mut upstream = Upstream::default();
