@@ -1,5 +1,5 @@
-//! The dispatcher serves workers. Every manager does this from its own replica, as long as that replica is up
-//! to date.
+//! The dispatcher sends workers their tasks and receives their reports. Every manager serves workers from its own Raft
+//! replica, as long as that replica is up to date.
 
 pub mod assignments;
 pub mod endpoints;

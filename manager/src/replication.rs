@@ -1,4 +1,4 @@
-//! Proposing transactions, managing Raft membership, and deciding whether this replica is fresh.
+//! Proposes transactions, manages Raft membership, and decides whether this manager's Raft replica is up to date.
 
 pub mod freshness;
 pub(crate) mod membership;

@@ -85,7 +85,7 @@ struct Leader<'a> {
     term: u64,
 }
 
-/// A proposal failed or was rejected, so the plan must be retried after a delay.
+/// Error that tells the leader loop to plan again after a delay, because a proposal failed or was rejected.
 struct RetryLater;
 
 impl Leader<'_> {

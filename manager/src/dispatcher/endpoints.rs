@@ -29,7 +29,8 @@ use crate::queries;
 /// tasks are not ready while a service starts.
 const MAX_SCANNED_TASKS: usize = 16 * limits::MAX_UPSTREAM_ENDPOINTS;
 
-/// Returns what the node must know about its tasks' own services and their upstreams.
+/// Returns the routing and access data that a node needs: for the services of its own tasks, and for the services that
+/// those tasks connect to (their upstreams).
 pub(super) fn services_for_node(state: &State, node: NodeId) -> UpstreamServices {
     // Include stopping tasks, whose connections are still draining, and lost tasks, which may still be
     // running and need their service's inbound policy. Most tasks on a node share their spec with other
@@ -207,11 +208,11 @@ fn share_network(one: &ServiceSpec, other: &ServiceSpec) -> bool {
     })
 }
 
-/// Returns the network peers of `local`, each with its additional DNS names, or its full name if it has no
-/// others.
+/// Returns the services that share a network with `local`, each with its additional DNS names, or its full name if it
+/// has no others.
 ///
-/// Each name resolves to one service. An alias cannot shadow the name of another service, of the client
-/// itself, of an egress destination, or of an upstream that the client declares.
+/// Each name resolves to one service. An alias cannot shadow the name of another service, of the client itself, of an
+/// egress destination, or of an upstream that the client declares.
 fn peers_with_aliases<'a>(
     state: &'a State,
     local: &'a ServiceSpec,
@@ -582,7 +583,7 @@ mod tests {
     }
 
     #[test]
-    fn network_peers_resolve_by_short_name() {
+    fn services_on_a_shared_network_resolve_by_short_dns_name() {
         let mut state = State::default();
         let network = |n: u8| bulkhead_proto::wire::Network {
             id: vec![n; 16],
@@ -666,7 +667,7 @@ mod tests {
     }
 
     #[test]
-    fn denied_upstream_reports_reason_and_fix() {
+    fn check_of_denied_upstream_service_reports_reason_and_fix() {
         let state = fixture();
         let (_, web) = service_by_name(&state, "web").expect("the service exists");
         let checks: Vec<_> = check_upstreams(&state, web)
@@ -688,7 +689,7 @@ mod tests {
     }
 
     #[test]
-    fn clients_are_notified_of_endpoint_and_policy_changes() {
+    fn client_services_are_notified_of_upstream_endpoint_and_policy_changes() {
         let before = fixture();
         let notified = |changes: Vec<Change>| {
             let mut after = before.clone();
@@ -731,7 +732,7 @@ mod tests {
     }
 
     #[test]
-    fn node_is_certified_only_for_own_tasks_and_ingress() {
+    fn node_gets_certificates_only_for_its_own_tasks_and_ingress_identity() {
         let (state, node) = (fixture(), NodeId::from_bytes([2; 16]));
         let identity = |task_id: &[u8], for_application| {
             let task_key = TaskKey {

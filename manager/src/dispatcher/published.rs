@@ -19,14 +19,16 @@ use tokio::time::Instant;
 
 use super::endpoints::{mesh_address, node_ip, serving_changed, serving_tasks, task_endpoint};
 
-/// Minimum time between two rebuilds. Each session checks for a new list on every heartbeat.
+/// Minimum time between two rebuilds of the list of published ports. Each worker session checks for a new list on every
+/// heartbeat.
 const MIN_REBUILD_INTERVAL: Duration = Duration::from_millis(250);
-/// Total send rate to all workers. A long list for many workers is rebuilt less often.
+/// Maximum total rate at which the list of published ports is sent to workers. A long list for many workers is rebuilt
+/// less often.
 const MAX_BYTES_PER_SECOND: usize = 64 << 20;
-/// Maximum number of endpoints in the list, divided equally among the services.
+/// Maximum number of endpoints in the list of published ports, divided equally among the services.
 const MAX_ENDPOINTS: usize = 8_192;
 
-/// The cached list, and whether it is outdated.
+/// The cached list of published ports and node addresses that every worker receives, and whether the list is outdated.
 #[derive(Debug, Default)]
 pub(super) struct PublishedCache {
     list: Arc<Published>,
@@ -35,12 +37,13 @@ pub(super) struct PublishedCache {
 }
 
 impl PublishedCache {
-    /// Marks the list as outdated if the change affects it.
+    /// Marks the cached list of published ports as outdated if the state change affects the list.
     pub(super) fn observe(&mut self, state: &State, difference: &Difference<'_>) {
         self.outdated |= affects_list(state, difference);
     }
 
-    /// Returns the list, rebuilding it if it is outdated and the rate limit for this many workers allows it.
+    /// Returns the list of published ports. An outdated list is rebuilt first, if the rate limit for this many workers
+    /// allows a rebuild.
     pub(super) fn list(&mut self, state: &State, workers: usize) -> Arc<Published> {
         let seconds = self.list.encoded_len().saturating_mul(workers) / MAX_BYTES_PER_SECOND;
         let pause = MIN_REBUILD_INTERVAL.max(Duration::from_secs(u64::try_from(seconds).unwrap_or(u64::MAX)));
@@ -55,7 +58,7 @@ impl PublishedCache {
     }
 }
 
-/// The parts of a service's spec that the list depends on.
+/// The parts of a service's spec that the list of published ports depends on.
 #[derive(PartialEq)]
 struct ListedFields<'a> {
     name: &'a str,
@@ -231,7 +234,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn list_has_serving_tasks_and_rebuilds_are_rate_limited() {
+    async fn published_port_list_has_serving_tasks_and_its_rebuilds_are_rate_limited() {
         let mut state = State::default();
         commit(
             &mut state,
@@ -273,7 +276,7 @@ mod tests {
     }
 
     #[test]
-    fn list_has_ports_per_spec_version_and_node_addresses_for_egress() {
+    fn published_port_list_has_ports_per_spec_version_and_node_addresses_for_egress() {
         let mut web = publishing(11, "web", PublishMode::Unspecified);
         let mut newer = web.versions[0].clone();
         let spec = newer.spec.as_mut().expect("one");

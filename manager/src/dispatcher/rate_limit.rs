@@ -15,11 +15,12 @@ use bulkhead_proto::mutants::{Bug, is_injected};
 use bulkhead_proto::wire::TaskObserved;
 use prost::Message as _;
 
-/// Burst size per worker. A report has about 200 bytes, or up to 17 KiB when a task starts.
+/// Bytes of task status reports that one worker may commit in a burst. A report has about 200 bytes, or up to 17 KiB
+/// when a task starts.
 const BURST_BYTES: u64 = 16 << 20;
 /// Sustained write rate per worker. Bounds how fast one worker can fill the managers' disks.
 const BYTES_PER_SECOND: u32 = 128 << 10;
-/// Overhead charged per report, in addition to its encoded size.
+/// Bytes charged to a worker's rate limit for each task status report, in addition to the report's encoded size.
 const REPORT_OVERHEAD_BYTES: usize = 256;
 /// Overhead charged per commit, because the disk writes whole blocks of the log and of its companion files.
 /// Measured: 128 KiB/s of single reports causes 2 MiB/s of writes.
@@ -68,7 +69,8 @@ impl ReportRateLimiter {
 pub(super) struct PendingReports {
     /// The latest report for each task id.
     pub(super) by_task: BTreeMap<Vec<u8>, TaskObserved>,
-    /// Number of batches merged so far. The last one, `sequence`, is acknowledged once they are committed.
+    /// Number of report batches merged so far. Once they are committed, the manager acknowledges `sequence`, the number
+    /// of the last batch.
     pub(super) batches: usize,
     pub(super) sequence: u64,
 }
@@ -157,7 +159,7 @@ mod tests {
     }
 
     #[test]
-    fn thousand_failing_tasks_are_not_throttled() {
+    fn status_reports_of_a_thousand_failing_tasks_are_not_rate_limited() {
         let (mut limiter, profile) = (ReportRateLimiter::default(), "p".repeat(2_000));
         for state in [
             TaskState::Preparing,

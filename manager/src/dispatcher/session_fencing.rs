@@ -25,7 +25,7 @@ pub(super) const ACTIVITY_TIMEOUT: Duration =
 pub(super) enum SessionState {
     /// The worker's current session.
     Current,
-    /// Not committed yet.
+    /// The session is not yet committed to the worker's node record, so it gets no assignments.
     Uncommitted,
     /// Replaced by a session that was opened from this address.
     Replaced(String),
@@ -88,7 +88,7 @@ mod tests {
     }
 
     #[test]
-    fn session_is_current_from_commit_until_replaced() {
+    fn worker_session_is_current_from_its_commit_until_another_replaces_it() {
         let committed = |session: Option<WorkerSession>| {
             let node = Node {
                 id: WORKER.to_wire(),
@@ -112,7 +112,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn only_messages_after_grace_period_indicate_second_process() {
+    async fn replaced_session_indicates_duplicate_worker_only_if_it_sends_after_grace_period() {
         let worker_stream = |after: Vec<u64>, ends: bool| {
             let messages = stream::iter(after).then(|millis| async move {
                 sleep(Duration::from_millis(millis)).await;

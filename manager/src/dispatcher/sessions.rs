@@ -222,7 +222,7 @@ impl Sessions {
         lock(&self.0.logs).remove(&stream);
     }
 
-    /// Returns the manager list and root certificates for workers, or `None` if there are no managers yet.
+    /// Returns the manager list and root CA certificates for workers, or `None` if there are no managers yet.
     pub(super) fn managers(&self) -> Option<Arc<Managers>> {
         lock(&self.0.managers).clone()
     }

@@ -1,5 +1,5 @@
-//! Handles standby heartbeats. A standby receives only the managers' addresses, the root certificates and its
-//! desired role.
+//! Handles heartbeats from standbys, which are nodes that can be promoted to manager. A standby receives only the
+//! managers' addresses, the root CA certificates and its desired role.
 
 use bulkhead_proto::KeyId;
 use bulkhead_proto::wire::{Node, StandbyHeartbeatRequest, StandbyHeartbeatResponse};
@@ -11,7 +11,7 @@ use crate::ca::{manager_addresses, trust};
 use crate::context::Context;
 use crate::plan::Step;
 
-/// Responds to a standby heartbeat, and records which roots the standby trusts.
+/// Responds to a heartbeat from a standby node, and records which root CAs that node trusts.
 pub(super) fn handle_heartbeat(
     context: &Context,
     caller: &Principal,

@@ -67,7 +67,8 @@ impl Worker {
         )
     }
 
-    /// Commits the worker's description, the root of its certificate, and `session` as its current session.
+    /// Commits to the worker's node record its description, the root CA of its certificate, and `session` as its
+    /// current session.
     pub(super) async fn commit_description(
         self,
         hello: SessionHello,
@@ -157,8 +158,8 @@ impl Worker {
     }
 }
 
-/// Returns a worker's or standby's record, updated with its reported trusted roots and with the certificate
-/// and key that it presented.
+/// Returns the node record of a worker or standby, updated with the root CAs that the node reports as trusted and with
+/// the certificate and key that it presented.
 pub(super) fn with_trust(
     context: &Context,
     cluster: &Cluster,

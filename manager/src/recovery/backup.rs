@@ -105,7 +105,8 @@ pub(crate) enum ReadError {
     /// The manifest is missing or malformed.
     #[error("the backup's manifest cannot be decoded")]
     Manifest,
-    /// The header does not match the state, so the file was not written by a genuine manager.
+    /// The backup's header does not match the cluster state in the backup, so the file was not written by a genuine
+    /// manager.
     #[error("the backup's header does not match its state")]
     Header,
 }

@@ -18,11 +18,12 @@ use crate::ca::bootstrap::BootstrapError;
 use crate::controllers::orchestrator::removal;
 use crate::queries;
 
-/// Number of log indexes per epoch. Lasts three years at 10,000 commits per second; a new epoch starts above
-/// the last index in any case.
+/// Number of Raft log indexes reserved for each cluster epoch (the period between two recoveries). Lasts three years at
+/// 10,000 commits per second; a new epoch starts above the last index in any case.
 const INDEXES_PER_EPOCH: u64 = 1_000_000_000_000;
 
-/// Options for starting a new epoch.
+/// Options for starting a new cluster epoch, in which a cluster continues after a restore or a recovery from quorum
+/// loss.
 #[derive(Debug)]
 pub(crate) struct NewEpochOptions<'a> {
     /// The recovering manager, which keeps its node id, key and name. `None` if a new manager starts the
@@ -30,9 +31,9 @@ pub(crate) struct NewEpochOptions<'a> {
     pub(crate) keep: Option<NodeId>,
     /// Nodes and operators that must not rejoin, by name or id.
     pub(crate) forget: &'a [String],
-    /// The new cluster object, with a root that this manager can sign with and key ring envelopes for this
-    /// manager. The other managers' envelopes remain, which makes the leader start a key ring epoch that
-    /// excludes them and then rotate the root.
+    /// The new cluster object. It holds a root CA that this manager can sign with, and the key ring's keys encrypted to
+    /// this manager. The copies encrypted to the other managers remain, which makes the leader rotate the key ring to
+    /// exclude those managers and then rotate the root CA.
     pub(crate) cluster: &'a Cluster,
     /// The current time, in Unix milliseconds.
     pub(crate) now_ms: i64,
@@ -40,7 +41,7 @@ pub(crate) struct NewEpochOptions<'a> {
     pub(crate) actor: &'a str,
 }
 
-/// The result of starting a new epoch.
+/// The cluster state and summary that result from a restore or a recovery from quorum loss.
 #[derive(Debug)]
 pub(crate) struct NewEpoch {
     /// The initial state of the new epoch. Its index is the manager's new Raft member id.
@@ -58,7 +59,7 @@ pub(crate) enum ForgetNodeError {
     /// The selector matches several nodes.
     #[error("'{0}' matches several nodes: {1}")]
     Ambiguous(String, String),
-    /// The selector matches the recovering manager.
+    /// The node to exclude is the manager that performs the recovery, which must be kept.
     #[error("cannot forget '{0}': it is the manager that the cluster is recovered from")]
     Kept(String),
 }
@@ -150,7 +151,7 @@ pub(crate) fn start_new_epoch(
     Ok(NewEpoch { state, report })
 }
 
-/// Applies a transaction to a state that no replica holds yet. A rejection is an error.
+/// Applies a transaction directly to `state`, without Raft. A rejected transaction is an error.
 pub(crate) fn apply(state: &mut State, index: u64, transaction: &Transaction) -> Result<(), NewEpochError> {
     let applied = state.apply(index, 0, &transaction.encode_to_vec())?;
     match applied.outcome.rejection {
@@ -301,7 +302,7 @@ mod tests {
     }
 
     #[test]
-    fn repeated_recovery_never_reuses_indexes() {
+    fn repeated_quorum_recovery_never_reuses_raft_log_indexes() {
         let initial = fixture();
         let first = recovered(&initial, &[]).expect("recovered");
         let again = InitialCluster {
@@ -314,7 +315,7 @@ mod tests {
     }
 
     #[test]
-    fn forgotten_nodes_are_removed_and_their_tasks_lost() {
+    fn recovery_removes_excluded_nodes_and_marks_their_tasks_lost() {
         let initial = fixture();
         let outcome = recovered(&initial, &["worker-2", "admin", "manager-2"]).expect("recovered");
         let names: Vec<&str> = outcome.state.nodes().map(|node| node.name.as_str()).collect();
@@ -336,7 +337,7 @@ mod tests {
     }
 
     #[test]
-    fn forgetting_unknown_or_recovering_node_fails() {
+    fn recovery_cannot_exclude_an_unknown_node_or_the_recovering_manager() {
         let initial = fixture();
         let forget_error = |name| recovered(&initial, &[name]).expect_err("the node cannot be forgotten");
         assert!(

@@ -16,22 +16,23 @@ pub(crate) use offsets::record_clock_offsets;
 
 use std::{collections::VecDeque, time::Duration};
 
-/// Time for which a past stale period is remembered. An election takes less time.
+/// Time for which a manager remembers that its Raft replica was out of date. An election takes less time.
 const GAP_RETENTION: Duration = Duration::from_secs(5);
 
 /// Maximum number of read indexes waiting to be applied. The freshness window spans 3.3 requests, so at most
 /// four can still matter; the rest is slack.
 const MAX_PENDING_READS: usize = 8;
 
-/// Freshness state of this replica. All times come from one monotonic clock.
+/// Tracks whether this manager's Raft replica is fresh, that is, recently confirmed by the leader to be up to date. All
+/// times come from one monotonic clock.
 #[derive(Debug)]
 pub struct Freshness {
-    /// Time for which one read index keeps the replica fresh.
+    /// Time for which the Raft replica counts as up to date after one read index request.
     window: Duration,
     applied: u64,
     confirmed_sent_at: Option<Duration>,
     pending: VecDeque<ReadIndexResponse>,
-    /// End time and duration of the last stale period.
+    /// End time and duration of the last period in which the Raft replica was out of date.
     gap: Option<(Duration, Duration)>,
 }
 
@@ -42,7 +43,8 @@ struct ReadIndexResponse {
 }
 
 impl Freshness {
-    /// Creates the state of a stale replica that each read index keeps fresh for `window`.
+    /// Creates the tracker for a Raft replica that starts as out of date. Each applied read index makes the replica
+    /// count as up to date for `window`.
     pub fn new(window: Duration) -> Self {
         Self {
             window,
@@ -70,18 +72,21 @@ impl Freshness {
         self.confirm();
     }
 
-    /// Returns the time at which the replica becomes stale, or `None` before the first confirmed read index.
+    /// Returns the time until which the Raft replica counts as up to date, or `None` before the first confirmed read
+    /// index.
     pub fn fresh_until(&self) -> Option<Duration> {
         self.confirmed_sent_at.map(|sent_at| sent_at + self.window)
     }
 
-    /// Returns whether the replica is fresh at `now`.
+    /// Returns whether the Raft replica counts as up to date at `now`: it has applied a read index that was recently
+    /// requested from the leader.
     pub fn is_fresh(&self, now: Duration) -> bool {
         self.fresh_until().is_some_and(|until| now < until)
     }
 
-    /// Returns the length of the current or recently ended stale period. The period before the replica first
-    /// became fresh counts as infinite, because what the cluster did in that time is unknown.
+    /// Returns the length of the current or recently ended period in which the Raft replica was out of date. The period
+    /// before the replica was first up to date counts as infinite, because what the cluster did in that time is
+    /// unknown.
     pub fn stale_duration(&self, now: Duration) -> Duration {
         match (self.fresh_until(), self.gap) {
             (None, _) => Duration::MAX,
@@ -122,12 +127,12 @@ mod tests {
     }
 
     #[test]
-    fn new_replica_is_stale() {
+    fn new_raft_replica_counts_as_out_of_date() {
         assert!(!Freshness::new(FRESH_FOR).is_fresh(ms(0)));
     }
 
     #[test]
-    fn window_starts_when_request_is_sent() {
+    fn raft_replica_up_to_date_window_starts_when_read_index_request_is_sent() {
         let mut freshness = Freshness::new(FRESH_FOR);
         freshness.record_applied(7);
         freshness.record_read_index(ms(100), 7);
@@ -136,7 +141,7 @@ mod tests {
     }
 
     #[test]
-    fn read_index_counts_only_once_applied() {
+    fn raft_replica_is_up_to_date_only_after_applying_the_read_index() {
         let mut freshness = Freshness::new(FRESH_FOR);
         freshness.record_read_index(ms(100), 9);
         freshness.record_applied(8);
@@ -146,7 +151,7 @@ mod tests {
     }
 
     #[test]
-    fn lagging_replica_becomes_fresh_under_steady_writes() {
+    fn lagging_raft_replica_counts_as_up_to_date_under_steady_writes() {
         let mut freshness = Freshness::new(FRESH_FOR);
         freshness.record_read_index(ms(100), 10);
         freshness.record_read_index(ms(250), 20);
@@ -155,7 +160,7 @@ mod tests {
     }
 
     #[test]
-    fn out_of_order_response_does_not_shorten_window() {
+    fn out_of_order_read_index_response_does_not_shorten_up_to_date_window() {
         let mut freshness = Freshness::new(FRESH_FOR);
         freshness.record_read_index(ms(250), 0);
         freshness.record_read_index(ms(100), 0);
@@ -163,7 +168,7 @@ mod tests {
     }
 
     #[test]
-    fn stale_period_is_remembered_briefly() {
+    fn period_in_which_raft_replica_was_out_of_date_is_remembered_briefly() {
         let mut freshness = Freshness::new(FRESH_FOR);
         assert_eq!(freshness.stale_duration(ms(10)), Duration::MAX);
         freshness.record_read_index(ms(100), 0);

@@ -332,7 +332,7 @@ mod tests {
     }
 
     #[test]
-    fn plan_covers_membership_transitions() {
+    fn raft_membership_planner_picks_next_action_for_each_transition() {
         let check = |what: &str, state: State, raft: Members, expected: Option<MembershipAction>| {
             assert_eq!(settle(state, &raft).1, expected, "{what}");
         };
@@ -376,7 +376,7 @@ mod tests {
     }
 
     #[test]
-    fn readmitted_manager_replaces_its_old_member() {
+    fn readmitted_manager_replaces_its_old_raft_member() {
         let three = || state(&[1, 2, 3], &[(1, 1), (2, 1), (3, 1)]);
         let try_readmit = |state: &State, node: u8, store: &[u8], alive: &[u64]| {
             readmit(state, &[node; 16], store, &alive.iter().copied().collect())
@@ -432,7 +432,7 @@ mod tests {
     }
 
     #[test]
-    fn leave_that_would_lose_quorum_is_rejected() {
+    fn manager_may_not_leave_if_quorum_would_be_lost() {
         let two = state(&[1, 2], &[(1, 1), (2, 1)]);
         let lost = LeaveError::Quorum {
             voters: 1,

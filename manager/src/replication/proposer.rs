@@ -32,7 +32,7 @@ const APPLY_TIMEOUT: Duration = Duration::from_secs(2);
 /// Delay between attempts to commit a transaction whose outcome is not known.
 const RETRY_DELAY: Duration = Duration::from_millis(200);
 
-/// The reason why a proposal has no outcome.
+/// The reason why a proposed transaction has no known result from the state machine.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ProposeError {
     /// There is no leader: the quorum is lost, or an election is taking too long. Nothing was proposed.
@@ -281,7 +281,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_unproposed_transactions_are_retried() {
+    fn forwarding_to_leader_is_retried_only_if_transaction_was_certainly_not_proposed() {
         let coded = |code: Code| {
             let mut status = tonic::Status::unavailable("");
             let value = code.as_str().parse().expect("a code is ASCII");

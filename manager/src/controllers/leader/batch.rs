@@ -94,7 +94,7 @@ mod tests {
     }
 
     #[test]
-    fn transactions_stay_within_limits() {
+    fn packed_transactions_stay_within_transaction_limits() {
         let many = (0..=MAX_CHANGES).map(|_| step(1, 10)).collect();
         let large = (0..30).map(|n| step(n, 100 << 10)).collect();
         for steps in [many, large] {

@@ -9,7 +9,8 @@ use bulkhead_proto::NodeId;
 
 use crate::controllers::orchestrator::liveness::FailureDetector;
 
-/// Time without a liveness report after which a manager counts as lost. Spans several report intervals.
+/// Time after which the leader considers another manager lost if that manager has not reported its workers' heartbeats.
+/// Spans several report intervals.
 const REPORTER_TIMEOUT: Duration = Duration::from_secs(1);
 /// Age at which a heartbeat is discarded.
 const HEARTBEAT_RETENTION: Duration = Duration::from_secs(30);
@@ -116,7 +117,7 @@ mod tests {
     }
 
     #[test]
-    fn local_and_reported_heartbeats_are_equivalent() {
+    fn worker_heartbeats_count_whether_received_directly_or_reported_by_another_manager() {
         let heartbeats = WorkerHeartbeats::default();
         let mut liveness = FailureDetector::for_new_leader([], at(0), true, TIMEOUT);
         heartbeats.record(id(1), at(0));
@@ -131,7 +132,7 @@ mod tests {
     }
 
     #[test]
-    fn lost_reporter_extends_worker_deadlines_once() {
+    fn losing_a_manager_extends_heartbeat_deadlines_of_its_workers_once() {
         let heartbeats = WorkerHeartbeats::default();
         let mut liveness = FailureDetector::for_new_leader([], at(0), true, TIMEOUT);
         heartbeats.record_report(7, [(id(2), Duration::ZERO)], at(0));

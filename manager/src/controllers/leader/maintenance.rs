@@ -1,5 +1,5 @@
-//! The leader's maintenance loop. Commits the next step of a root rotation, an unlock key change or a key
-//! ring rotation.
+//! The leader's maintenance loop. Commits the next step of a root CA rotation, an unlock key change or a key ring
+//! rotation.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,7 +24,7 @@ pub(crate) async fn run_maintenance(context: Arc<Context>, ca: Ca, stop: Cancell
     }
 }
 
-/// Commits the next step that is due. Returns `false` if there is none or it was not committed.
+/// Commits the next due step of a root CA or key rotation. Returns `false` if no step is due or the commit failed.
 async fn step(context: &Context, ca: &Ca) -> bool {
     let Some(term) = context.leading() else {
         return false;

@@ -219,7 +219,7 @@ async fn hundred_tasks_are_assigned_in_few_commits() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn tasks_move_from_down_worker_and_heartbeat_restores_it() {
+async fn tasks_move_off_down_worker_and_a_heartbeat_makes_the_worker_ready_again() {
     let harness = TestLeader::start().await;
     let (one, two) = (harness.worker(1).await, harness.worker(2).await);
     harness.send_heartbeats(&[one, two]);

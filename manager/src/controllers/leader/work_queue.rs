@@ -43,7 +43,7 @@ pub struct WorkQueue {
 /// State changes that the leader has not planned for yet.
 #[derive(Debug, Default)]
 struct PendingChanges {
-    /// The services to reconcile, with their dirty slots.
+    /// The services to reconcile, each with the slots (replica positions) that need reconciliation.
     services: BTreeMap<Key, DirtySlots>,
     /// There are pending tasks that the scheduler has not tried to place yet.
     has_new_pending: bool,
@@ -51,11 +51,12 @@ struct PendingChanges {
     capacity_changed: bool,
     /// A network may have lost its last service.
     networks_changed: bool,
-    /// A grant was added or removed.
+    /// Whether a grant (a stored permission) was added or removed since the last plan.
     grants_changed: bool,
     /// Secrets and configs that have been replaced.
     replaced_values: BTreeSet<Key>,
-    /// A replaced secret or config, or one of its users, changed.
+    /// Whether secret rotation must be planned again, because a replaced secret or config, or a service or task that
+    /// uses one, changed.
     rotation_due: bool,
 }
 
@@ -74,7 +75,7 @@ impl WorkQueue {
             .follow(state.clone(), |difference| changes.record(state, difference));
     }
 
-    /// Reconciles the dirty services, and returns the changes to commit.
+    /// Reconciles the services that are marked as changed (dirty), and returns the changes to commit.
     pub fn plan(&mut self, now_ms: i64) -> Plan {
         let due = self.wake_times.extract_if(.., |_, at| *at <= now_ms);
         self.changes.mark_services_dirty(due.map(|(service, _)| service));
@@ -374,7 +375,7 @@ mod tests {
     }
 
     #[test]
-    fn large_service_does_not_starve_others() {
+    fn reconciling_a_large_service_does_not_starve_other_services() {
         let mut state = fixture();
         let mut large = service(1);
         let spec = large.versions[0].spec.as_mut().expect("one");
@@ -391,7 +392,7 @@ mod tests {
     }
 
     #[test]
-    fn change_marks_only_affected_services_dirty() {
+    fn state_change_queues_only_affected_services_for_reconciliation() {
         let drained = Node {
             availability: Availability::Drain.into(),
             ..node(2)

@@ -9,7 +9,7 @@ use cronexpr::{Crontab, FallbackTimezoneOption, MakeTimestamp, ParseOptions};
 
 use super::task;
 
-/// Maximum age of a due run that an empty slot (of a new or scaled-up service) still starts.
+/// How late a scheduled run may still start in a slot that has no task yet, as in a new or scaled-up service.
 const START_WINDOW_MS: i64 = 60_000;
 /// Windows in which to search backward for the latest run: a minute, an hour, a day, a month, and four years
 /// for February 29.
@@ -70,7 +70,7 @@ fn latest(cron_schedule: &CronSchedule, now_ms: i64) -> Option<i64> {
     in_window(before)
 }
 
-/// The runs that a service's schedule requires now.
+/// The runs that are due for a service with a cron schedule, and the time of its next run.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct DueRuns {
     /// Time of the latest run that should have started.
@@ -131,8 +131,8 @@ impl DueRuns {
     }
 }
 
-/// Returns the spec version and time of a manually requested run, which is how restarting a scheduled service
-/// works. A task's spec version shows more reliably than a timestamp whether that run happened.
+/// Returns the spec version and time of a manually requested run. Restarting a cron service requests such a run. A
+/// task's spec version shows more reliably than a timestamp whether that run happened.
 fn requested_run(service: &wire::Service) -> Option<(u64, i64)> {
     let forced = |version: &wire::ServiceVersion| version.spec.as_ref().map_or(0, |spec| spec.force_update);
     match &service.versions[..] {
@@ -152,7 +152,7 @@ mod tests {
     }
 
     #[test]
-    fn schedule_follows_its_time_zone() {
+    fn cron_schedule_is_evaluated_in_its_time_zone() {
         for (cron, now, latest_at, next_at) in [
             (
                 "0 3 * * *",
@@ -221,7 +221,7 @@ mod tests {
     }
 
     #[test]
-    fn run_starts_once_and_respects_overlap_policy() {
+    fn cron_run_starts_once_and_respects_overlap_policy() {
         let due = |overlap| DueRuns {
             run_at: Some(100_000),
             manual_run: None,

@@ -13,10 +13,10 @@ use super::DirtySlots;
 use super::replicated::Slots;
 use crate::controllers::scheduler::PlacementRequest;
 
-/// The slots of a service that should have a task.
+/// The slots of a service that should have a task. A slot is the numbered position of one replica.
 #[derive(Debug, PartialEq)]
 pub(super) enum DesiredSlots {
-    /// Slots 1 to the replica count.
+    /// The slots of a replicated service, numbered from 1 to this replica count.
     Replicated(u32),
     /// The slots of a global service. Its existing tasks determine which slot belongs to which node.
     Global(BTreeSet<u32>),
@@ -171,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn first_tasks_wait_for_dependencies_until_timeout() {
+    fn new_service_waits_for_its_dependencies_until_timeout() {
         let state = state([
             create(service(1, "db")),
             create(service(2, "job")),

@@ -12,7 +12,7 @@ pub(crate) struct DirtySlots {
 }
 
 impl DirtySlots {
-    /// Returns a set in which all slots are dirty.
+    /// Returns a set that marks every slot of the service as needing reconciliation.
     pub(crate) fn all() -> Self {
         Self {
             slots: BTreeSet::new(),
@@ -20,29 +20,29 @@ impl DirtySlots {
         }
     }
 
-    /// Marks a slot as dirty.
+    /// Marks one slot (replica position) of the service as needing reconciliation.
     pub(crate) fn add(&mut self, slot: u32) {
         if self.from.is_none_or(|from| slot < from) {
             self.slots.insert(slot);
         }
     }
 
-    /// Returns whether all slots are dirty.
+    /// Returns whether every slot of the service needs reconciliation.
     pub(super) fn is_all(&self) -> bool {
         self.from == Some(1)
     }
 
-    /// Returns the individually marked slots.
+    /// Returns the slots that were marked for reconciliation one by one, rather than as a range.
     pub(super) fn individual(&self) -> impl Iterator<Item = u32> {
         self.slots.iter().copied()
     }
 
-    /// Returns the first slot of the open-ended dirty range, if there is one.
+    /// Returns the slot number from which all slots need reconciliation, if such a range is marked.
     pub(super) fn from(&self) -> Option<u32> {
         self.from
     }
 
-    /// Removes and returns the next dirty slot up to `replicas`.
+    /// Removes and returns the next slot that needs reconciliation, among the slots numbered up to `replicas`.
     pub(super) fn next(&mut self, replicas: u32) -> Option<u32> {
         if let Some(slot) = self.slots.pop_first().filter(|slot| *slot <= replicas) {
             return Some(slot);
@@ -53,7 +53,7 @@ impl DirtySlots {
         Some(slot)
     }
 
-    /// Returns whether no dirty slots remain.
+    /// Returns whether no slot is left to reconcile.
     pub(crate) fn is_empty(&self) -> bool {
         self.slots.is_empty() && self.from.is_none()
     }
@@ -64,7 +64,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_dirty_slot_is_returned_once() {
+    fn each_slot_marked_for_reconciliation_is_returned_once() {
         let mut dirty = DirtySlots::default();
         assert!(dirty.is_empty());
         [7, 2, 9, 2].into_iter().for_each(|slot| dirty.add(slot));

@@ -8,7 +8,7 @@ use crate::controllers::scheduler::PlacementRequest;
 /// Whether and how a task must leave its node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Eviction {
-    /// The task may stay.
+    /// The task is not evicted and may stay on its node.
     No,
     /// The task must move. Its service's policy decides whether the replacement starts first.
     Graceful,
@@ -21,7 +21,7 @@ pub(super) enum Eviction {
 pub(super) struct PlacementRules<'a>(Vec<(u64, PlacementRequest<'a>)>);
 
 impl<'a> PlacementRules<'a> {
-    /// Parses the requirements of every spec version.
+    /// Parses the node requirements of every spec version of `service`.
     pub(super) fn of(state: &State, service: &'a Service) -> Self {
         let rules = service.versions.iter().filter_map(|version| {
             let request = PlacementRequest::new(state, &service.id, version.spec.as_ref()?)?;

@@ -16,13 +16,15 @@ use bulkhead_raft::state::State;
 
 use crate::plan::{Plan, Step};
 
-/// Window within which worker timeouts count as simultaneous. It is half of the default node timeout: every
-/// deadline lies within the full timeout, so a longer window would also count healthy workers.
+/// Window within which worker timeouts count as simultaneous when detecting a mass failure. The window is half of the
+/// default node timeout: every deadline lies within the full timeout, so a longer window would also count healthy
+/// workers.
 const FREEZE_WINDOW: Duration = Duration::from_millis(1_250);
-/// Number of workers that may always fail together, because one rack is a large share of a small cluster.
+/// Up to this many workers that time out together are always marked as down, and not treated as a mass failure, because
+/// one rack is a large share of a small cluster.
 const FREEZE_THRESHOLD_COUNT: usize = 3;
-/// Share of live workers that may fail together, in percent. Above both thresholds, no worker is marked
-/// as down.
+/// If more than this percentage of the live workers, and more than `FREEZE_THRESHOLD_COUNT` workers, time out together,
+/// no worker is marked as down.
 const FREEZE_THRESHOLD_PERCENT: usize = 20;
 
 /// Number of additional node timeouts that a worker gets after it has announced a restart.
@@ -270,7 +272,7 @@ mod tests {
     }
 
     #[test]
-    fn deadline_follows_latest_heartbeat() {
+    fn worker_timeout_counts_from_latest_heartbeat() {
         let mut liveness = with_workers(1);
         liveness.record_heartbeat(id(0), Duration::from_millis(400), millis(1_000));
         liveness.record_heartbeat(id(0), Duration::from_millis(2_000), millis(1_000));
@@ -355,7 +357,7 @@ mod tests {
     }
 
     #[test]
-    fn stale_report_does_not_revive_worker() {
+    fn report_of_an_old_heartbeat_does_not_revive_down_worker() {
         let mut liveness = with_workers(1);
         liveness.retain(|node| node != id(0));
         liveness.record_heartbeat(id(0), Duration::from_secs(3), millis(4_000));
@@ -365,7 +367,7 @@ mod tests {
     }
 
     #[test]
-    fn new_leader_extends_deadlines() {
+    fn new_leader_extends_worker_heartbeat_deadlines() {
         let liveness = FailureDetector::for_new_leader([id(0)], START, true, TIMEOUT);
         check(&liveness, 4_499, &[]);
         check(&liveness, 4_500, &[0]);
@@ -373,7 +375,7 @@ mod tests {
 
     /// A worker that could not reach any manager for minutes tries each in turn, seconds apart.
     #[test]
-    fn grace_after_outage_ends_with_first_heartbeat() {
+    fn worker_grace_period_after_cluster_outage_ends_with_its_first_heartbeat() {
         let mut liveness = FailureDetector::for_new_leader([id(0), id(1)], START, false, TIMEOUT);
         check(&liveness, 29_999, &[]);
         liveness.record_heartbeat(id(0), Duration::ZERO, millis(3_000));
@@ -383,7 +385,7 @@ mod tests {
     }
 
     #[test]
-    fn lost_reporter_extensions_do_not_accumulate() {
+    fn worker_deadline_extensions_for_a_lost_manager_do_not_accumulate() {
         let mut liveness = with_workers(2);
         liveness.reporter_lost([id(0)], millis(2_000));
         liveness.reporter_lost([id(0)], millis(2_000));
@@ -392,13 +394,13 @@ mod tests {
     }
 
     #[test]
-    fn mass_timeout_freezes_evictions() {
+    fn no_worker_is_marked_down_when_many_time_out_together() {
         check(&with_workers(3), 2_500, &[0, 1, 2]);
         check_frozen(&with_workers(4), 4, 4, &[0, 1, 2, 3]);
     }
 
     #[test]
-    fn freeze_uses_percentage_and_counts_imminent_timeouts() {
+    fn mass_worker_failure_detection_uses_percentage_and_counts_imminent_timeouts() {
         let with_silent = |silent: u8| {
             let mut liveness = with_workers(30);
             (silent..30)

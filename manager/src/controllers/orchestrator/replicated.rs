@@ -217,14 +217,14 @@ impl<'a> ReconcilePass<'a> {
         }
     }
 
-    /// Returns an empty step that requires the service to be unchanged.
+    /// Returns a plan step with no changes yet, whose precondition is that the service has not been modified.
     fn step(&self) -> Step {
         let mut step = Step::default();
         step.unless_changed(self.service);
         step
     }
 
-    /// Creates the first attempt for an empty slot.
+    /// Returns the plan step that creates the first task of a slot (replica position) that has none.
     fn fill_slot(&self, slot: u32) -> Step {
         let mut step = self.step();
         step.create(self.task(slot, self.service.attempt_floor + 1, self.latest_version));
@@ -247,8 +247,8 @@ impl<'a> ReconcilePass<'a> {
         }
     }
 
-    /// Marks the tasks of a surplus slot for removal. The latest one is marked even if it has terminated, so
-    /// that the slot is refilled like a new one if it is needed again.
+    /// Marks for removal the tasks of a slot that the service no longer needs. The latest task is marked even if it has
+    /// terminated, so that the slot is refilled like a new one if it is needed again.
     fn retire_slot(&self, tasks: &[&wire::Task], to_delete: &TasksToDelete<'_>) -> Option<Step> {
         let mut step = self.step();
         let (newest, older) = tasks.split_last()?;
@@ -429,7 +429,7 @@ impl<'a> ReconcilePass<'a> {
         step.create(next);
     }
 
-    /// Builds the attempt that follows `latest_task`.
+    /// Builds the task that succeeds `latest_task` in the same slot, with the next attempt number.
     fn next_attempt(&self, latest_task: &wire::Task, spec_version: u64) -> wire::Task {
         self.task(latest_task.slot, latest_task.attempt + 1, spec_version)
     }
@@ -495,7 +495,7 @@ fn eviction_deadline(tasks: &[&wire::Task], old: &wire::Task) -> i64 {
     first_after(tasks, old).map_or(i64::MIN, |next| next.desired_since.saturating_add(timeout_ms))
 }
 
-/// Returns the first known attempt after `old`.
+/// Returns the earliest task in `tasks` whose attempt number is higher than that of `old`.
 fn first_after<'a>(tasks: &[&'a wire::Task], old: &wire::Task) -> Option<&'a wire::Task> {
     tasks.iter().copied().find(|task| task.attempt > old.attempt)
 }

@@ -67,7 +67,7 @@ pub(super) fn decide(terminated: &wire::Task, spec: &wire::ServiceSpec) -> Resta
     }
 }
 
-/// Returns whether the task ran for at least the policy's window, which resets the restart count.
+/// Returns whether the task ran for at least the restart policy's window. Such a run resets the restart count.
 fn outlasted_window(terminated: &wire::Task, window_ms: u64) -> bool {
     let started_at = terminated.desired_since.max(terminated.start_after);
     let ran = terminated
@@ -165,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn lost_node_does_not_count_as_attempt() {
+    fn replacing_task_of_lost_node_does_not_count_as_restart_attempt() {
         use RestartCondition::Any;
         let second = RestartDecision::Restart {
             delay_ms: 7_000,
@@ -177,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn window_resets_restart_count_and_run_once_task_is_not_replaced() {
+    fn outlasting_restart_window_resets_restart_count_and_run_once_task_is_not_replaced() {
         let terminated = |state: TaskState, ran_ms: i64| wire::Task {
             node_id: vec![1; 16],
             restarts: 2,

@@ -16,7 +16,7 @@ pub enum ReviseError {
     /// The service is being removed.
     #[error("the service is being removed; wait until it is gone, then create it again")]
     Removing,
-    /// A service's name is immutable.
+    /// The new spec changes the service's name, which is immutable.
     #[error("the service is named '{was}'; a service cannot be renamed, create another one")]
     Renamed {
         /// The current name.
@@ -81,7 +81,7 @@ pub fn revise(
     Ok(service)
 }
 
-/// Makes a new schedule start at `now_ms`.
+/// Sets `now_ms` as the time from which the spec's new cron schedule applies.
 fn start_schedule(spec: &mut wire::ServiceSpec, now_ms: i64) {
     let new = spec.schedule.iter_mut().filter(|schedule| schedule.since == 0);
     new.for_each(|schedule| schedule.since = now_ms);
@@ -103,7 +103,7 @@ pub(super) fn version(number: u64, spec: wire::ServiceSpec, created_at: i64) -> 
     }
 }
 
-/// Returns the versions whose task template equals that of the latest version, including the latest.
+/// Returns the service's spec versions whose task template equals that of the latest version, including the latest.
 pub(super) fn up_to_date_versions(service: &wire::Service) -> BTreeSet<u64> {
     let of = |version: &wire::ServiceVersion| version.spec.as_ref().map(task_template);
     let newest = service.versions.last().and_then(of);
@@ -141,14 +141,14 @@ mod tests {
     }
 
     #[test]
-    fn scaling_changes_latest_version_in_place() {
+    fn scaling_a_service_changes_latest_spec_version_in_place() {
         let scaled = revise(&service(), spec("web", 9, "a:1"), 6).expect("revised");
         assert_eq!((numbers(&scaled), scaled.update), (vec![1], None));
         assert_eq!(scaled.versions[0].spec, Some(spec("web", 9, "a:1")));
     }
 
     #[test]
-    fn template_change_adds_version_and_starts_update() {
+    fn task_template_change_adds_spec_version_and_starts_rolling_update() {
         let updated = revise(&service(), spec("web", 3, "a:2"), 6).expect("revised");
         assert_eq!(numbers(&updated), [1, 2]);
         let status = updated.update.expect("a status");
@@ -170,7 +170,7 @@ mod tests {
     }
 
     #[test]
-    fn invalid_revision_is_rejected() {
+    fn invalid_change_to_a_service_is_rejected() {
         let removing = remove(&service());
         assert_eq!(
             revise(&removing, spec("web", 1, "a:1"), 6),

@@ -38,7 +38,8 @@ impl<'a> ReplacedValue<'a> {
         })
     }
 
-    /// Returns the last replaced value in the chain, whose successor is the current value.
+    /// Follows repeated replacements of a secret or config, and returns the most recently replaced value. The successor
+    /// of that value is the current one.
     fn last(self, state: &'a State) -> Self {
         let next = Key::parse(self.key.kind(), self.successor).and_then(|key| Self::of(state, key));
         next.map_or(self, |next| next.last(state))

@@ -20,8 +20,8 @@ pub(super) fn id(service: &[u8], slot: u32, attempt: u32) -> Vec<u8> {
     digest[..16].to_vec()
 }
 
-/// Returns the task with a later desired state. An unassigned task is also marked as shut down, because no
-/// worker will report that.
+/// Returns the task with its desired state advanced to `desired`. An unassigned task is also marked as shut down,
+/// because no worker will report that.
 pub(crate) fn with_desired_state(task: &wire::Task, desired: DesiredState, now_ms: i64) -> wire::Task {
     let mut task = task.clone();
     task.desired = desired.into();

@@ -50,7 +50,7 @@ pub(super) fn rollback_failed(failed: wire::UpdateStatus, reason: &str) -> wire:
     }
 }
 
-/// The updater's decisions for one pass.
+/// What a service's rolling update should do in one reconciliation pass.
 #[derive(Debug, Default, PartialEq)]
 pub(super) struct UpdateDecision {
     /// Slots to move to the latest spec now.
@@ -63,7 +63,8 @@ pub(super) struct UpdateDecision {
     pub(super) roll_back: bool,
 }
 
-/// Plans a scheduled service. A new spec takes effect with the next run and replaces no running task.
+/// Plans the update of a service that has a cron schedule. A new spec takes effect with the next run and replaces no
+/// running task.
 pub(super) fn plan_scheduled(
     service: &wire::Service,
     due: &DueRuns,
@@ -205,7 +206,7 @@ fn after_failure(
     }
 }
 
-/// Returns the time at which a running task completes the monitor period.
+/// Returns the time at which a running task will have stayed up for the update policy's monitor period.
 pub(super) fn monitor_deadline(running: &wire::Task, policy: &UpdatePolicy) -> i64 {
     let since = running.meta.as_ref().map_or(0, |meta| meta.updated_at);
     since.saturating_add(match policy.monitor_ms {
@@ -272,7 +273,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn rollback_uses_its_own_policy_if_set() {
+    fn rollback_uses_rollback_policy_instead_of_update_policy_if_set() {
         let with_parallelism = |parallelism| UpdatePolicy {
             parallelism,
             ..Default::default()

@@ -19,7 +19,7 @@ use super::node_info::{Adjustment, Id};
 use super::node_set::NodeSet;
 use crate::queries::spec_of;
 
-/// A state, with the indexes that the scheduler needs.
+/// A version of the cluster state, with the indexes that the scheduler needs.
 #[derive(Debug, Default)]
 pub(crate) struct SchedulerCache {
     state: State,
@@ -60,7 +60,7 @@ impl PendingTask {
     }
 }
 
-/// Two caches for the same index are equal, regardless of how they were built.
+/// Two caches of the cluster state at the same Raft log index are equal, regardless of how they were built.
 #[cfg(test)]
 impl PartialEq for SchedulerCache {
     fn eq(&self, other: &Self) -> bool {
@@ -166,7 +166,8 @@ impl SchedulerCache {
         }
     }
 
-    /// Adds or subtracts a task's resources and failures, according to `state`.
+    /// Adds a task's resource reservations and failure to the totals of its node, or subtracts them. The task is
+    /// evaluated against `state`.
     fn count(&mut self, state: &State, task: &Task, count: Adjustment) {
         let [Some(task_id), Some(service), Some(node)] =
             [&task.id, &task.service_id, &task.node_id].map(|bytes| id(bytes))

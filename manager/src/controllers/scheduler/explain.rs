@@ -16,7 +16,8 @@ use super::{PlacementRequest, SchedulerCache};
 /// [`explain`] lists all of them.
 const MAX_SUMMARY_LINES: usize = 8;
 
-/// Suffix for a summary line whose nodes have different free amounts. The line shows the largest amount.
+/// Suffix for a line that explains a pending task, used if the line covers nodes with different amounts of a free
+/// resource. The line shows the largest amount.
 pub(super) const AT_BEST: &str = ", at best";
 
 /// Maximum numbers of eligible nodes and of rejection lines in a dry run's output.

@@ -56,7 +56,8 @@ impl<'a> PlacementRequest<'a> {
         self.volumes.iter().find_map(|volume| cache::id(&volume.node))
     }
 
-    /// Returns whether a constraint or a grant distinguishes between nodes of the same class.
+    /// Returns whether a placement constraint or host access grant refers to individual nodes, so that nodes with the
+    /// same labels and description must still be checked one by one.
     fn is_node_specific(&self) -> bool {
         let mut constraints = self
             .conditions
@@ -71,7 +72,7 @@ impl<'a> PlacementRequest<'a> {
         static_reasons(node, self).next().is_none()
     }
 
-    /// Returns whether the constraints and grants allow the node.
+    /// Returns whether the service's placement constraints and host access grants allow its tasks on the node.
     pub(crate) fn allows(&self, node: &wire::Node) -> bool {
         let mut conditions = self.conditions.iter();
         conditions.all(|condition| condition.check(node, self.secret_exposure).is_none())

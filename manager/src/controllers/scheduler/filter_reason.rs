@@ -189,7 +189,8 @@ impl FilterReason {
         }
     }
 
-    /// Returns this reason with the free amount set to zero.
+    /// Returns this rejection reason with its free resource amount set to zero, so that reasons that differ only in
+    /// that amount compare equal.
     pub(super) fn kind(&self) -> Self {
         let mut kind = self.clone();
         if let Self::Cpu { free, .. } | Self::Memory { free, .. } | Self::Resource { free, .. } = &mut kind {
@@ -205,7 +206,7 @@ impl fmt::Display for FilterReason {
     }
 }
 
-/// A change that resolves one filter reason.
+/// A suggested change that removes one reason why the scheduler rejects a node for a task.
 pub(super) struct Fix {
     /// `Some` if the fix changes the spec; if it lowers a reservation, the value is the free amount. `None`
     /// if the fix is an action on the node.
@@ -227,7 +228,8 @@ fn change_spec(text: String) -> Option<Fix> {
     })
 }
 
-/// Returns a fix that lowers a reservation, or `None` if nothing is free.
+/// Returns the suggestion to lower the service's resource reservation, or `None` if the node has none of that resource
+/// free.
 fn reserve_less(free: u64, text: String) -> Option<Fix> {
     let spec_change = Some(free);
     let effort = 1;
@@ -238,7 +240,7 @@ fn reserve_less(free: u64, text: String) -> Option<Fix> {
     })
 }
 
-/// Returns a fix that is an action on the node.
+/// Returns a suggested fix for a pending task that changes the node rather than the service's spec.
 fn node_action(effort: u32, text: String) -> Option<Fix> {
     let spec_change = None;
     Some(Fix {

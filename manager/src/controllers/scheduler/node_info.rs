@@ -16,7 +16,7 @@ pub(super) type Id = u128;
 /// A node's task count and id. Sorts the least loaded node first and breaks ties by id.
 pub(super) type Load = (u64, Id);
 
-/// The direction in which a task changes the counters: added or removed.
+/// Whether a task is added to or removed from a node's counts of tasks and reserved resources.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Adjustment {
     Add,

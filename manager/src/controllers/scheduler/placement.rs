@@ -19,12 +19,12 @@ use crate::controllers::orchestrator::can_overlap_when_moved;
 use crate::plan::{Plan, Step};
 use crate::queries::spec_of;
 
-/// Maximum number of tasks that one pass changes, in several transactions. The next pass handles the rest
-/// with fresh state.
+/// Maximum number of tasks that one scheduling pass changes, in several transactions. The next pass handles the rest,
+/// based on the updated cluster state.
 pub(crate) const PLACEMENTS_PER_PASS: usize = 1_024;
 
-/// Maximum number of tasks whose pending reasons one pass updates. The rest of the pass is reserved for
-/// placements.
+/// Maximum number of pending tasks for which one scheduling pass rewrites the stored reasons why no node fits. The rest
+/// of the pass is reserved for placements.
 const MAX_REASON_UPDATES_PER_PASS: usize = PLACEMENTS_PER_PASS / 4;
 
 /// Maximum number of tasks that one pass considers for a move to a node with free capacity.

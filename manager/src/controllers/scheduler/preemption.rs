@@ -36,7 +36,7 @@ pub(super) fn victims_have_stopped(state: &State, preempting: &Task) -> bool {
     !others.any(Task::is_live)
 }
 
-/// Returns the steps that release tasks whose victims have all stopped, so that they can start.
+/// Returns the plan steps that let waiting tasks start, once all the tasks that they preempted have stopped.
 pub(super) fn release_steps(cache: &SchedulerCache) -> impl Iterator<Item = Step> {
     let free = cache
         .preempting_tasks()
@@ -62,7 +62,7 @@ pub(super) struct Preemptor<'a> {
     pub(super) is_partial: bool,
 }
 
-/// A candidate node, and the tasks that must stop to free capacity on it.
+/// A node on which preemption could make room for a task, and the tasks that must stop there.
 #[derive(Debug, Default)]
 pub(super) struct Candidate<'a> {
     pub(super) node_index: NodeIndex,
@@ -75,7 +75,7 @@ pub(super) struct Candidate<'a> {
 }
 
 impl Candidate<'_> {
-    /// Returns a candidate that needs no preemption.
+    /// Returns a candidate node on which the task fits without preempting any other task.
     pub(super) fn without_preemption(node_index: NodeIndex) -> Self {
         Self {
             node_index,
@@ -83,7 +83,7 @@ impl Candidate<'_> {
         }
     }
 
-    /// Returns the ids of all tasks that must stop first.
+    /// Returns the ids of all tasks that must stop on this node before the new task can start.
     pub(super) fn blocking_task_ids(&self) -> Vec<Vec<u8>> {
         let tasks = self.victims.iter().chain(&self.stopping);
         tasks.map(|task| task.id.clone()).collect()

@@ -18,9 +18,10 @@ pub(super) enum NodeRanking {
         /// The initial members of `used_nodes`, which are skipped when iterating over all nodes by load.
         skipped: BTreeSet<NodeIndex>,
     },
-    /// The zone or rack with the fewest replicas first.
+    /// Tries the nodes of the zone or rack with the fewest replicas of the service first.
     Spread(Spread),
-    /// Bin packing: fills one node at a time, so that the others stay empty. The fullest node is last.
+    /// Bin packing: fills one node at a time, so that the others stay empty. The list is sorted with the fullest node
+    /// at the end, and that node is tried first.
     Packed(Vec<NodeIndex>),
 }
 

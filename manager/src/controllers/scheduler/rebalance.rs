@@ -168,7 +168,7 @@ mod tests {
     }
 
     #[test]
-    fn replicas_move_only_if_balance_improves() {
+    fn rebalance_moves_replicas_only_if_node_balance_improves() {
         assert_eq!(moves(2, &[1, 1, 1]), [(3, "n2".to_owned())]);
         assert_eq!(moves(2, &[1, 1, 2]), []);
         assert_eq!(moves(3, &[1, 1, 1]).len(), 2);
@@ -177,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn run_once_and_outdated_tasks_do_not_move() {
+    fn rebalance_skips_run_once_tasks_and_tasks_of_outdated_specs() {
         let mut once = service(9, 300, &[]);
         once.versions[0].spec.as_mut().expect("a spec").restart = Some(RestartPolicy {
             once: true,

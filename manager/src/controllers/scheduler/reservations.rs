@@ -21,7 +21,7 @@ pub(super) struct Reservations<'a> {
     workers: Vec<(Id, Cow<'a, NodeInfo>)>,
     /// Index by node id, built lazily. Covers the first `by_id.len()` entries of `workers`.
     by_id: BTreeMap<Id, NodeIndex>,
-    /// The visited workers, ordered by current load.
+    /// The workers that this scheduling pass has already read from the cache, ordered by current load.
     visited: BinaryHeap<Reverse<(Load, NodeIndex)>>,
     /// The workers returned since the last [`Reservations::restart`].
     yielded: Vec<NodeIndex>,

@@ -212,7 +212,7 @@ fn check(mut cluster: ClusterFixture, expected: &[Option<u8>]) -> ClusterFixture
 }
 
 #[test]
-fn replicas_spread_and_ties_go_to_the_smaller_id() {
+fn replicas_spread_over_nodes_and_ties_go_to_the_smaller_node_id() {
     let tasks = (1..=4).map(|slot| pending(9, slot)).collect();
     let cluster = ClusterFixture {
         nodes: vec![node(2, 1024), node(1, 1024)],
@@ -387,7 +387,7 @@ fn hostname_constraint_cannot_place_service_with_secrets() {
 }
 
 #[test]
-fn explain_groups_nodes_and_names_the_nearest_fix() {
+fn pending_task_explanation_groups_nodes_by_reason_and_suggests_smallest_fix() {
     let nodes = vec![node(1, 310), node(2, 310), node(3, 200)];
     let cluster = ClusterFixture {
         nodes,
@@ -416,7 +416,7 @@ fn check_fix(nodes: Vec<wire::Node>, wanted: wire::Service, others: Vec<wire::Ta
 }
 
 #[test]
-fn nearest_fix_has_least_effort() {
+fn fix_suggested_for_pending_task_is_the_one_with_least_effort() {
     let available = |id, memory, availability: wire::Availability| wire::Node {
         availability: availability.into(),
         ..node(id, memory)
@@ -535,7 +535,7 @@ fn generic_resources_are_not_overcommitted() {
 }
 
 #[test]
-fn packed_service_fills_one_node_before_the_next() {
+fn bin_packed_service_fills_one_node_before_the_next() {
     let mut packed = service(9, 100, &[]);
     packed.versions[0].spec.as_mut().expect("a spec").pack = true;
     let mut busy = pending(8, 1);
@@ -551,7 +551,7 @@ fn packed_service_fills_one_node_before_the_next() {
 }
 
 #[test]
-fn node_with_repeated_failures_ranks_last() {
+fn scheduler_picks_node_with_repeated_task_failures_last() {
     let failed = |slot, at| wire::Task {
         meta: Some(wire::Meta {
             updated_at: at,
@@ -605,7 +605,7 @@ fn numbered(number: usize) -> wire::Task {
 }
 
 #[test]
-fn pass_is_bounded_and_next_pass_continues() {
+fn scheduling_pass_places_limited_number_of_tasks_and_next_pass_continues() {
     let tasks = (0..PLACEMENTS_PER_PASS + 5).map(numbered).collect();
     let mut cluster = ClusterFixture {
         nodes: vec![node(1, 4096)],
@@ -620,7 +620,7 @@ fn pass_is_bounded_and_next_pass_continues() {
 
 /// Many older unschedulable tasks do not delay a task that fits, and all of them eventually get reasons.
 #[test]
-fn pending_reasons_are_written_over_several_passes() {
+fn reasons_for_many_unschedulable_tasks_are_written_over_several_scheduling_passes() {
     const WAITING: usize = PLACEMENTS_PER_PASS + 5;
     let mut cluster = ClusterFixture {
         nodes: vec![node(1, 4_096), node(2, 4_096)],

@@ -296,7 +296,7 @@ mod tests {
 
     /// The transactions of a plan are proposed concurrently, and each may be rejected.
     #[test]
-    fn task_and_volume_share_a_node_whichever_step_commits() {
+    fn task_and_volume_share_a_node_even_if_scheduling_plan_commits_partly() {
         let mut state = cluster_with_pending_tasks(&["data"], 3);
         let volume = Volume {
             id: vec![7; 16],
@@ -317,7 +317,7 @@ mod tests {
     }
 
     #[test]
-    fn unavailable_volume_is_named_in_the_reason() {
+    fn pending_task_reason_names_the_unavailable_volume() {
         let mut state = cluster_with_pending_tasks(&["data", "other"], 1);
         let volume = |id: u8, name: &str, node: u8, removing: bool| {
             create(Volume {
@@ -359,7 +359,7 @@ mod tests {
     }
 
     #[test]
-    fn slot_placeholder_matches_only_slot_numbers() {
+    fn slot_placeholder_in_volume_name_matches_only_slot_numbers() {
         let [mount, plain] = &mounts(&["a-{{.Task.Slot}}-z", "a-1-z"])[..] else {
             panic!("two")
         };

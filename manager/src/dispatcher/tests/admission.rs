@@ -3,7 +3,7 @@
 use super::*;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn renewal_does_not_extend_operator_expiry() {
+async fn certificate_renewal_does_not_extend_operator_expiry() {
     let manager = Manager::start().await;
     let operator = manager
         .add_node_with_validity(Role::Operator, "an-hour", Duration::from_secs(3_600))
@@ -256,7 +256,7 @@ async fn single_use_join_token_admits_one_key_idempotently() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn renewals_are_rate_limited_but_retries_are_not() {
+async fn certificate_renewals_are_rate_limited_but_retries_are_not() {
     let manager = Manager::start().await;
     let identity = manager.add_node(Role::Worker, "worker-1").await;
     let mut client = DispatcherClient::new(manager.channel(&identity));

@@ -32,7 +32,8 @@ pub struct ClockMonitor(Mutex<Inner>);
 
 #[derive(Debug, Default)]
 struct Inner {
-    /// All managers, including this one. A majority of them decides.
+    /// The ids of all managers, including this one. A clock is skewed only if a majority of these managers disagree
+    /// with it.
     all: BTreeSet<NodeId>,
     managers: BTreeMap<NodeId, ClockSamples>,
     /// Start of the current period in which there has always been a recent manager sample.
@@ -116,14 +117,14 @@ impl ClockMonitor {
         self.lock().workers.entry(node).or_default().add(ahead_ms, now);
     }
 
-    /// Returns this manager's offset from the median, which it knows only while it is the leader. Returns 0
-    /// if it is unknown.
+    /// Returns how far this manager's clock is ahead of the median of the managers' clocks. Only the leader knows this
+    /// offset; returns 0 if it is unknown.
     pub fn own_ahead_ms(&self, now: Duration) -> i64 {
         self.lock_and_prune(now).median_from(0).saturating_neg()
     }
 
-    /// Converts an offset from this clock to an offset from the median. Returns `None` if that is not known
-    /// yet.
+    /// Converts an offset from this manager's clock to an offset from the median of the managers' clocks. Returns
+    /// `None` if the median is not known yet.
     pub fn ahead_of_median_ms(&self, ahead_ms: i64, now: Duration) -> Option<i64> {
         self.lock_and_prune(now).offset_from_median(ahead_ms, now)
     }
@@ -221,7 +222,7 @@ mod tests {
     }
 
     #[test]
-    fn skewed_leader_transfers_leadership_once_per_interval() {
+    fn leader_with_skewed_clock_transfers_leadership_once_per_interval() {
         let now = Duration::from_secs(100);
         let check = |managers: usize, offsets: &[i64], expected: Option<i64>| {
             let clocks = ClockMonitor::default();
@@ -261,7 +262,7 @@ mod tests {
     }
 
     #[test]
-    fn expired_sample_is_ignored() {
+    fn expired_clock_sample_is_ignored() {
         let clocks = ClockMonitor::default();
         let record = |n, at| {
             clocks
@@ -276,7 +277,7 @@ mod tests {
     /// is never reported as skewed, and a skewed clock is reported as soon as a correct majority has been
     /// sampled.
     #[test]
-    fn skewed_minority_never_causes_false_positive() {
+    fn minority_of_skewed_clocks_never_makes_a_correct_clock_count_as_skewed() {
         const STEPS: [i64; 7] = [i64::MIN, -86_400_000, -60_000, 0, 60_000, 86_400_000, i64::MAX];
         let mut detected = 0;
         for managers in [2, 3, 4, 5, 6, 7] {
@@ -394,7 +395,7 @@ mod tests {
     }
 
     #[test]
-    fn without_samples_only_local_time_is_accepted() {
+    fn without_other_clock_samples_only_a_clock_matching_the_local_one_is_accepted() {
         let clocks = ClockMonitor::default();
         let now = Duration::from_secs(100);
         assert_eq!(clocks.ahead_of_median_ms(60_000, now), None);
@@ -402,7 +403,7 @@ mod tests {
     }
 
     #[test]
-    fn readings_are_relative_to_median_and_ignore_delayed_samples() {
+    fn clock_offsets_are_relative_to_median_and_ignore_delayed_samples() {
         let clocks = ClockMonitor::default();
         let now = Duration::from_secs(100);
         let managers = || [1, 2, 9].map(node).into();

@@ -1,4 +1,5 @@
-//! The loop that keeps a replica fresh, and the handle through which other modules check that it is.
+//! The loop that asks the leader to confirm that this manager's Raft replica is up to date, and the handle through
+//! which other modules check the result.
 
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
@@ -24,7 +25,7 @@ const MAX_REQUEST_INTERVAL: Duration = Duration::from_secs(1);
 /// Delay between read index requests while there is no leader.
 const RETRY_INTERVAL: Duration = Duration::from_millis(20);
 
-/// Handle for checking whether this manager's replica is fresh. Clones share their state.
+/// Handle for checking whether this manager's Raft replica is up to date. Clones share their state.
 #[derive(Debug, Clone)]
 pub struct FreshnessMonitor {
     state: Arc<Mutex<Freshness>>,
@@ -35,8 +36,7 @@ pub struct FreshnessMonitor {
 }
 
 impl FreshnessMonitor {
-    /// Creates a monitor. The replica is stale until `follow` gets a response from the
-    /// leader.
+    /// Creates a monitor. The Raft replica counts as out of date until `follow` gets a response from the leader.
     pub fn new(replica: Replica, clock: Arc<dyn Clock>) -> Self {
         FreshnessMonitor {
             state: Arc::new(Mutex::new(Freshness::new(replica.freshness()))),
@@ -47,8 +47,8 @@ impl FreshnessMonitor {
         }
     }
 
-    /// Resolves once the leader reports that the root of this manager's certificate was rotated out. Wakes
-    /// only one waiter.
+    /// Resolves once the leader reports that the root CA of this manager's certificate was rotated out. Wakes only one
+    /// waiter.
     pub async fn root_dropped(&self) {
         self.dropped.notified().await;
     }
@@ -58,21 +58,21 @@ impl FreshnessMonitor {
         self.state().is_fresh(self.clock.monotonic())
     }
 
-    /// Returns the time since the replica became stale, or `Duration::MAX` if it was never fresh.
+    /// Returns the time since this manager's Raft replica was last up to date, or `Duration::MAX` if it never was.
     pub(crate) fn time_since_fresh(&self) -> Duration {
         let now = self.clock.monotonic();
         let until = self.state().fresh_until();
         until.map_or(Duration::MAX, |until| now.saturating_sub(until))
     }
 
-    /// Returns how long the replica has been stale: zero while it is fresh, and the process uptime if it was
-    /// never fresh.
+    /// Returns how long this manager's Raft replica has been out of date: zero while it is up to date, and the process
+    /// uptime if it never was.
     pub(crate) fn stale_for(&self) -> Duration {
         self.time_since_fresh().min(self.clock.monotonic())
     }
 
-    /// Returns the length of the current or recently ended stale period, or `Duration::MAX` just after
-    /// startup.
+    /// Returns the length of the current or recently ended period in which the Raft replica was out of date, or
+    /// `Duration::MAX` just after startup.
     pub(crate) fn stale_duration(&self) -> Duration {
         self.state().stale_duration(self.clock.monotonic())
     }

@@ -14,12 +14,13 @@ use crate::context::Context;
 use crate::plan::Step;
 use crate::ticker::Ticker;
 
-/// Interval between checks of the readings. Each check that finds a change costs a log entry.
+/// Interval at which measured clock offsets are compared with those in the node records. Each check that finds a change
+/// costs a Raft log entry.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
-/// Minimum interval between updates of one record, so that an erratic or malicious node cannot cause more log
-/// entries.
+/// Minimum interval between updates of one node's stored clock offset, so that an erratic or malicious node cannot
+/// cause more Raft log entries.
 const MIN_UPDATE_INTERVAL: Duration = Duration::from_secs(60);
-/// Maximum number of records in one transaction.
+/// Maximum number of node records whose clock offset is updated in one transaction.
 const MAX_BATCH_RECORDS: usize = 64;
 
 /// Stores clock readings periodically until `stop` is canceled.
@@ -128,7 +129,7 @@ mod tests {
     }
 
     #[test]
-    fn record_is_updated_on_first_reading_or_drift_at_most_once_a_minute() {
+    fn stored_clock_offset_is_updated_on_first_reading_or_drift_at_most_once_a_minute() {
         let check = |record: Node, reading: i64, expected: Option<i64>| {
             let state = state_with([record]);
             let readings = [(node(1), reading), (node(9), 60_000)].into();
@@ -148,7 +149,7 @@ mod tests {
     }
 
     #[test]
-    fn conflicting_record_does_not_block_others() {
+    fn conflict_on_one_node_record_does_not_block_clock_offset_updates_of_others() {
         let mut state = state_with((1..=100).map(|n| record(n, 0, 0)));
         let readings: BTreeMap<NodeId, i64> = (1..=100).map(|n| (node(n), 2_000)).collect();
         let mut conflicted = BTreeSet::new();

@@ -32,7 +32,7 @@ impl StreakCounter {
     }
 }
 
-/// The leader's observations of the managers.
+/// The leader's counts of how long each manager has been unreachable or awaiting demotion, in consecutive checks.
 #[derive(Debug, Default)]
 pub(super) struct ManagerMonitor {
     silent: StreakCounter,

@@ -26,7 +26,7 @@ fn with_restart(mut spec: wire::ServiceSpec, condition: RestartCondition, max: u
 }
 
 #[test]
-fn each_slot_gets_one_task_and_second_pass_is_empty() {
+fn each_replica_gets_one_task_and_reconciling_again_changes_nothing() {
     let mut cluster = TestCluster::with_service(2, TestCluster::spec(3, "good"));
     let steps = cluster.plan();
     assert_eq!(steps, cluster.plan(), "the same state gives the same plan");
@@ -43,7 +43,7 @@ fn each_slot_gets_one_task_and_second_pass_is_empty() {
 }
 
 #[test]
-fn stale_plan_is_rejected_atomically() {
+fn orchestrator_plan_based_on_outdated_state_is_rejected_atomically() {
     let mut cluster = TestCluster::with_service(1, TestCluster::spec(2, "good"));
     let old = cluster.plan();
     cluster.revise(TestCluster::spec(1, "good"));
@@ -56,7 +56,7 @@ fn stale_plan_is_rejected_atomically() {
 }
 
 #[test]
-fn scale_down_stops_highest_slots_and_scale_up_reuses_no_attempt() {
+fn scale_down_stops_highest_slots_and_scale_up_reuses_no_task_attempt_number() {
     let mut cluster = running(2, 3);
     cluster.revise(TestCluster::spec(1, "good"));
     cluster.settle();
@@ -94,7 +94,7 @@ fn slot_with_failed_task_is_refilled_after_scale_down_and_up() {
 }
 
 #[test]
-fn retired_slots_do_not_block_updates() {
+fn slots_removed_by_scale_down_do_not_block_service_updates() {
     let many = u32::try_from(limits::MAX_SPEC_VERSIONS).expect("few") + 2;
     let mut cluster = running(1, many);
     for replicas in (1..many).rev() {
@@ -107,7 +107,7 @@ fn retired_slots_do_not_block_updates() {
 }
 
 #[test]
-fn history_of_retired_slots_is_bounded() {
+fn task_history_of_slots_removed_by_scale_down_is_bounded() {
     let many = u32::try_from(limits::MAX_RETAINED_SLOTS).expect("few") + 3;
     let mut cluster = running(1, many);
     cluster.revise(TestCluster::spec(0, "good"));
@@ -116,7 +116,7 @@ fn history_of_retired_slots_is_bounded() {
 }
 
 #[test]
-fn unassigned_surplus_task_is_deleted_immediately() {
+fn scale_down_deletes_task_without_a_node_immediately() {
     let mut cluster = TestCluster::with_service(0, TestCluster::spec(2, "good"));
     cluster.settle();
     cluster.revise(TestCluster::spec(1, "good"));
@@ -205,7 +205,7 @@ fn lost_tasks_are_rescheduled_without_counting_a_restart() {
 }
 
 #[test]
-fn history_is_trimmed_oldest_first() {
+fn terminated_task_history_is_trimmed_oldest_first() {
     let spec = with_restart(TestCluster::spec(1, "good"), RestartCondition::Any, 0);
     let mut cluster = TestCluster::with_service(1, spec);
     for _ in 0..9 {

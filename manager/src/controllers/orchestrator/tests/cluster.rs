@@ -27,7 +27,7 @@ pub(super) struct TestCluster {
     pub(super) state: State,
     pub(super) now_ms: i64,
     pub(super) queue: WorkQueue,
-    /// Nodes that act on their assignments.
+    /// Numbers of the simulated workers that are connected and run their assigned tasks.
     pub(super) reachable: BTreeSet<u8>,
     created: BTreeSet<Vec<u8>>,
 }
@@ -115,7 +115,7 @@ impl TestCluster {
         plans.flat_map(|plan| plan.steps).collect()
     }
 
-    /// Runs one pass like the real leader, and returns the number of committed changes.
+    /// Runs one reconciliation and scheduling pass like the real leader, and returns the number of committed changes.
     #[track_caller]
     pub(super) fn pass(&mut self) -> usize {
         self.queue.follow(&self.state);
@@ -149,7 +149,7 @@ impl TestCluster {
         count
     }
 
-    /// Runs passes until there is nothing to do.
+    /// Repeats the leader's planning pass until a pass changes nothing.
     #[track_caller]
     pub(super) fn settle(&mut self) {
         for _ in 0..50 {

@@ -8,7 +8,7 @@ use super::cases::running;
 use super::cluster::{TestCluster, update_state};
 
 #[test]
-fn update_replaces_one_slot_per_monitor_period() {
+fn rolling_update_replaces_one_replica_per_monitor_period() {
     let mut cluster = running(3, 3);
     cluster.revise(TestCluster::spec(3, "better"));
     for replaced in 1..=3 {
@@ -43,7 +43,7 @@ fn update_replaces_one_slot_per_monitor_period() {
 }
 
 #[test]
-fn parallelism_limits_slots_in_progress() {
+fn update_parallelism_limits_replicas_being_replaced_at_once() {
     let mut cluster = running(3, 5);
     let mut spec = TestCluster::spec(5, "better");
     spec.update = Some(UpdatePolicy {
@@ -129,7 +129,7 @@ fn failing_update_pauses_with_reason_and_spares_other_slots() {
 }
 
 #[test]
-fn update_without_replicas_completes() {
+fn rolling_update_of_service_with_zero_replicas_completes() {
     let mut cluster = TestCluster::with_service(1, TestCluster::spec(0, "good"));
     cluster.revise(TestCluster::spec(0, "better"));
     cluster.settle();
@@ -169,7 +169,7 @@ fn start_first_stops_old_task_after_monitor_period() {
 }
 
 #[test]
-fn start_first_applies_to_drain() {
+fn start_first_update_order_also_applies_to_node_drain() {
     let policy = UpdatePolicy {
         start_first: true,
         ..Default::default()
@@ -327,7 +327,7 @@ const START_FIRST: UpdatePolicy = UpdatePolicy {
 };
 
 #[test]
-fn start_first_continues_after_new_tasks_node_is_lost() {
+fn start_first_update_continues_after_node_of_new_task_is_lost() {
     let mut cluster = running(3, 1);
     let old = cluster.latest_task(1);
     cluster.revise(spec_with_policy(1, "better", START_FIRST));
@@ -391,7 +391,7 @@ fn rollback_does_not_restore_revoked_access() {
 }
 
 #[test]
-fn continue_on_failure_stops_old_tasks() {
+fn failing_update_with_continue_policy_stops_old_tasks() {
     let mut cluster = running(3, 2);
     let policy = UpdatePolicy {
         failure_action: FailureAction::Continue.into(),
@@ -409,7 +409,7 @@ fn continue_on_failure_stops_old_tasks() {
 }
 
 #[test]
-fn newer_spec_does_not_stop_only_serving_task() {
+fn submitting_a_newer_spec_does_not_stop_the_only_serving_task() {
     let mut cluster = running(3, 1);
     cluster.revise(spec_with_policy(1, "better", START_FIRST));
     // Run until the first task is shutting down but has not stopped yet.
@@ -463,7 +463,7 @@ fn paused_update_keeps_each_slots_spec_across_drain_and_crash() {
 }
 
 #[test]
-fn rollback_skips_retried_failing_spec() {
+fn rollback_does_not_target_a_failing_spec_that_was_retried() {
     let rollback_policy = UpdatePolicy {
         failure_action: FailureAction::Rollback.into(),
         ..Default::default()

@@ -23,7 +23,7 @@ fn stopping(task: wire::Task) -> wire::Task {
 }
 
 #[test]
-fn preempting_a_waiting_task_also_waits_for_its_victims() {
+fn task_that_preempts_a_waiting_task_also_waits_for_that_tasks_victims() {
     // A task of service 8 is waiting for its victim from service 7, and is now preempted itself.
     let waits = wire::Task {
         preempted_task_ids: vec![pending(7, 1).id],
@@ -90,7 +90,7 @@ fn preemption_prefers_stopping_tasks_and_spares_own_service() {
 }
 
 #[test]
-fn waiting_task_moves_to_node_with_free_capacity() {
+fn task_waiting_for_preemption_moves_to_node_with_free_capacity() {
     let waits = wire::Task {
         preempted_task_ids: vec![pending(7, 1).id],
         ..assigned_task(9, 1, 1)
@@ -111,7 +111,7 @@ fn waiting_task_moves_to_node_with_free_capacity() {
 }
 
 #[test]
-fn task_stays_on_its_node_once_victims_have_stopped() {
+fn preempting_task_stays_on_its_node_once_preempted_tasks_have_stopped() {
     let ended = wire::Task {
         status: Some(wire::TaskStatus {
             state: wire::TaskState::Shutdown as i32,
