@@ -29,7 +29,7 @@ use crate::keys::recovery_key::{self, PublicKey, RecoveryKey};
 use bulkhead_platform::environment::{Entropy, EntropyError};
 
 const MAGIC: &[u8; 10] = b"BHBACKUP2\n";
-/// The prefix that the magic has in all format versions.
+/// The prefix that a backup file's magic bytes has in all format versions.
 const MAGIC_PREFIX: &[u8; 8] = b"BHBACKUP";
 const INFO: &[u8] = b"bulkhead backup 1";
 const LENGTH_BYTES: usize = 4;
@@ -53,7 +53,7 @@ pub enum SealError {
 /// An error from reading a backup.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum BackupError {
-    /// The file does not start with the magic.
+    /// The file does not start with the magic bytes of a backup.
     #[error("the file is not a backup")]
     NotBackup,
     /// The format version is not supported.
@@ -70,7 +70,7 @@ pub enum BackupError {
         /// The key that was tried.
         got: String,
     },
-    /// A chunk failed to decrypt.
+    /// A chunk of the backup failed to decrypt.
     #[error("chunk {chunk}, at byte {offset}, is corrupt")]
     Chunk {
         /// The chunk's number, from 0.
@@ -153,11 +153,11 @@ fn read_length(bytes: &[u8]) -> usize {
     usize::try_from(length).unwrap_or(usize::MAX)
 }
 
-/// The part of the file before the first chunk.
+/// The part of a backup file before the first chunk.
 #[derive(Debug)]
 struct Preamble {
     header: BackupHeader,
-    /// Length of the prefix that the first message authenticates.
+    /// Length of the start of the backup file, which the first encrypted message authenticates.
     authenticated_len: usize,
     /// Total length in bytes.
     bytes: usize,
@@ -209,14 +209,14 @@ pub fn read_header(bytes: &[u8]) -> Result<Option<BackupHeader>, BackupError> {
 
 type Context = AeadCtxR<ChaCha20Poly1305, HkdfSha256, X25519HkdfSha256>;
 
-/// Decrypts a backup incrementally.
+/// Decrypts a backup file incrementally.
 pub struct Opener<'k> {
     key: &'k RecoveryKey,
     buffer: Vec<u8>,
     /// Number of bytes consumed before the buffer.
     offset: u64,
     opened: Option<(BackupHeader, Context)>,
-    /// The next chunk's number.
+    /// The number of the backup's next chunk, from 0.
     next: u64,
     ended: bool,
 }
@@ -270,7 +270,7 @@ impl<'k> Opener<'k> {
         Ok(chunks)
     }
 
-    /// Signals the end of the file.
+    /// Signals the end of the backup file.
     ///
     /// # Errors
     /// [`BackupError::Truncated`] if the last chunk is missing.
@@ -441,7 +441,7 @@ mod tests {
     }
 
     #[test]
-    fn chunks_are_bound_to_position_and_header() {
+    fn backup_chunks_are_bound_to_position_and_header() {
         let (mut sealer, head) = Sealer::begin(&header(1), &SystemEntropy).expect("sealed");
         let (one, two) = (sealer.chunk(b"one", false), sealer.chunk(b"two", true));
         let join = |parts: &[&Vec<u8>]| {
@@ -481,7 +481,7 @@ mod tests {
     }
 
     #[test]
-    fn invalid_recovery_key_is_rejected() {
+    fn backup_with_invalid_recovery_key_is_rejected() {
         let none = BackupHeader {
             recovery_key: vec![0; 32],
             ..header(1)
@@ -494,7 +494,7 @@ mod tests {
 
     proptest::proptest! {
         #[test]
-        fn arbitrary_bytes_never_panic(tail in proptest::collection::vec(proptest::arbitrary::any::<u8>(), 0..400)) {
+        fn backup_reader_never_panics_on_arbitrary_bytes(tail in proptest::collection::vec(proptest::arbitrary::any::<u8>(), 0..400)) {
             let _ = read(&[MAGIC.as_slice(), &tail].concat(), &key(1), 64); // must not panic
         }
     }

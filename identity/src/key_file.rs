@@ -43,17 +43,17 @@ const HEADER_BYTES: usize = MAGIC.len() + 32;
 /// The contents of a key file. The certificate determines the cluster, node and role.
 #[derive(Debug, Clone)] // each key redacts itself
 pub struct KeyFile {
-    /// Key, certificate and roots.
+    /// Key, certificate and root CAs.
     pub credentials: Arc<Credentials>,
     /// The node's name in the cluster.
     pub name: String,
     /// The last known managers.
     pub managers: Vec<ManagerAddress>,
-    /// Manager-only state.
+    /// The state that only a manager's key file has.
     pub manager: Option<ManagerPart>,
     /// The key that encrypts the secret part on save. If it is `None`, the file is written in plaintext.
     pub lock: Option<UnlockKey>,
-    /// Standby-only state.
+    /// The state that only a standby manager's key file has.
     pub standby: Option<StandbyRecord>,
 }
 
@@ -65,17 +65,17 @@ pub struct ManagerPart {
     pub member: MemberId,
     /// The cluster epoch of the manager's store.
     pub epoch: u64,
-    /// The store's random id: part of the associated data of each record.
+    /// The Raft store's random id, which is part of the associated data of everything that the store encrypts.
     pub store: [u8; 16],
-    /// Whether the store has been created. If it is missing after that, it was lost along with the entries it
+    /// Whether the Raft store has been created. A store that is missing after that was lost along with the entries it
     /// acknowledged.
     pub store_created: bool,
     /// The key that encrypts the log, vote and snapshots.
     pub data_key: LockedMemory<[u8; 32]>,
     /// The previous data key, kept while data encrypted with it is still on disk.
     pub previous_data_key: Option<LockedMemory<[u8; 32]>>,
-    /// The X25519 key that decrypts key ring envelopes. The store's watermark key is derived from it, so it
-    /// must not change while the store keeps its id.
+    /// The X25519 key that decrypts this manager's copies of the cluster's encryption keys. The Raft store's rollback
+    /// detection key is derived from this key, so this key must not change while the store keeps its id.
     pub envelope_key: LockedMemory<[u8; 32]>,
     /// The listen address, `host:port`.
     pub listen: String,
@@ -150,7 +150,7 @@ pub enum StoreError {
     },
 }
 
-/// The secret part of the file. Absent keys are empty.
+/// The secret part of the key file. Absent keys are empty.
 #[derive(Message, ZeroizeOnDrop)]
 #[prost(skip_debug)]
 struct Secrets {
@@ -291,7 +291,7 @@ fn assemble(generation: u32, record: &[u8], secrets: &[u8]) -> Zeroizing<Vec<u8>
     Zeroizing::new([MAGIC, &Sha256::digest(&rest)[..], &rest].concat())
 }
 
-/// Splits a file into the unlock key's generation, the record and the secrets.
+/// Splits a key file into the unlock key's generation, the non-secret part and the secrets.
 fn split_parts(bytes: &[u8]) -> Result<(u32, &[u8], &[u8]), &'static str> {
     const SHORT: &str = "it is truncated";
     if bytes.len() > MAX_FILE_BYTES {

@@ -19,7 +19,8 @@ use crate::Certificate;
 pub enum Peer {
     /// The peer presented no certificate.
     Anonymous,
-    /// The peer holds the key of this certificate, which chains to the bundle and matches the profile.
+    /// The peer holds the key of this certificate, which chains to a trusted root CA and matches the cluster's
+    /// certificate profile.
     Node(Arc<Certificate>),
     /// A process on this machine, connected through the local socket.
     Local {
@@ -33,9 +34,9 @@ pub enum Peer {
 pub struct ConnectInfo {
     /// The peer's identity.
     pub peer: Peer,
-    /// The keys that the peer proved, newest first: its certificate's key, then the predecessors from its
-    /// rollover notes. An older key helps a node that does not know the newest yet, but only while that key
-    /// is itself trusted.
+    /// The keys that the peer proved, newest first: its certificate's key, then the predecessors that signed it as
+    /// their successor. An older key helps a node that does not know the newest yet, but only while that key is itself
+    /// trusted.
     pub keys: Arc<[KeyId]>,
     /// The source address; `None` on the local socket.
     pub address: Option<SocketAddr>,

@@ -3,23 +3,23 @@
 
 use crate::Credentials;
 
-/// The roots that the cluster has announced.
+/// The root CAs that the cluster has announced.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct AnnouncedRoots<'a> {
-    /// The roots to trust, in DER, oldest first. Empty if nothing has been announced yet.
+    /// The root CAs to trust, in DER, oldest first. Empty if nothing has been announced yet.
     pub roots: &'a [Vec<u8>],
-    /// The previous root ([`crate::Bundle::with_previous_root`]), which is announced only to managers.
+    /// The previous root CA ([`crate::Bundle::with_previous_root`]), which is announced only to managers.
     pub previous_root: Option<&'a [u8]>,
-    /// Key id of the current signing root.
+    /// Key id of the current signing root CA.
     pub issuer: &'a [u8],
 }
 
-/// A node's next step in a root rotation.
+/// A node's next step in a root CA rotation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RotationAction {
     /// Update the trust bundle and keep the certificate.
     Trust,
-    /// Request a certificate from the signing root.
+    /// Request a certificate from the signing root CA.
     Renew,
 }
 
@@ -47,7 +47,7 @@ mod tests {
     use crate::{Authority, Bundle};
 
     #[test]
-    fn bundle_is_updated_before_certificate_is_renewed() {
+    fn root_ca_rotation_updates_trust_bundle_before_renewing_certificate() {
         let (old, new, other) = (authority(), authority(), authority());
         let der = |root: &Authority| root.root_der().to_vec();
         let id = |root: &Authority| Bundle::from_ders(vec![der(root)]).expect("a root").key_ids()[0].clone();

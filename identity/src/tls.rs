@@ -27,10 +27,11 @@ pub use server::{Incoming, TlsConnection, incoming};
 
 /// The application protocol of ordinary connections (RFC 7301): HTTP/2.
 pub const ALPN_H2: &[u8] = b"h2";
-/// HTTP/2 for clients that may know only an old root: joining and re-enrolling nodes. After a rotation, the
+/// HTTP/2 for clients that may know only an old root CA: joining and re-enrolling nodes. After a rotation, the
 /// cross-certificate from the previous root is presented only here, not on ordinary connections.
 pub const ALPN_ENROLL: &[u8] = b"bulkhead-enroll";
-/// Like [`ALPN_ENROLL`], for clients that pin manager keys. Managers also present their key rollover notes.
+/// Like [`ALPN_ENROLL`], for clients that pin manager keys. Managers also present their key rollover notes, in which
+/// each old key signs its successor.
 pub const ALPN_PINNED: &[u8] = b"bulkhead-pinned";
 
 /// Returns the key and the certificates to present for `protocol`.

@@ -62,7 +62,7 @@ mod tests {
     };
 
     #[test]
-    fn delay_doubles_up_to_the_maximum_until_reset() {
+    fn backoff_delay_doubles_up_to_the_maximum_until_reset() {
         let mut backoff = POLICY.start();
         let delays = [(); 5].map(|()| backoff.next_delay().as_millis());
         assert_eq!(delays, [100, 200, 400, 500, 500]);
@@ -71,7 +71,7 @@ mod tests {
     }
 
     #[test]
-    fn many_retries_do_not_overflow() {
+    fn backoff_delay_does_not_overflow_after_many_retries() {
         assert_eq!(POLICY.delay(u32::MAX), POLICY.max);
     }
 }

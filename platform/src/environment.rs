@@ -137,7 +137,7 @@ mod tests {
     }
 
     #[test]
-    fn entropy_fills_the_whole_buffer_and_differs() {
+    fn system_entropy_fills_whole_buffer_and_differs_between_calls() {
         let (mut one, mut two) = ([0; 32], [0; 32]);
         SystemEntropy.fill(&mut one).expect("the system's random source");
         SystemEntropy.fill(&mut two).expect("the system's random source");

@@ -20,7 +20,7 @@ pub use crate::net::dial::connect_tcp as reach_plain;
 use crate::net::dial::{self, DialError};
 use crate::tls;
 
-/// HTTP/1.1 (RFC 7301).
+/// The ALPN protocol id of HTTP/1.1 (RFC 7301).
 const ALPN: &[u8] = b"http/1.1";
 
 /// A URL of the form `https://host:port/path`, without user, query or fragment.
@@ -40,7 +40,7 @@ pub enum UrlError {
     /// The scheme is not `https`.
     #[error("it must begin with https://")]
     Scheme,
-    /// The host or port is missing, or there is something else, such as a password.
+    /// The URL lacks a host or port, or its authority has an extra part, such as a password.
     #[error("after https:// it must name host:port, as in https://signer.example:8443/sign")]
     Address,
     /// The URL has a query, a fragment or a character that needs percent-encoding.
@@ -101,7 +101,7 @@ pub enum TrustAnchorError {
     /// The certificate exceeds the size limit.
     #[error("it must have at most {} bytes", limits::MAX_SIGNER_CA_BYTES)]
     TooLarge,
-    /// Not X.509, or not usable as an authority.
+    /// The certificate is not X.509, or is not usable as a CA.
     #[error("it is not an X.509 certificate of a certificate authority")]
     Encoding,
 }
@@ -180,7 +180,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn url_requires_https_host_port_and_plain_path() {
+    fn external_service_url_requires_https_host_port_and_plain_path() {
         let long = format!(
             "https://signer.example:1/{}",
             "a".repeat(limits::MAX_SIGNER_URL_CHARS)
@@ -215,7 +215,7 @@ mod tests {
     }
 
     #[test]
-    fn anchor_must_be_one_certificate() {
+    fn trust_anchor_must_be_one_certificate() {
         let key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P384_SHA384).expect("a key");
         let certificate = rcgen::CertificateParams::default()
             .self_signed(&key)

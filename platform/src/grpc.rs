@@ -140,7 +140,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn extra_or_missing_message_is_rejected() {
+    async fn grpc_request_with_extra_or_missing_message_is_rejected() {
         let directory = tempfile::tempdir().expect("a directory");
         let path = directory.path().join("manager.sock");
         let incoming = unix_socket::listen(&path, crate::hardening::DaemonKind::Manager).expect("a socket");
@@ -183,7 +183,7 @@ mod tests {
     }
 
     #[test]
-    fn message_end_is_found_at_any_frame_split() {
+    fn grpc_message_end_is_found_at_any_frame_split() {
         let message = [0, 0, 0, 1, 2].into_iter().chain([7; 258]).collect::<Vec<u8>>();
         for cut in 0..message.len() {
             let mut read = MessageProgress::default();

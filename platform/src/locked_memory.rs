@@ -14,17 +14,18 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use rustix::mm::{Advice, MapFlags, MprotectFlags, ProtFlags, madvise, mlock, mmap_anonymous, mprotect};
 
-/// Size of a region: a multiple of the page sizes 4, 16 and 32 KiB.
+/// Size of a region of locked memory: a multiple of the page sizes 4, 16 and 32 KiB.
 const REGION_BYTES: usize = 32 << 10;
-/// Size of the guard area on each side of a region: at least one page on any machine.
+/// Size of the guard area on each side of a locked memory region: at least one page on any machine.
 const GUARD_BYTES: usize = 64 << 10;
-/// The alignment and granularity of allocations.
+/// The alignment and granularity of allocations in locked memory.
 const SLOT_BYTES: usize = 32;
 const SLOTS: usize = REGION_BYTES / SLOT_BYTES;
 
 static REGIONS: Mutex<Regions> = Mutex::new(Regions(Vec::new()));
 
-/// A value in locked memory. Like a `Box`, moving it moves only the pointer.
+/// A value in memory that is locked against swapping and excluded from core dumps. Like a `Box`, moving it moves only
+/// the pointer.
 pub struct LockedMemory<T>(NonNull<T>);
 
 // SAFETY: it owns its value, as a `Box` does.
@@ -101,7 +102,7 @@ impl<T> fmt::Debug for LockedMemory<T> {
     }
 }
 
-/// Maps the first region, so that a failure to lock memory is logged at startup.
+/// Maps the first region of locked memory, so that a failure to lock memory is logged at startup.
 pub fn prepare() {
     let mut regions = regions();
     if regions.0.is_empty() {
@@ -232,7 +233,7 @@ mod tests {
     }
 
     #[test]
-    fn value_is_locked_guarded_and_excluded_from_dumps() {
+    fn locked_memory_is_mlocked_has_guard_pages_and_is_excluded_from_core_dumps() {
         prepare();
         let key = LockedMemory::new([7; 32]);
         let address = std::ptr::from_ref(&*key).addr();
@@ -252,7 +253,7 @@ mod tests {
     }
 
     #[test]
-    fn freed_memory_is_zeroized_and_reused() {
+    fn freed_locked_memory_is_zeroized_and_reused() {
         let mut regions = Regions(Vec::new());
         let layout = Layout::new::<[u8; 100]>();
         let at = regions.allocate(layout);
@@ -268,14 +269,14 @@ mod tests {
     }
 
     #[test]
-    fn new_region_is_mapped_when_one_is_full() {
+    fn new_locked_memory_region_is_mapped_when_one_is_full() {
         let many: Vec<_> = (0..3 * SLOTS).map(|n| LockedMemory::new([n; 4])).collect();
         assert!(many.iter().enumerate().all(|(n, value)| **value == [n; 4]));
         assert!(regions().0.len() >= 3);
     }
 
     #[test]
-    fn shared_value_is_dropped_once() {
+    fn shared_value_in_locked_memory_is_dropped_once() {
         struct Counted(Arc<AtomicUsize>);
         impl Drop for Counted {
             fn drop(&mut self) {
@@ -292,7 +293,7 @@ mod tests {
     }
 
     #[test]
-    fn byte_constructors_work_and_debug_is_redacted() {
+    fn locked_memory_is_built_from_bytes_and_redacted_in_debug_output() {
         assert_eq!(
             *LockedMemory::<[u8; 3]>::from_slice(&[1, 2, 3]).expect("three"),
             [1, 2, 3]
@@ -313,7 +314,7 @@ mod tests {
     proptest! {
         #![proptest_config(ProptestConfig::with_cases(32))] // regions are never unmapped
         #[test]
-        fn no_two_values_share_a_byte(steps in prop::collection::vec((1..2_000_usize, any::<bool>()), 1..200)) {
+        fn locked_memory_allocations_never_overlap(steps in prop::collection::vec((1..2_000_usize, any::<bool>()), 1..200)) {
             let mut regions = Regions(Vec::new());
             let mut held: Vec<(usize, Layout)> = Vec::new();
             for (size, gives_back) in steps {

@@ -22,13 +22,13 @@ use tracing_subscriber::{EnvFilter, Layer, Registry};
 use crate::environment::{Clock, SystemClock};
 use crate::sync::lock;
 
-/// Maximum length of a field. An error with its causes has a few hundred characters.
+/// Maximum length of a field in a log line. An error with its causes has a few hundred characters.
 const MAX_FIELD_CHARS: usize = 1_024;
 /// Maximum number of lines per call site in each [`RATE_WINDOW`]. With lines of 300 bytes, a flood writes
 /// about 10 MB per day.
 const MAX_LINES_PER_WINDOW: u64 = 100;
 const RATE_WINDOW: Duration = Duration::from_secs(300);
-/// Interval at which suppressed lines are reported.
+/// Interval at which the number of log lines that the rate limit suppressed is reported.
 const REPORT_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Starts logging to standard error. The caller must run [`LogRateLimiter::report_suppressed`] in the
@@ -208,7 +208,7 @@ mod tests {
     }
 
     #[test]
-    fn long_field_is_truncated_and_later_fields_are_kept() {
+    fn long_log_field_is_truncated_and_later_fields_are_kept() {
         let path = "x".repeat(15_000);
         let lines = logged(|_, _| tracing::warn!(path, actor = %path, code = 7, "call denied"));
         let [line] = lines.as_slice() else {
@@ -222,7 +222,7 @@ mod tests {
     }
 
     #[test]
-    fn field_cannot_forge_a_log_line() {
+    fn log_field_cannot_forge_a_log_line() {
         let name = "a\nERROR all is lost \u{1b}[31m \u{202e}";
         let lines = logged(|_, _| tracing::warn!(name, shown = %name, "it's \"refused\""));
         let [line] = lines.as_slice() else {
@@ -233,7 +233,7 @@ mod tests {
     }
 
     #[test]
-    fn flood_is_rate_limited_and_counted() {
+    fn log_flood_is_rate_limited_and_suppressed_lines_are_counted() {
         let flood = |n| (0..n).for_each(|n| tracing::warn!(n, "call denied"));
         let lines = logged(|counts, clock| {
             flood(MAX_LINES_PER_WINDOW + 5_000);

@@ -62,7 +62,7 @@ impl Accept for TcpListener {
     }
 }
 
-/// A manager's listener.
+/// A manager's listening socket, real or simulated.
 #[derive(Debug)]
 pub struct Listener(pub Box<dyn Accept>);
 

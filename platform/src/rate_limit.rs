@@ -147,7 +147,7 @@ mod tests {
     const MAX_KEYS: usize = 16;
 
     #[test]
-    fn spent_burst_is_refilled_over_time() {
+    fn token_bucket_refills_over_time_after_burst() {
         let mut limiter = KeyedRateLimiter::new(Rate::events(2, SECOND), MAX_KEYS);
         assert!(limiter.try_spend(1, 1, SECOND));
         assert!(limiter.try_spend(1, 1, SECOND));
@@ -157,7 +157,7 @@ mod tests {
     }
 
     #[test]
-    fn overspending_delays_the_next_request() {
+    fn overspending_token_bucket_delays_the_next_request() {
         let mut bucket = TokenBucket::new(Rate::bytes(100, 100));
         bucket.spend(100, SECOND);
         assert!(bucket.allows(SECOND));
@@ -166,7 +166,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_are_bounded_and_the_rest_share_one_bucket() {
+    fn rate_limiter_keys_beyond_maximum_share_one_overflow_bucket() {
         let mut limiter = KeyedRateLimiter::new(Rate::events(1, SECOND), MAX_KEYS);
         (0..MAX_KEYS).for_each(|key| limiter.spend(key, 1, Duration::ZERO));
         limiter.spend(usize::MAX, 1, Duration::ZERO);

@@ -39,12 +39,12 @@ thread_local! {
     static WORLD: RefCell<Option<Rc<dyn World>>> = const { RefCell::new(None) };
 }
 
-/// A guard that uninstalls the world on drop.
+/// A guard that uninstalls this thread's simulated operating system on drop.
 #[derive(Debug)]
 #[must_use = "the world is uninstalled when this is dropped"]
 pub struct WorldGuard(());
 
-/// Installs a world for this thread.
+/// Installs a simulated operating system for this thread.
 pub fn install(world: Rc<dyn World>) -> WorldGuard {
     WORLD.set(Some(world));
     WorldGuard(())
@@ -56,7 +56,7 @@ impl Drop for WorldGuard {
     }
 }
 
-/// Returns this thread's world, if one is installed.
+/// Returns this thread's simulated operating system, if one is installed.
 pub fn world() -> Option<Rc<dyn World>> {
     WORLD.with_borrow(Clone::clone)
 }

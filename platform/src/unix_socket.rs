@@ -26,9 +26,11 @@ pub use self::dial::{DialError, SocketError};
 use crate::hardening::DaemonKind;
 use crate::net::{Connection, Stream};
 
-/// Timeout of the greeting, which normally takes microseconds.
+/// Timeout of the greeting that identifies the daemon on a new Unix socket connection, which normally takes
+/// microseconds.
 const GREETING_TIMEOUT: Duration = Duration::from_secs(2);
-/// Maximum number of connections whose greeting is pending. Further ones wait in the kernel's queue.
+/// Maximum number of connections that have not yet exchanged the initial greeting. Further ones wait in the kernel's
+/// queue.
 const MAX_PENDING_GREETINGS: usize = 64;
 /// Maximum number of connections that wait to be accepted.
 const BACKLOG: i32 = 128;
@@ -290,7 +292,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn client_rejects_symlink_and_wrong_daemon() {
+    async fn unix_socket_client_rejects_symlink_and_wrong_daemon() {
         let directory = tempfile::tempdir().expect("a directory");
         let path = directory.path().join("manager.sock");
         let _server = serve(listen(&path, DaemonKind::Manager).expect("a socket"));
@@ -337,7 +339,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn socket_is_created_with_restricted_mode() {
+    async fn unix_socket_is_created_with_restricted_mode() {
         let directory = tempfile::tempdir().expect("a directory");
         let path = directory.path().join("new");
         let _listener = bind(&path).expect("a socket");
@@ -350,7 +352,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn socket_is_private_and_reports_peer_uid() {
+    async fn unix_socket_is_private_and_reports_peer_uid() {
         let directory = tempfile::tempdir().expect("a directory");
         let path = directory.path().join("manager.sock");
         drop(std::os::unix::net::UnixListener::bind(&path).expect("a stale socket"));
@@ -372,7 +374,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn regular_file_is_not_replaced() {
+    async fn regular_file_at_unix_socket_path_is_not_replaced() {
         let directory = tempfile::tempdir().expect("a directory");
         let path = directory.path().join("worker.sock");
         fs::write(&path, "precious").expect("a file");
@@ -389,7 +391,7 @@ mod tests {
     }
 
     #[test]
-    fn only_root_and_own_user_may_connect() {
+    fn only_root_and_daemon_user_may_connect_to_unix_socket() {
         for (uid, own, may) in [
             (0, 0, true),
             (0, 1000, true),

@@ -158,7 +158,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn membership_with_invalid_voter_is_rejected() {
+    fn raft_membership_with_invalid_voter_is_rejected() {
         let mut wire = from_members(&membership());
         wire.members.remove(0);
         assert_eq!(to_members(wire), Err(MalformedError));

@@ -25,7 +25,7 @@ use zeroize::Zeroizing;
 
 use bulkhead_platform::environment::Entropy;
 
-/// Size of a frame's header, which precedes the content.
+/// Size of the header of an encrypted on-disk frame, which precedes the content.
 pub(crate) const HEADER_BYTES: usize = POSITION_BYTES + 24;
 /// Size of the header's length and position fields, which precede the nonce.
 const POSITION_BYTES: usize = 4 + 8 + 16;
@@ -34,10 +34,10 @@ pub(crate) const TAG_BYTES: usize = 16;
 /// Maximum size of a frame's content. A transaction and its envelope fit many times over.
 const MAX_CONTENT_BYTES: usize = 8 << 20;
 
-/// The part of the store that a frame belongs to. The numbers are part of the on-disk format.
+/// The part of the Raft store that an encrypted frame belongs to. The numbers are part of the on-disk format.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum StorePart {
-    /// The header that identifies the store.
+    /// The header that identifies the Raft store.
     Header = 1,
     /// The Raft log.
     Log = 2,
@@ -45,7 +45,7 @@ pub enum StorePart {
     Snapshot = 3,
 }
 
-/// A frame's position in the chain of frames.
+/// The position of an encrypted on-disk frame in its chain, where each frame includes the previous frame's tag.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct FramePosition {
     part: StorePart,
@@ -73,7 +73,8 @@ impl FramePosition {
     }
 }
 
-/// A parsed frame that has not been authenticated yet. `FrameCipher::open` authenticates it.
+/// A parsed, encrypted unit of the Raft store's files that has not been authenticated yet. `FrameCipher::open`
+/// authenticates it.
 #[derive(Debug)]
 pub struct Frame<'a> {
     pub(crate) position: FramePosition,
@@ -160,7 +161,7 @@ fn cipher(key: &[u8; 32]) -> Cipher {
 }
 
 impl DataKeys {
-    /// Creates the keys of a store. `previous` is set if a key rotation has not finished.
+    /// Creates the keys of a Raft store. `previous` is set if a key rotation has not finished.
     pub fn new(current: &[u8; 32], previous: Option<&[u8; 32]>) -> Self {
         Self(RwLock::new(Ciphers {
             current: cipher(current),
@@ -190,12 +191,12 @@ impl DataKeys {
     }
 }
 
-/// Encrypts and decrypts a store's frames, bound to the store's identity.
+/// Encrypts and decrypts the frames (units of on-disk data) of a Raft store, bound to the store's identity.
 #[derive(Clone, Debug)]
 pub struct FrameCipher {
     /// This manager's data keys.
     pub keys: Arc<DataKeys>,
-    /// The store's random id.
+    /// The Raft store's random id.
     pub store: [u8; 16],
     /// The cluster epoch, which `cluster restore` and `cluster recover` increment.
     pub cluster_epoch: u64,
@@ -291,7 +292,7 @@ mod tests {
     }
 
     #[test]
-    fn frame_is_bound_to_store_part_and_key() {
+    fn encrypted_frame_decrypts_only_with_same_store_file_type_and_key() {
         let frame = encrypt_frame(&cipher_with_key(1), b"entry");
         assert_eq!(
             decrypt_frame(&cipher_with_key(1), StorePart::Log, &frame),
@@ -325,7 +326,7 @@ mod tests {
     }
 
     #[test]
-    fn flipped_bit_or_truncation_in_frame_is_detected() {
+    fn flipped_bit_or_truncation_in_encrypted_frame_is_detected() {
         let frame = encrypt_frame(&cipher_with_key(1), b"entry");
         for bit in 0..frame.len() * 8 {
             let mut corrupted = frame.clone();
@@ -346,7 +347,7 @@ mod tests {
     }
 
     #[test]
-    fn oversized_frame_is_rejected() {
+    fn oversized_encrypted_frame_is_rejected() {
         let mut buffer = vec![0; HEADER_BYTES + MAX_CONTENT_BYTES + 1];
         let position = FramePosition::first(StorePart::Log);
         assert!(
@@ -361,7 +362,7 @@ mod tests {
     }
 
     #[test]
-    fn previous_key_decrypts_until_forgotten() {
+    fn previous_data_key_decrypts_raft_store_until_it_is_dropped() {
         let both = cipher_with_key(1);
         let old = encrypt_frame(&both, b"entry");
         assert!(both.keys.rotate(&[2; 32]));

@@ -35,7 +35,7 @@ use writer::{Shared, WriterGuard};
 /// Maximum size of the entries in one read for replication, so that a batch fits in a 4 MiB message.
 pub const MAX_READ_BYTES: usize = 1 << 20;
 
-/// A store's latest durable vote and entry. Clones share the same value.
+/// The latest Raft vote and log entry id that a store has flushed to disk. Clones share the same value.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct DurableWatermark(Arc<Mutex<Watermark>>);
 
@@ -44,7 +44,7 @@ impl DurableWatermark {
         *lock(&self.0)
     }
 
-    /// Updates the watermark from the log state that is on disk.
+    /// Updates the latest durable vote and entry id from the log state that is on disk.
     pub(crate) fn set(&self, record: &LogRecord) {
         let last = record.previous.unwrap_or_default();
         *lock(&self.0) = Watermark {
@@ -56,29 +56,29 @@ impl DurableWatermark {
     }
 }
 
-/// An error from opening a store.
+/// An error from opening a Raft store.
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
-    /// Another process has the store open.
+    /// Another process has the Raft store open.
     #[error("{} is in use by another process; stop that process first", directory.display())]
     Locked {
-        /// The store's directory.
+        /// The Raft store's directory.
         directory: PathBuf,
     },
-    /// The store belongs to another member, cluster or epoch.
+    /// The Raft store belongs to another member, cluster or epoch.
     #[error("{} belongs to a different manager, cluster or epoch than the key file next to it; restore the \
      matching files", file.display())]
     Foreign {
-        /// The store's header file.
+        /// The Raft store's header file.
         file: PathBuf,
     },
-    /// The store was encrypted with another data key.
+    /// The Raft store was encrypted with another data key.
     #[error("{} was encrypted with another data key; restore the matching key file", file.display())]
     Key {
         /// The file that failed to decrypt.
         file: PathBuf,
     },
-    /// The store's format version is not supported.
+    /// The Raft store's format version is not supported.
     #[error("{} has an unsupported format; start the version that wrote it", file.display())]
     Format {
         /// The file.
@@ -97,10 +97,10 @@ pub enum OpenError {
         /// A description of the corruption.
         what: String,
     },
-    /// The store was created earlier but no longer exists.
+    /// The Raft store was created earlier but no longer exists.
     #[error("the store {} is missing, so the data that this manager acknowledged is lost", directory.display())]
     Missing {
-        /// The store's directory.
+        /// The Raft store's directory.
         directory: PathBuf,
     },
     /// An I/O error.
@@ -129,9 +129,9 @@ impl OpenError {
     }
 }
 
-/// A failed write. It is unknown whether the data reached the disk, so the store accepts nothing more.
-/// Acknowledged data is intact after a restart. This is wrapped in an [`io::Error`] of the same kind, so that
-/// callers can distinguish a full disk from a broken one.
+/// A failed write. It is unknown whether the data reached the disk, so the Raft store accepts nothing more.
+/// Acknowledged data is intact after a restart. This is wrapped in an [`io::Error`] of the same kind, so that callers
+/// can distinguish a full disk from a broken one.
 #[derive(Debug, Clone, thiserror::Error)]
 #[error("the log could not be written to {}: nothing more is accepted until a restart", file.display())]
 struct WriteError {
@@ -145,7 +145,7 @@ impl WriteError {
     }
 }
 
-/// The log of one member. Clones share it, and dropping the last one stops the writer and unlocks the
+/// The on-disk Raft log of one member. Clones share it, and dropping the last one stops the writer and unlocks the
 /// directory.
 #[derive(Clone)]
 pub struct LogStore(Arc<WriterGuard>);
@@ -157,7 +157,7 @@ impl fmt::Debug for LogStore {
 }
 
 impl LogStore {
-    /// Opens a store's log, or creates an empty one. Blocks while it reads at most a few segments.
+    /// Opens a Raft store's log, or creates an empty one. Blocks while it reads at most a few segments.
     ///
     /// # Errors
     /// [`OpenError`]. Nothing was modified, except for a store that was being created.
@@ -244,7 +244,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         self.flushed().await
     }
 
-    /// Records the commit index, which is persisted with the next frame.
+    /// Records the commit index, which is persisted with the next write to the log.
     async fn save_committed(&mut self, committed: Option<LogId>) -> Result<(), io::Error> {
         self.shared().queue()?.set_committed(committed)
     }
@@ -280,7 +280,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         self.flushed().await
     }
 
-    /// Purges the entries up to `log_id`. The next frame persists the purge and frees the disk space.
+    /// Purges the entries up to `log_id`. The next write to the log persists the purge and frees the disk space.
     async fn purge(&mut self, log_id: LogId) -> Result<(), io::Error> {
         self.shared().queue()?.purge(log_id);
         Ok(())

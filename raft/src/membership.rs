@@ -45,7 +45,7 @@ const MAX_PROMOTION_LAG: u64 = 64;
 /// A single membership change.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Step {
-    /// Leave a joint configuration for the new configuration.
+    /// Finish a joint consensus by switching to the new configuration.
     Flatten,
     /// Promote a learner that has caught up to a voter.
     Promote(u64),
@@ -81,7 +81,7 @@ pub(crate) fn next_step(members: &Members, desired: &BTreeSet<u64>) -> Option<St
     next.map(Step::Remove)
 }
 
-/// Returns whether a member has replicated nearly all of the leader's log.
+/// Returns whether a Raft member has replicated nearly all of the leader's log.
 pub(crate) fn has_caught_up(members: &Members, id: u64) -> bool {
     let matched = members.matched.get(&id).copied().flatten();
     matched.is_some_and(|matched| matched + MAX_PROMOTION_LAG >= members.last_log.unwrap_or(0))
@@ -122,7 +122,7 @@ mod tests {
     }
 
     #[test]
-    fn next_step_makes_one_safe_change_at_a_time() {
+    fn membership_planner_makes_one_safe_voter_change_at_a_time() {
         let caught_up = Some(990);
         check(&[&[1, 2, 3]], &[], &[1, 2, 3], None);
         check(&[&[1], &[1, 2]], &[], &[1], Some(Step::Flatten));

@@ -75,7 +75,7 @@ pub enum ProposeError {
     /// The proposal may or may not have been committed. Retry with the same request id.
     #[error("the outcome is unknown; retry with the same request id")]
     Unknown,
-    /// The replica stopped; the outcome is unknown.
+    /// The Raft replica stopped; the outcome is unknown.
     #[error("the replica stopped")]
     Stopped,
 }
@@ -89,7 +89,7 @@ pub enum ReadError {
     /// No quorum responded in time.
     #[error("no quorum of managers responded")]
     NoQuorum,
-    /// The replica stopped.
+    /// The Raft replica stopped.
     #[error("the replica stopped")]
     Stopped,
 }
@@ -106,12 +106,12 @@ pub enum MembershipError {
     /// The change did not finish in time. The next call resumes it.
     #[error("the membership change timed out; try again")]
     TimedOut,
-    /// The replica stopped.
+    /// The Raft replica stopped.
     #[error("the replica stopped")]
     Stopped,
 }
 
-/// The progress made by [`Replica::reconcile_voters`].
+/// The progress towards the desired set of Raft voters made by [`Replica::reconcile_voters`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum ReconcileProgress {
     /// The voters are as desired, or no further step is possible yet.
@@ -120,7 +120,7 @@ pub enum ReconcileProgress {
     Moved,
 }
 
-/// The reason why the replica stopped.
+/// The reason why the Raft replica stopped.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum FatalError {
     /// The log or the state machine failed: the disk is full or faulty, or an entry was written by a newer
@@ -130,7 +130,7 @@ pub enum FatalError {
     /// The Raft core panicked on a broken invariant.
     #[error("the Raft core panicked")]
     Panicked,
-    /// The replica was shut down.
+    /// The Raft replica was shut down.
     #[error("the replica was shut down")]
     Stopped,
 }
@@ -144,7 +144,7 @@ struct Inner {
     raft: Raft,
     view: Arc<View>,
     leadership: Receiver<Leadership>,
-    /// Whether free disk space is above the reserve.
+    /// Whether free disk space is above the reserved minimum.
     has_disk_space: AtomicBool,
     lease: Duration,
     proposals: Semaphore,
@@ -162,7 +162,7 @@ impl fmt::Debug for Replica {
 }
 
 impl Replica {
-    /// Opens the store and starts the replica.
+    /// Opens the Raft store and starts the replica.
     ///
     /// # Errors
     /// See [`StartError`].
@@ -216,8 +216,7 @@ impl Replica {
         Ok(replica)
     }
 
-    /// Makes this replica the first voter of a new cluster. Does nothing if the replica is already
-    /// initialized.
+    /// Makes this Raft replica the first voter of a new cluster. Does nothing if the replica is already initialized.
     ///
     /// # Errors
     /// Returns [`FatalError`] if the replica has stopped.
@@ -229,17 +228,17 @@ impl Replica {
         }
     }
 
-    /// Returns this replica's member id.
+    /// Returns this Raft replica's member id.
     pub fn member(&self) -> u64 {
         self.0.member
     }
 
-    /// Returns the election timeout that this replica was started with.
+    /// Returns the election timeout that this Raft replica was started with.
     pub fn election_timeout(&self) -> Duration {
         self.0.lease
     }
 
-    /// Returns how long this replica's state counts as up to date after it has obtained a read index.
+    /// Returns how long this Raft replica's state counts as up to date after it has obtained a read index.
     pub fn freshness(&self) -> Duration {
         Timeouts::freshness(self.election_timeout())
     }
@@ -259,7 +258,7 @@ impl Replica {
         self.0.view.applied.subscribe()
     }
 
-    /// Waits until `index` has been applied. Use a timeout, because a partitioned replica waits indefinitely.
+    /// Waits until `index` has been applied. Use a timeout, because a partitioned Raft replica waits indefinitely.
     pub async fn wait_applied(&self, index: u64) {
         // This fails only if the view is dropped, and this handle keeps it alive.
         let _gone = self.applied().wait_for(|_| self.has_applied(index)).await;
@@ -283,7 +282,7 @@ impl Replica {
         self.0.view.now().events.since(index)
     }
 
-    /// Subscribes to the current leader and to whether this replica may act as the leader.
+    /// Subscribes to the current leader and to whether this Raft replica may act as the leader.
     pub fn leadership(&self) -> Receiver<Leadership> {
         self.0.leadership.clone()
     }
@@ -330,9 +329,9 @@ impl Replica {
         }
     }
 
-    /// Waits up to `limit` for all in-flight proposals to complete, and returns whether they did. Call it
-    /// after transferring leadership and before stopping: while the replica still receives from its peers, it
-    /// learns the outcome of each proposal.
+    /// Waits up to `limit` for all in-flight proposals to complete, and returns whether they did. Call it after
+    /// transferring leadership and before stopping: while the Raft replica still receives from its peers, it learns the
+    /// outcome of each proposal.
     pub async fn drain_proposals(&self, limit: Duration) -> bool {
         let all = async {
             while self.0.proposals.available_permits() < MAX_PENDING_PROPOSALS {
@@ -388,18 +387,18 @@ impl Replica {
         }
     }
 
-    /// Returns whether a response received at `at` is still within the lease.
+    /// Returns whether a response received at `at` is still within the leader's lease.
     fn is_recent(&self, at: &impl openraft::Instant) -> bool {
         at.elapsed() <= self.0.lease
     }
 
-    /// Returns the membership, or an error if this replica is not the leader.
+    /// Returns the membership, or an error if this Raft replica is not the leader.
     fn members_if_leader(&self) -> Result<Members, MembershipError> {
         let members = Some(self.members()).filter(|members| members.leader == Some(self.0.member));
         members.ok_or(MembershipError::NotLeader)
     }
 
-    /// Adds a learner or updates a member's address, and waits up to 10 s for it to catch up. Leader only.
+    /// Adds a learner or updates a Raft member's address, and waits up to 10 s for it to catch up. Leader only.
     ///
     /// # Errors
     /// See [`MembershipError`]. After `TimedOut`, the learner may have been added.
@@ -492,7 +491,7 @@ impl Replica {
         }
     }
 
-    /// Resolves when the replica stops. The process must exit on any result other than `Stopped`.
+    /// Resolves when the Raft replica stops. The process must exit on any result other than `Stopped`.
     pub async fn stopped(&self) -> FatalError {
         let mut metrics = self.0.raft.metrics();
         let mut is_gone = false;
@@ -506,7 +505,7 @@ impl Replica {
         }
     }
 
-    /// Stops the replica and waits until it stopped.
+    /// Stops the Raft replica and waits until it stopped.
     pub async fn shutdown(&self) {
         if let Err(error) = self.0.raft.shutdown().await {
             tracing::warn!(%error, "Raft did not shut down cleanly");

@@ -47,8 +47,8 @@ fn mix(seed: u64, gamma: u64) -> u64 {
     z ^ (z >> 31)
 }
 
-/// Tokio, with seeded random numbers and watch channels that wake in order. Everything else delegates to
-/// openraft's tokio runtime.
+/// An async runtime for openraft: Tokio with seeded random numbers and watch channels that wake in order. Everything
+/// else delegates to openraft's tokio runtime.
 #[derive(Debug)]
 pub struct Runtime(TokioRuntime);
 

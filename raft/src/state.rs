@@ -31,19 +31,20 @@ use events::RecentChanges;
 pub use events::{CompactedError, Event, EventRing, ObjectChange};
 pub use snapshot::{Decoder, SnapshotError, chunks};
 
-/// All objects at one commit index. A clone is an immutable snapshot.
+/// The replicated cluster state: all objects at one commit index. A clone is an immutable snapshot.
 #[derive(Clone, Default, Debug)]
 pub struct State {
     index: u64,
     objects: OrdMap<Key, HashedObject>,
-    /// Name index. The strings are shared because an update copies the tree nodes that it touches.
+    /// Index from an object's kind and name to its key. The strings are shared because an update copies the tree nodes
+    /// that it touches.
     names: OrdMap<(Kind, Arc<str>), Key>,
     /// Reverse references as (target, source). The tasks of a node or the users of a secret form one range.
     references: OrdSet<(Key, Key)>,
     /// Index from a public key to the node that owns it.
     keys: OrdSet<(KeyId, Key)>,
     digest: StateDigest,
-    /// The audit log. It is in an `Arc` because most transactions write no record.
+    /// The audit log. It is in an `Arc` because most transactions write no audit record.
     audit: Arc<AuditLog>,
     /// The key of the cluster object, cached because every request needs it.
     cluster: Option<Key>,
@@ -91,8 +92,8 @@ impl State {
         self.index
     }
 
-    /// Returns a digest of the objects and the audit log, for comparing replicas at the same index. It
-    /// detects faults, not attacks: replicas are trusted.
+    /// Returns a digest of the objects and the audit log, for comparing Raft replicas at the same index. It detects
+    /// faults, not attacks: replicas are trusted.
     pub fn digest(&self) -> [u8; 32] {
         let mut digest = self.digest;
         let head = self.audit.head();

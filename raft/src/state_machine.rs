@@ -31,7 +31,7 @@ const ENTRY_OVERHEAD_BYTES: u64 = 64;
 /// restart.
 const MAX_ENTRIES_BETWEEN_SNAPSHOTS: u64 = 200_000;
 
-/// The published state, which readers on this manager see.
+/// The latest applied cluster state and its events, which readers on this manager see.
 #[derive(Debug)]
 pub(crate) struct View {
     published: Mutex<Published>,
@@ -127,7 +127,7 @@ impl SnapshotStore {
 /// copy the tree nodes that it touches.
 const MAX_PUBLISH_BATCH: usize = 64;
 
-/// The events and responses of entries that were applied but not published yet.
+/// The events and responses of entries that were applied but not made visible to readers yet.
 #[derive(Default)]
 struct UnpublishedBatch {
     events: Vec<Vec<Event>>,

@@ -17,17 +17,17 @@ pub use crate::store_config::Store;
 use crate::type_config::SnapshotMeta;
 use crate::{Member, Membership, StoredMembership, log_id};
 
-/// The contents of a store, read offline.
+/// The contents of a Raft store, read without a running replica.
 #[derive(Debug, Clone)]
 pub struct StoreContents {
     /// The state after the last entry of the log.
     pub state: State,
-    /// The last index that this member knew to be committed. Later entries may also have been committed and
+    /// The last index that this Raft member knew to be committed. Later entries may also have been committed and
     /// acknowledged; only the lost leader knew.
     pub committed: Option<u64>,
 }
 
-/// An error from reading or creating a store without a running replica.
+/// An error from reading or creating a Raft store without a running replica.
 #[derive(Debug, thiserror::Error)]
 pub enum OfflineError {
     /// The log cannot be opened.
@@ -95,8 +95,8 @@ impl Store {
         })
     }
 
-    /// Creates a store in an empty directory, with `state` as its initial snapshot and its own member as the
-    /// only voter.
+    /// Creates a Raft store in an empty directory, with `state` as its initial snapshot and its own member as the only
+    /// voter.
     ///
     /// # Errors
     /// See [`OfflineError`]. A partially created store may remain, but nothing refers to it.

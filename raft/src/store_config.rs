@@ -12,7 +12,7 @@ use futures::future::BoxFuture;
 use crate::encryption::FrameCipher;
 use crate::file_system::FileSystem;
 
-/// The location and encryption keys of a store.
+/// The location and encryption keys of a Raft store.
 #[derive(Debug, Clone)]
 pub struct Store {
     /// The file system.
@@ -28,7 +28,7 @@ pub struct Store {
 }
 
 impl Store {
-    /// Removes a file from the store's directory, if it exists.
+    /// Removes a file from the Raft store's directory, if it exists.
     pub(crate) fn unlink(&self, name: &str) -> io::Result<()> {
         match self.fs.unlink(&self.directory.join(name)) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
@@ -45,17 +45,18 @@ impl Store {
     }
 }
 
-/// The disk and memory settings of a store.
+/// The disk and memory settings of a Raft store.
 #[derive(Debug, Clone)]
 pub struct Options {
-    /// Size of a segment. Halving it doubles the directory syncs; doubling it doubles the idle space.
+    /// Size of a log segment file. Smaller segments need more directory syncs; larger ones preallocate more unused
+    /// space.
     pub segment_bytes: u64,
     /// Size of the cache of written entries, which serves followers that are slightly behind.
     pub cache_bytes: usize,
-    /// The strategy for writing batches.
+    /// The strategy for flushing batches of Raft log entries to disk.
     pub flushing: FlushMode,
-    /// Whether the store was created earlier. If so, a missing store is an error, because acknowledged data
-    /// was lost.
+    /// Whether the Raft store was created earlier. If so, a missing store is an error, because acknowledged data was
+    /// lost.
     pub must_exist: bool,
 }
 
@@ -70,7 +71,7 @@ impl Default for Options {
     }
 }
 
-/// The strategy for writing batches.
+/// The strategy for flushing batches of Raft log entries to disk.
 #[derive(Clone, Default)]
 pub enum FlushMode {
     /// Flushes on a dedicated thread, for production.

@@ -48,13 +48,13 @@ pub type Messages = BoxStream<'static, Result<RaftMessage, Status>>;
 pub struct Binding {
     /// The cluster id.
     pub cluster: ClusterId,
-    /// The cluster epoch. Restore and recovery increment it to fence off older replicas.
+    /// The cluster epoch. Restore and recovery increment it to fence off older Raft replicas.
     pub epoch: u64,
-    /// This member's id.
+    /// This Raft member's id.
     pub member: u64,
 }
 
-/// The local end of the transport: this member's identity and its records about the other members.
+/// The local end of the Raft transport: this member's identity and what it tracks about the other members.
 #[derive(Debug, Clone)]
 struct LocalPeer {
     binding: Binding,

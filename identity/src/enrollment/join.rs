@@ -39,9 +39,9 @@ pub use self::attempts::JoinAttempts;
 pub const MAX_JOIN_ADDRESSES: usize = 16;
 /// Timeout of the enrollment RPC. It includes committing the token's use, and possibly an election.
 const ENROLL_TIMEOUT: Duration = Duration::from_secs(15);
-/// Interval at which a pending approval is polled.
+/// Interval at which a joining node asks whether an operator has approved its join.
 const APPROVAL_POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// Maximum size of a response, which has a certificate, the roots and the managers.
+/// Maximum size of a response, which has a certificate, the root CAs and the managers.
 const MAX_RESPONSE_BYTES: usize = 64 << 10;
 /// Maximum length of a manager's message that is passed on to the user.
 const MAX_QUOTED_CHARS: usize = 512;
@@ -53,7 +53,7 @@ pub struct JoinOptions {
     pub join_token: JoinToken,
     /// Manager addresses (`host:port`) to try in turn. If empty, the token's addresses are used.
     pub addresses: Vec<String>,
-    /// The role of this process. It cannot use a certificate for another role.
+    /// The role of this process. The process cannot use a certificate for another role.
     pub role: Role,
     /// The node's self-reported description.
     pub description: NodeDescription,
@@ -61,16 +61,16 @@ pub struct JoinOptions {
     pub listen: String,
     /// For a manager, the advertised address, `host:port`. Empty for other roles.
     pub advertise: String,
-    /// The preferred name. If it is empty, the cluster chooses one.
+    /// The preferred node name. If empty, the cluster chooses one.
     pub name: String,
-    /// Whether the join fails if the name is taken. Otherwise the cluster chooses a similar name.
+    /// Whether the join fails if the preferred node name is taken. Otherwise the cluster chooses a similar name.
     pub require_name: bool,
 }
 
 /// The result of a successful join.
 #[derive(Debug)]
 pub struct Enrolled {
-    /// Key, certificate and roots.
+    /// Key, certificate and root CAs.
     pub credentials: Credentials,
     /// The node name that the cluster assigned.
     pub name: String,
@@ -78,7 +78,7 @@ pub struct Enrolled {
     pub member: Option<MemberId>,
     /// The cluster epoch.
     pub epoch: u64,
-    /// The commit index of the node's record.
+    /// The commit index of the entry that added the node to the cluster.
     pub index: u64,
     /// The cluster's managers.
     pub managers: Vec<ManagerAddress>,
@@ -94,10 +94,10 @@ pub enum JoinError {
     /// The connection failed or reached the wrong server. Another manager may work.
     #[error(transparent)]
     Dial(#[from] DialError),
-    /// This manager is currently unusable. Another manager may work.
+    /// The contacted manager is currently unusable. Another manager may work.
     #[error(transparent)]
     Unavailable(Failure),
-    /// Trying another manager would not help.
+    /// The join failed for good. Trying another manager would not help.
     #[error(transparent)]
     Final(Failure),
 }
@@ -194,7 +194,7 @@ pub async fn enroll(
     steps.run("certificate", &address, accepted).await
 }
 
-/// A manager's response and the roots that the manager was verified against.
+/// A manager's response and the root CAs that the manager was verified against.
 struct VerifiedResponse {
     address: String,
     response: EnrollResponse,
@@ -277,8 +277,8 @@ impl Joiner<'_> {
         })
     }
 
-    /// Sends the enrollment request over a connection that chains to the token's root. This is the only place
-    /// that sends the secret.
+    /// Sends the enrollment request over a connection that chains to the token's root CA. This is the only place that
+    /// sends the secret.
     async fn send_enroll_request(&self, address: &str, bundle: &Bundle) -> Result<EnrollResponse, JoinError> {
         let config = std::sync::Arc::new(tls::client_config(None, bundle, tls::ExpectedServer::AnyManager));
         let stream = tls::open(address, config, bundle.cluster()).await?;

@@ -45,7 +45,7 @@ impl JoinTokenSecret {
         Ok(Self(Zeroizing::new(array)))
     }
 
-    /// Returns the raw secret, for the one request that sends it.
+    /// Returns the join token's raw secret, for the one request that sends it.
     pub fn expose(&self) -> &[u8; JOIN_TOKEN_SECRET_BYTES] {
         &self.0
     }
@@ -85,7 +85,8 @@ impl JoinToken {
         }
     }
 
-    /// Adds the hints that let a machine join without further arguments.
+    /// Adds the cluster id, role and manager addresses to the token, so that a machine can join without further
+    /// arguments.
     #[must_use]
     pub fn with_hints(self, hints: JoinHints) -> Self {
         let hints = Some(hints);
@@ -105,7 +106,7 @@ impl JoinToken {
             .into()
     }
 
-    /// Returns the secret.
+    /// Returns the secret part of the join token.
     pub fn secret(&self) -> &JoinTokenSecret {
         &self.secret
     }
@@ -141,13 +142,13 @@ pub enum JoinTokenError {
     /// The token's version is not supported.
     #[error("the join token's version is not {VERSION}; use a binary of the same version as the cluster")]
     Version,
-    /// The digest does not decode.
+    /// The join token's root CA digest does not decode.
     #[error("the join token's root digest is mistyped: expected 52 characters of a-z and 2-7")]
     Digest,
-    /// The hints do not decode.
+    /// The part of the join token with the cluster id, role and manager addresses does not decode.
     #[error("the addresses in the join token are corrupt; copy the whole token again")]
     Hints,
-    /// The secret does not decode.
+    /// The join token's secret does not decode.
     #[error("the join token's secret is mistyped: expected 26 characters of a-z and 2-7")]
     Secret,
 }
@@ -197,7 +198,7 @@ mod tests {
     }
 
     #[test]
-    fn token_round_trips_through_text() {
+    fn join_token_round_trips_through_text() {
         let text = join_token().to_text();
         for written in [text.to_string(), format!("{}\n", text.as_str())] {
             let read: JoinToken = written.parse().expect("our own text");
@@ -207,7 +208,7 @@ mod tests {
     }
 
     #[test]
-    fn malformed_token_reports_specific_error() {
+    fn malformed_join_token_reports_specific_error() {
         let text = join_token().to_text().to_string();
         let parts: Vec<&str> = text.split('-').collect();
         let (digest, secret) = (parts[2], parts[3]);
@@ -244,7 +245,7 @@ mod tests {
     }
 
     #[test]
-    fn token_with_many_long_addresses_stays_within_its_limit() {
+    fn join_token_with_many_long_addresses_stays_within_size_limit() {
         let addresses = (0..40).map(|number| format!("{}{number}:7443", "m".repeat(200)));
         let cluster = bulkhead_proto::ClusterId::from_bytes([7; 16]);
         let hints = JoinHints::new(cluster, bulkhead_proto::Role::Manager, addresses);
@@ -258,7 +259,7 @@ mod tests {
     }
 
     #[test]
-    fn secret_does_not_match_hash_of_other_secret() {
+    fn join_token_secret_does_not_match_hash_of_other_secret() {
         let hash = join_token().secret().hash();
         for (at, bit) in [(0, 1), (JOIN_TOKEN_SECRET_BYTES - 1, 0x80)] {
             let mut near = [0xC3; JOIN_TOKEN_SECRET_BYTES];
@@ -270,7 +271,7 @@ mod tests {
     }
 
     #[test]
-    fn debug_and_errors_omit_secret() {
+    fn join_token_debug_output_and_errors_omit_secret() {
         let text = join_token().to_text().to_string();
         let secret = text.rsplit('-').next().expect("a last part").to_owned();
         let mistyped = format!("{text}x")
@@ -287,12 +288,12 @@ mod tests {
 
     proptest! {
         #[test]
-        fn arbitrary_text_never_panics(text in ".{0,300}") {
+        fn join_token_parser_never_panics_on_arbitrary_text(text in ".{0,300}") {
             let _ = text.parse::<JoinToken>(); // must not panic
         }
 
         #[test]
-        fn any_token_round_trips(root in any::<[u8; 32]>(), secret in any::<[u8; JOIN_TOKEN_SECRET_BYTES]>()) {
+        fn any_join_token_round_trips_through_text(root in any::<[u8; 32]>(), secret in any::<[u8; JOIN_TOKEN_SECRET_BYTES]>()) {
             let text = JoinToken::new(&root, JoinTokenSecret::new(Zeroizing::new(secret))).to_text();
             prop_assert!(text.len() <= MAX_JOIN_TOKEN_BYTES);
             let read: JoinToken = text.parse().expect("our own text");

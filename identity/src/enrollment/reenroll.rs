@@ -24,14 +24,14 @@ use crate::{BundleError, Certificate, Credentials, CredentialsError, KeyError, P
 use bulkhead_platform::environment::{Entropy, EntropyError, millis, random};
 use bulkhead_platform::net::dial::DialError;
 
-/// Time for which a challenge is valid.
+/// Time for which a re-enrollment challenge is valid.
 const CHALLENGE_TTL: Duration = Duration::from_secs(60);
 /// Timeout of a re-enrollment at one manager.
 const REENROLL_TIMEOUT: Duration = Duration::from_secs(10);
 const NONCE_BYTES: usize = 16;
 const TIME_BYTES: usize = 8;
 
-/// Issues and verifies challenges without storing them.
+/// Issues and verifies the challenges that a node signs to prove that it holds its key. Challenges are not stored.
 #[derive(Debug)] // ring prints no key
 pub struct ChallengeIssuer(hmac::Key);
 
@@ -138,7 +138,7 @@ pub enum RenewError {
     /// The returned certificate is invalid.
     #[error("the certificate in the manager's response does not match the profile")]
     Profile(#[from] ProfileError),
-    /// The returned roots are invalid.
+    /// The returned root CAs are invalid.
     #[error("the root certificates in the manager's response are not valid")]
     Roots(#[from] BundleError),
     /// The returned certificate is for another node or key.
@@ -212,7 +212,7 @@ mod tests {
     use bulkhead_proto::Role;
 
     #[test]
-    fn only_own_unexpired_challenge_is_valid() {
+    fn reenrollment_challenge_is_valid_only_at_its_issuer_and_until_expiry() {
         let (ours, others) = (
             ChallengeIssuer::new().expect("random"),
             ChallengeIssuer::new().expect("random"),
@@ -232,7 +232,7 @@ mod tests {
     }
 
     #[test]
-    fn proof_is_bound_to_key_challenge_and_purpose() {
+    fn proof_of_key_possession_is_bound_to_key_challenge_and_purpose() {
         let authority = authority();
         let (mine, others) = (
             credentials(&authority, Role::Worker, 1),

@@ -9,7 +9,7 @@ use crate::enrollment::reenroll::RenewError;
 use crate::{Bundle, Certificate, Credentials, CredentialsError, Key};
 use bulkhead_platform::environment::{Entropy, random};
 
-/// A renewal for a new key, retried until it succeeds. All attempts use the same key, so if a response is
+/// A certificate renewal for a new key, retried until it succeeds. All attempts use the same key, so if a response is
 /// lost and the node has not changed since, the retry returns the same certificate.
 #[derive(Debug)]
 pub struct Renewal {
@@ -67,7 +67,7 @@ impl Renewal {
         Ok((credentials, response))
     }
 
-    /// Builds the credentials from a response.
+    /// Builds the node's new credentials from a manager's renewal response.
     pub(crate) fn accept(
         &self,
         certificate: &[u8],
@@ -107,7 +107,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn renewal_is_due_between_half_and_four_fifths() {
+    fn certificate_renewal_is_due_between_50_and_80_percent_of_validity() {
         assert_eq!(due_at(1_000, 2_000, 0), 1_500);
         assert_eq!(due_at(1_000, 2_000, u64::MAX / 2), 1_649);
         assert_eq!(due_at(1_000, 2_000, u64::MAX), 1_800);
@@ -115,7 +115,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn renewal_time_is_within_validity(from in any::<i64>(), length in 10..i64::MAX, jitter in any::<u64>()) {
+        fn certificate_renewal_time_is_within_validity_period(from in any::<i64>(), length in 10..i64::MAX, jitter in any::<u64>()) {
             let to = from.saturating_add(length);
             prop_assume!(to > from);
             let due = due_at(from, to, jitter);

@@ -44,7 +44,7 @@ fn contains(bytes: &[u8], part: &[u8]) -> bool {
 }
 
 #[test]
-fn locked_file_has_no_plaintext_key_and_needs_unlock_key() {
+fn locked_key_file_has_no_plaintext_key_and_needs_unlock_key() {
     let directory = tempfile::tempdir().expect("a directory");
     let path = directory.path().join("node.keys");
     let mut file = key_file();
@@ -89,7 +89,7 @@ fn locked_file_has_no_plaintext_key_and_needs_unlock_key() {
 }
 
 #[test]
-fn locked_file_authenticates_its_record() {
+fn locked_key_file_authenticates_its_unencrypted_part() {
     let directory = tempfile::tempdir().expect("a directory");
     let path = directory.path().join("node.keys");
     let mut file = key_file();
@@ -142,7 +142,7 @@ fn key_file_round_trips_with_private_mode() {
 }
 
 #[test]
-fn directory_writable_by_others_is_rejected() {
+fn key_file_directory_writable_by_others_is_rejected() {
     let place = tempfile::tempdir().expect("a directory");
     let directory = place.path().join("deep/data");
     ensure_private_dir(&directory).expect("new");
@@ -160,14 +160,14 @@ fn directory_writable_by_others_is_rejected() {
 }
 
 #[test]
-fn bare_name_is_in_current_directory() {
+fn key_file_name_without_directory_refers_to_current_directory() {
     assert_eq!(super::parent_dir(Path::new("bob.key")), Some(Path::new(".")));
     assert_eq!(super::parent_dir(Path::new("a/bob.key")), Some(Path::new("a")));
     assert_eq!(super::parent_dir(Path::new("/")), None);
 }
 
 #[test]
-fn exposed_or_symlinked_file_is_rejected() {
+fn key_file_that_is_symlink_or_accessible_to_others_is_rejected() {
     let directory = tempfile::tempdir().expect("a directory");
     let path = directory.path().join("node.keys");
     key_file().save(&path).expect("saved");
@@ -186,7 +186,7 @@ fn exposed_or_symlinked_file_is_rejected() {
 }
 
 #[test]
-fn truncation_and_corruption_are_detected() {
+fn key_file_truncation_and_corruption_are_detected() {
     let bytes = key_file().encode().expect("encoded");
     for length in 0..bytes.len() {
         assert!(decode(&bytes[..length]).is_err(), "cut at {length}");
@@ -200,7 +200,7 @@ fn truncation_and_corruption_are_detected() {
 }
 
 #[test]
-fn mismatched_key_and_certificate_are_rejected() {
+fn key_file_with_mismatched_key_and_certificate_is_rejected() {
     let mut file = key_file();
     let other = credentials(&authority(), Role::Manager, 1);
     let ours = Arc::into_inner(file.credentials).expect("the only owner");
@@ -215,7 +215,7 @@ fn mismatched_key_and_certificate_are_rejected() {
 
 proptest! {
     #[test]
-    fn arbitrary_bytes_never_panic(record in proptest::collection::vec(any::<u8>(), 0..200)) {
+    fn key_file_parser_never_panics_on_arbitrary_bytes(record in proptest::collection::vec(any::<u8>(), 0..200)) {
         let _ = decode(&assemble(0, &record, &record)); // must not panic
     }
 }

@@ -36,7 +36,7 @@ pub enum KeyError {
     /// The bytes are not a P-256 key.
     #[error("this is not a P-256 private key in PKCS#8; restore the key file, or join again")]
     Pkcs8,
-    /// The request could not be signed.
+    /// The message or CSR could not be signed.
     #[error("the request could not be signed")]
     Sign,
 }
@@ -192,7 +192,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn key_round_trips_with_same_id() {
+    fn private_key_round_trips_with_same_key_id() {
         let key = Key::generate().expect("a key");
         let again = Key::from_pkcs8(key.pkcs8()).expect("our own key");
         assert_eq!(key.key_id(), again.key_id());
@@ -223,7 +223,7 @@ mod tests {
     }
 
     #[test]
-    fn debug_shows_only_the_id() {
+    fn private_key_debug_output_shows_only_key_id() {
         let key = Key::generate().expect("a key");
         assert_eq!(format!("{key:?}"), format!("Key({:?}, …)", key.key_id()));
     }

@@ -28,7 +28,7 @@ pub const RECOVERY_FILE_BYTES: usize = 1_024;
 
 const PREFIX: &str = "BULKHEAD-RECOVERY-1-";
 
-/// The private recovery key. It is zeroized on drop and never printed.
+/// The private recovery key, which decrypts backups. It is zeroized on drop and never printed.
 pub struct RecoveryKey(LockedMemory<[u8; RECOVERY_KEY_BYTES]>);
 
 impl fmt::Debug for RecoveryKey {
@@ -144,7 +144,7 @@ mod tests {
     }
 
     #[test]
-    fn key_round_trips_and_typos_are_detected() {
+    fn recovery_key_round_trips_and_typos_are_detected() {
         let key = RecoveryKey::generate(&SystemEntropy).expect("random");
         let text = key.to_text();
         let file = format!("# opens backups\n\n  {}  \n", text.as_str());
@@ -171,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn debug_shows_only_fingerprint() {
+    fn recovery_key_debug_output_shows_only_fingerprint() {
         let printed = format!("{:?}", key(7));
         assert!(printed.contains(&fingerprint(&key(7).public())), "{printed}");
         assert!(!key(7).to_text().contains(&printed) && !printed.contains("BULKHEAD"));
@@ -179,7 +179,7 @@ mod tests {
     }
 
     #[test]
-    fn small_order_or_short_public_key_is_rejected() {
+    fn small_order_or_short_public_recovery_key_is_rejected() {
         assert!(is_valid_public_key(&key(1).public()));
         for bad in [vec![0; 32], vec![1; 31], Vec::new()] {
             assert!(!is_valid_public_key(&bad), "{bad:?}");

@@ -25,7 +25,8 @@ const PREFIX: &str = "BULKHEAD";
 const KIND: &str = "UNLOCK";
 const VERSION: &str = "1";
 
-/// The unlock key of one generation. It is zeroized on drop and never printed.
+/// The key that decrypts a manager's locked key file, with its generation number. The key is zeroized on drop and never
+/// printed.
 #[derive(Clone)]
 pub struct UnlockKey {
     generation: u32,
@@ -171,7 +172,7 @@ mod tests {
     }
 
     #[test]
-    fn key_round_trips_and_typos_are_detected() {
+    fn unlock_key_round_trips_and_typos_are_detected() {
         let text = key(3).to_text();
         let read: UnlockKey = format!(" {}\n", text.as_str()).parse().expect("our own text");
         assert_eq!((read.generation(), read.expose()), (3, key(3).expose()));
@@ -199,7 +200,7 @@ mod tests {
     }
 
     #[test]
-    fn decryption_requires_same_key_and_context() {
+    fn unlock_key_decryption_requires_same_key_and_context() {
         let content = || Zeroizing::new(b"a data key".to_vec());
         let sealed = key(1).seal(b"here", &content(), &SystemEntropy).expect("sealed");
         assert_eq!(key(1).open(b"here", &sealed).expect("its own"), content());
@@ -227,7 +228,7 @@ mod tests {
     }
 
     #[test]
-    fn debug_and_errors_omit_key() {
+    fn unlock_key_debug_output_and_errors_omit_key() {
         assert_eq!(format!("{:?}", key(7)), "UnlockKey(7)");
         let mistyped = format!("{}x", key(1).to_text().as_str());
         let error = mistyped.parse::<UnlockKey>().expect_err("one too many");
@@ -236,7 +237,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn arbitrary_text_never_panics(text in ".{0,300}") {
+        fn unlock_key_parser_never_panics_on_arbitrary_text(text in ".{0,300}") {
             let _ = text.parse::<UnlockKey>(); // must not panic
         }
     }

@@ -15,10 +15,11 @@ use crate::peers::manager_discovery::{self, DiscoveryError, Quorum};
 use crate::tls::ExpectedServer;
 use crate::{Credentials, PinnedKeys};
 
-/// Time for which the list from the last session is trusted. Failing over to another manager takes less. With a
-/// longer time, a worker would rejoin a restored cluster too late, after its tasks were started elsewhere.
+/// Time for which the list of managers from a node's last session is trusted. Failing over to another manager takes
+/// less. With a longer time, a worker would rejoin a restored cluster too late, after its tasks were started elsewhere.
 const SESSION_LIST_TTL: Duration = Duration::from_secs(2);
-/// Time for which a discovered list is trusted. Halving it doubles the queries to a cluster that has no quorum.
+/// Time for which a list of managers that was obtained by querying them is trusted. Halving this time doubles the
+/// queries to a cluster that has no quorum.
 const DISCOVERED_LIST_TTL: Duration = Duration::from_secs(30);
 
 /// The managers to connect to, and how to verify them.

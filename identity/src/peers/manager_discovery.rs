@@ -28,9 +28,9 @@ const MAX_MANAGERS: usize = 64;
 /// The number of known managers that must respond.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Quorum {
-    /// For a manager: enough to form a majority together with it.
+    /// The querying node is a manager, and needs enough responses to form a majority together with itself.
     IncludingSelf,
-    /// For other nodes: a majority.
+    /// The querying node is not a manager, and needs responses from a majority of the known managers.
     Majority,
 }
 
@@ -43,18 +43,19 @@ impl Quorum {
     }
 }
 
-/// The collected responses of the managers.
+/// The collected responses of the managers to a query for the current list of managers.
 #[derive(Debug, Default)]
 pub struct DiscoveryResponses {
     /// The responses of managers that know this node.
     pub lists: Vec<ManagerList>,
-    /// Number of managers that responded but have no cluster state yet. They do not count either way.
+    /// Number of managers that responded but have no cluster state yet. They count neither for nor against trusting a
+    /// manager.
     pub uninitialized: usize,
     /// The message of a manager that denied the request.
     pub denial: Option<String>,
 }
 
-/// One manager's response.
+/// One manager's response to a query for the current list of managers.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ManagerList {
     /// The responding manager.
@@ -82,7 +83,7 @@ pub enum DiscoveryError {
         /// The required number of responses.
         needed: usize,
     },
-    /// The responses contradict each other.
+    /// The managers' lists of current managers contradict each other.
     #[error("the known managers disagree about the list of managers")]
     Disputed,
 }
@@ -315,7 +316,7 @@ mod tests {
     const FIVE: [(u8, u8); 5] = [(1, 1), (2, 2), (3, 3), (4, 4), (5, 5)];
 
     #[test]
-    fn manager_needs_a_majority_including_itself() {
+    fn manager_discovery_by_a_manager_needs_majority_including_itself() {
         assert_eq!(trusted(&FIVE[..1], &[]), Ok(vec![(1, 1)]));
         for (known, needed) in [(2, 1), (3, 1), (4, 2), (5, 2)] {
             let known = &FIVE[..known];
@@ -333,7 +334,7 @@ mod tests {
     }
 
     #[test]
-    fn uninitialized_managers_do_not_count_toward_quorum() {
+    fn uninitialized_managers_do_not_count_toward_discovery_quorum() {
         let known = list(&FIVE);
         let judged = |new| {
             let responses = DiscoveryResponses {
@@ -353,7 +354,7 @@ mod tests {
     }
 
     #[test]
-    fn removed_manager_is_outvoted() {
+    fn removed_manager_is_outvoted_in_manager_discovery() {
         // 5 was removed, 6 joined, and all rotated their keys. An attacker with the key of 5 sends a forged
         // list.
         let now = [(1, 1), (2, 12), (3, 13), (4, 14), (6, 16)];
@@ -380,7 +381,7 @@ mod tests {
     }
 
     #[test]
-    fn stale_responses_are_used_only_without_fresh_ones() {
+    fn manager_discovery_uses_stale_lists_only_if_none_is_up_to_date() {
         let (before, now) = (&FIVE[..3], [(1, 1), (2, 2), (4, 4)]);
         let (fresh, stale) = (response_from(2, true, &now), response_from(3, false, before));
         assert_eq!(trusted(before, &[fresh, stale.clone()]), Ok(now.to_vec()));
@@ -392,14 +393,14 @@ mod tests {
     }
 
     #[test]
-    fn self_reported_key_is_ignored() {
+    fn manager_discovery_ignores_key_that_only_its_owner_reports() {
         let known = &FIVE[..3];
         let answer = response_from(2, true, &[(1, 1), (2, 9), (3, 3)]);
         assert_eq!(trusted(known, &[answer]), Ok(known.to_vec()));
     }
 
     #[test]
-    fn manager_with_all_keys_rejected_is_not_unpinned() {
+    fn manager_discovery_does_not_drop_key_pinning_if_all_keys_are_rejected() {
         let known = list(&FIVE[..3]);
         let without = |by: u8| ManagerList {
             managers: known

@@ -139,9 +139,8 @@ pub(crate) async fn channel_over(address: &str, stream: TlsStream<Stream>) -> Re
     channel.map_err(|error| DialError::tls(address, io::Error::other(error)))
 }
 
-/// Fetches the roots of the manager at `host:port` over an unverified connection, and keeps the one that
-/// matches the join token. Sends no part of the token. Also returns the manager's clock, in milliseconds
-/// since 1970.
+/// Fetches the root CAs of the manager at `host:port` over an unverified connection, and keeps the one that matches the
+/// join token. Sends no part of the token. Also returns the manager's clock, in milliseconds since 1970.
 ///
 /// # Errors
 /// Fails if there is no connection, or no root matches the token.
@@ -209,12 +208,12 @@ async fn get_root_unverified(address: &str, stream: Stream) -> Result<GetRootRes
     }
 }
 
-/// Maximum size of a `GetRoot` response: a full bundle, the previous roots, and some overhead.
+/// Maximum size of a `GetRoot` response: a full bundle, the previous root CAs, and some overhead.
 const MAX_ROOTS_RESPONSE_BYTES: usize = (MAX_ROOTS + MAX_PREVIOUS_ROOTS) * MAX_CERTIFICATE_BYTES + 1024;
 const _: () = assert!(MAX_ROOTS_RESPONSE_BYTES < MAX_MESSAGE_BYTES);
 
-/// Returns a client configuration. Without `own` credentials, it is that of a joining node that has only the
-/// bundle.
+/// Returns a client configuration. Without `own` credentials, no client certificate is presented, as for a joining
+/// node.
 pub(crate) fn client_config(
     own: Option<&Credentials>,
     bundle: &Bundle,

@@ -23,7 +23,7 @@ use bulkhead_platform::net::ConnectionHandle;
 /// File descriptors reserved for the log, images and outbound connections to other managers.
 const RESERVED_DESCRIPTORS: usize = 256;
 
-/// The maximum number of connections of each kind.
+/// The maximum number of connections of each kind: in handshake, unauthenticated, and from registered nodes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct ConnectionLimits {
     pub(super) handshakes: usize,
@@ -32,8 +32,8 @@ pub(super) struct ConnectionLimits {
 }
 
 impl ConnectionLimits {
-    /// Divides the process's file descriptors among the kinds. Even with few descriptors, nodes get at least
-    /// half.
+    /// Divides the process's file descriptors among the kinds of connection. Even with few descriptors, registered
+    /// nodes get at least half.
     pub(super) fn of(descriptors: usize) -> Self {
         let callers = descriptors.saturating_sub(RESERVED_DESCRIPTORS).max(8);
         let handshakes = MAX_CONCURRENT_HANDSHAKES.min(callers / 4);
@@ -106,7 +106,7 @@ impl TrackedConnection {
     }
 }
 
-/// Connections of one kind.
+/// A size-limited set of connections of one kind, such as those in handshake.
 #[derive(Debug)]
 struct ConnectionPool {
     limit: usize,
@@ -264,7 +264,7 @@ mod tests {
     }
 
     #[test]
-    fn victim_is_longest_idle_of_largest_owner() {
+    fn connection_limiter_evicts_longest_idle_connection_of_client_with_most_connections() {
         let check = |guests: &[(u8, u64)], goes: Option<usize>| {
             let guests: Vec<_> = guests
                 .iter()
@@ -283,7 +283,7 @@ mod tests {
     }
 
     #[test]
-    fn ipv6_network_is_one_owner() {
+    fn connection_limiter_counts_ipv6_64_prefix_as_one_client() {
         let at = |text: &str| Owner::from_address(text.parse().expect("an address"));
         assert_eq!(at("2001:db8:1:2::1"), at("2001:db8:1:2:ffff::"));
         assert_ne!(at("2001:db8:1:2::1"), at("2001:db8:1:3::1"));
@@ -292,7 +292,7 @@ mod tests {
     }
 
     #[test]
-    fn limits_fit_descriptors_and_nodes_get_half() {
+    fn connection_limits_fit_file_descriptor_limit_and_reserve_half_for_nodes() {
         for descriptors in [0, 64, 256, 300, 1_024, 4_096, 1 << 20, usize::MAX] {
             let ConnectionLimits {
                 handshakes,
@@ -346,7 +346,7 @@ mod tests {
     }
 
     #[test]
-    fn newly_registered_key_becomes_node_connection() {
+    fn unauthenticated_connection_counts_as_node_once_its_key_is_registered() {
         let authority = authority();
         let shown = Some(Arc::new(credentials(&authority, Role::Worker, 1).certificate));
         let mut limiter = ConnectionLimiter::new(LIMITS);
@@ -364,7 +364,7 @@ mod tests {
     }
 
     #[test]
-    fn closed_connections_free_capacity() {
+    fn closed_connections_free_capacity_in_connection_limiter() {
         let mut limiter = ConnectionLimiter::new(LIMITS);
         let mut seats: Vec<_> = (0..8)
             .map(|_| connect(&mut limiter, None, false, SECOND))

@@ -10,17 +10,17 @@ use crate::x509::certificate::MAX_CERTIFICATE_BYTES;
 use crate::x509::key_rollover::{MAX_ROLLOVER_NOTES, is_note, sign_note};
 use crate::{Bundle, Certificate, Key, KeyError, Subject, tls};
 
-/// Key, certificate and trust bundle: they change together.
+/// A node's private key, certificate and trust bundle, which are always replaced together.
 #[derive(Debug, Clone)]
 pub struct Credentials {
     /// The private key.
     pub key: Key,
     /// The certificate for the private key.
     pub certificate: Certificate,
-    /// The cross-certificates that link it to older roots, in DER. For a manager, its key rollover notes
-    /// follow ([`Credentials::with_rollover_from`]).
+    /// The cross-certificates that link the certificate to older root CAs, in DER. For a manager, its key rollover
+    /// notes follow ([`Credentials::with_rollover_from`]).
     pub chain: Vec<Vec<u8>>,
-    /// The roots of the cluster.
+    /// The root CAs of the cluster.
     pub bundle: Bundle,
 }
 
@@ -38,8 +38,8 @@ impl Credentials {
             .chain(self.chain.iter().filter(is_presented).map(Vec::as_slice))
     }
 
-    /// Adds a note, signed with the key of `previous`, that names this key as its successor, for peers that
-    /// pinned the old key. Only managers need notes, because no other node accepts connections.
+    /// Adds a note, signed with the key of `previous`, that names this key as its successor, for peers that pinned the
+    /// old key. Only managers need such notes, because no other node accepts connections.
     ///
     /// # Errors
     /// Fails if signing fails.
@@ -71,7 +71,7 @@ pub enum CredentialsError {
     /// The certificate is for another key.
     #[error("the certificate is not for this key")]
     Key,
-    /// The certificate and the roots belong to different clusters.
+    /// The certificate and the root CAs belong to different clusters.
     #[error("the certificate and the roots belong to different clusters")]
     Cluster,
     /// The chain has too many certificates, or one that is too large.

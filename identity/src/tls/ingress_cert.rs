@@ -90,7 +90,7 @@ mod tests {
     use rcgen::{CertificateParams, KeyPair, PKCS_ECDSA_P256_SHA256};
 
     #[test]
-    fn certificate_and_matching_key_are_required() {
+    fn ingress_tls_secret_requires_certificate_and_matching_key() {
         let generate = |name: &str| {
             let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).expect("a key");
             let about = CertificateParams::new([name.to_owned()]).expect("a name");

@@ -16,8 +16,8 @@ pub struct PinnedKeys(Arc<PinCheck>);
 type PinCheck = dyn Fn(NodeId, &[KeyId]) -> bool + Send + Sync;
 
 impl PinnedKeys {
-    /// Creates pins from a predicate that returns whether the node is a manager with one of the given keys.
-    /// These are the key that it proved, followed by its predecessors, newest first.
+    /// Creates pins from a predicate that returns whether the node is a manager with one of the given keys. The keys
+    /// are the one that the node proved in the handshake, followed by that key's predecessors, newest first.
     pub fn from_fn(is_pinned: impl Fn(NodeId, &[KeyId]) -> bool + Send + Sync + 'static) -> Self {
         Self(Arc::new(is_pinned))
     }

@@ -143,7 +143,7 @@ fn manager(node: u8) -> ExpectedServer {
 }
 
 #[tokio::test]
-async fn server_sees_role_from_certificate() {
+async fn tls_server_sees_node_role_from_client_certificate() {
     let authority = authority();
     let server = serve(&authority, credentials(&authority, Role::Manager, 1)).await;
     for role in Role::ALL {
@@ -176,7 +176,7 @@ async fn client_without_certificate_is_anonymous() {
 }
 
 #[tokio::test]
-async fn client_rejects_unexpected_server() {
+async fn tls_client_rejects_server_with_unexpected_identity() {
     let (ours, foreign) = (authority(), authority());
     let client = Identity::new(credentials(&ours, Role::Worker, 2)).expect("credentials");
     let expired = |authority: &Authority| {
@@ -240,7 +240,7 @@ async fn client_rejects_unexpected_server() {
 }
 
 #[tokio::test]
-async fn server_rejects_invalid_client_certificates() {
+async fn tls_server_rejects_invalid_client_certificates() {
     let (ours, foreign) = (authority(), authority());
     let server = serve(&ours, credentials(&ours, Role::Manager, 1)).await;
     let forged = |authority: &Authority, from_ms, to_ms| {
@@ -309,7 +309,7 @@ async fn replaced_credentials_apply_only_to_new_connections() {
 }
 
 #[tokio::test]
-async fn join_token_selects_trusted_root() {
+async fn join_token_selects_trusted_root_ca() {
     let (ours, other) = (authority(), authority());
     let server = serve(&ours, credentials(&ours, Role::Manager, 1)).await;
     let join_token =
@@ -331,7 +331,7 @@ async fn join_token_selects_trusted_root() {
 
 /// The library's defaults, and with them the cost of a handshake, change between versions.
 #[test]
-fn groups_and_cipher_suites_are_pinned() {
+fn tls_key_exchange_groups_and_cipher_suites_are_pinned() {
     use rustls::{CipherSuite, NamedGroup};
     let authority = authority();
     let own = credentials(&authority, Role::Manager, 1);
@@ -382,7 +382,7 @@ async fn tls_1_2_is_rejected() {
 }
 
 #[tokio::test]
-async fn stalled_handshakes_do_not_block_others() {
+async fn stalled_tls_handshakes_do_not_block_others() {
     let authority = authority();
     let server = serve(&authority, credentials(&authority, Role::Manager, 1)).await;
     let mut stalled = Vec::new();
@@ -491,7 +491,7 @@ async fn credentials_can_be_replaced_during_handshakes() {
     }
 }
 
-/// A node's progress in a root rotation.
+/// A node's progress in a root CA rotation.
 #[derive(Debug, Clone, Copy, PartialEq)]
 enum RotationStage {
     Away,
@@ -542,7 +542,7 @@ impl RotationFixture {
 }
 
 #[tokio::test]
-async fn all_rotation_stages_connect_until_old_root_is_retired() {
+async fn nodes_at_all_root_ca_rotation_stages_connect_until_old_ca_is_retired() {
     use RotationStage::{After, Away, Renewed, TrustsBoth};
     let rotating = RotationFixture::new();
     let stands = |stand, role, node| rotating.credentials_at(stand, role, node);
@@ -595,7 +595,7 @@ async fn all_rotation_stages_connect_until_old_root_is_retired() {
 }
 
 #[tokio::test]
-async fn only_managers_accept_previous_root() {
+async fn previous_root_ca_is_accepted_only_between_managers() {
     use RotationStage::{After, Away, Renewed};
     let rotating = RotationFixture::new();
     let stands = |stand, role, node| rotating.credentials_at(stand, role, node);

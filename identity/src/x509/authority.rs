@@ -33,26 +33,26 @@ pub enum IssueError {
     /// The times are out of range, or the end is not after the start.
     #[error("certificate validity period is empty or out of range")]
     Validity,
-    /// The certificate is for a different cluster than the root.
+    /// The certificate is for a different cluster than the root CA.
     #[error("this root signs only for cluster {0}")]
     Cluster(ClusterId),
     /// The root certificate is invalid.
     #[error("the root certificate does not match the profile")]
     Root(#[from] RootError),
-    /// The private key is invalid or does not belong to the root.
+    /// The private key is invalid or does not belong to the root CA.
     #[error("the private key does not match the root certificate")]
     Key,
     /// Signing failed.
     #[error("the certificate could not be signed")]
     Sign(#[from] rcgen::Error),
-    /// The signed certificate differs from the template, because this root's or the next root's name is
-    /// encoded differently.
+    /// The signed certificate differs from the template, because this root CA's or the next root's name is encoded
+    /// differently.
     #[error("the signed certificate does not match the template")]
     TemplateMismatch(#[from] TemplateMismatchError),
 }
 
 impl Authority {
-    /// Generates a root for a cluster, valid from `now_ms` for [`ROOT_VALIDITY`].
+    /// Generates a root CA for a cluster, valid from `now_ms` for [`ROOT_VALIDITY`].
     ///
     /// # Errors
     /// Fails if the random number generator fails or `now_ms` is out of range.
@@ -71,7 +71,7 @@ impl Authority {
         Self::from_parts(&root_der, key.pkcs8())
     }
 
-    /// Loads a stored root and its private key.
+    /// Loads a stored root CA and its private key.
     ///
     /// # Errors
     /// Fails if the certificate does not match the profile or the key does not belong to it.
@@ -90,7 +90,7 @@ impl Authority {
         self.root.der()
     }
 
-    /// Returns the root's private key, for encrypted storage.
+    /// Returns the root CA's private key, for encrypted storage.
     pub fn key_pkcs8(&self) -> &[u8] {
         self.issuer.key().pkcs8()
     }
@@ -100,8 +100,8 @@ impl Authority {
         self.root.cluster()
     }
 
-    /// Cross-signs the next root, for nodes that trust only this one so far. The cross-certificate is valid
-    /// while both roots are.
+    /// Cross-signs the next root CA, for nodes that trust only this one so far. The cross-certificate is valid while
+    /// both roots are.
     ///
     /// # Errors
     /// Fails if `next` belongs to another cluster or either root has expired.
@@ -233,7 +233,7 @@ pub(crate) fn base_params(
     Ok(params)
 }
 
-/// Converts a timestamp to whole seconds, as X.509 uses. X.509 cannot represent times after the year 9999.
+/// Converts a timestamp to whole seconds, the resolution of X.509. X.509 cannot represent times after the year 9999.
 fn since_1970(millis: i64) -> Result<Duration, IssueError> {
     const YEAR_10000: u64 = 253_402_300_800;
     match u64::try_from(millis).map(|millis| millis / 1000) {

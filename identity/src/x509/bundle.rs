@@ -18,23 +18,23 @@ use crate::x509::certificate::{self, Certificate, ProfileError, manager_name};
 use crate::x509::key_rollover::{MAX_ROLLOVER_NOTES, is_note};
 use bulkhead_platform::tls::provider;
 
-/// Maximum number of roots in a bundle: the old one, the new one, and spares for an interrupted rotation.
+/// Maximum number of root CAs in a bundle: the old one, the new one, and spares for an interrupted rotation.
 pub const MAX_ROOTS: usize = 4;
 /// Maximum number of intermediates, which are the cross-certificates of rotations that a node missed.
 pub(crate) const MAX_INTERMEDIATES: usize = limits::MAX_PREVIOUS_ROOTS;
-/// Path length of a cross-certificate (RFC 5280 §4.2.1.9), which allows for those of later rotations below
-/// it.
+/// Path length of a cross-certificate (RFC 5280 §4.2.1.9), which allows for the cross-certificates of later root CA
+/// rotations below it.
 pub(crate) const CROSS_PATH_LENGTH: u8 = 3;
 const _: () = assert!(CROSS_PATH_LENGTH as usize + 1 == MAX_INTERMEDIATES);
 
-/// A root certificate that matches the profile: self-signed, for one cluster, and only for signing
-/// certificates.
+/// A root certificate that matches the cluster's certificate profile: self-signed, for one cluster, and only for
+/// signing certificates.
 #[derive(Debug, Clone)]
 pub struct Root {
     der: CertificateDer<'static>,
     cluster: ClusterId,
     key_id: KeyId,
-    /// The root's subject name in DER.
+    /// The root CA's subject name in DER.
     pub(crate) name: Vec<u8>,
     not_before_ms: i64,
     not_after_ms: i64,
@@ -93,7 +93,7 @@ impl Root {
         })
     }
 
-    /// Returns whether `certificate` names this root as its issuer. The handshake verifies the signature.
+    /// Returns whether `certificate` names this root CA as its issuer. The handshake verifies the signature.
     pub fn is_issuer_of(&self, certificate: &Certificate) -> bool {
         self.name == certificate.issuer
     }
@@ -103,7 +103,7 @@ impl Root {
         &self.der
     }
 
-    /// Returns the cluster that the root belongs to.
+    /// Returns the cluster that the root CA belongs to.
     pub fn cluster(&self) -> ClusterId {
         self.cluster
     }
@@ -132,7 +132,7 @@ impl Root {
 /// The `keyCertSign` key usage (RFC 5280 §4.2.1.3), in x509-parser's bit order.
 const KEY_CERT_SIGN: u16 = 1 << 5;
 
-/// Returns the `O=` and `CN=` of a root's subject, which must have no other attributes.
+/// Returns the `O=` and `CN=` of a root CA's subject, which must have no other attributes.
 pub(crate) fn root_name<'a>(x509: &'a X509Certificate<'_>) -> Result<[&'a str; 2], RootError> {
     let oids = [OID_X509_ORGANIZATION_NAME, OID_X509_COMMON_NAME];
     certificate::attributes(x509.subject(), oids).ok_or(RootError::Name)
@@ -168,7 +168,7 @@ pub(crate) fn check_authority(x509: &X509Certificate<'_>) -> Result<Option<u32>,
     }
 }
 
-/// The roots of one cluster, oldest first. Cheap to clone.
+/// The root CAs of one cluster, oldest first. Cheap to clone.
 #[derive(Debug, Clone)]
 pub struct Bundle {
     roots: Arc<[Root]>,
@@ -176,15 +176,15 @@ pub struct Bundle {
     previous: Option<Arc<PreviousRoot>>,
 }
 
-/// A recently retired root, accepted only for connections between managers.
+/// A recently retired root CA, accepted only for connections between managers.
 #[derive(Debug)]
 struct PreviousRoot {
     root: Root,
-    /// Verifiers for all roots, including this one.
+    /// Verifiers for all root CAs, including this one.
     verifiers: Verifiers,
 }
 
-/// Chain verifiers for a set of roots.
+/// Chain verifiers for a set of root CAs.
 #[derive(Debug, Clone)]
 struct Verifiers {
     servers: Arc<WebPkiServerVerifier>,
@@ -227,19 +227,19 @@ impl Verifiers {
 /// An invalid trust bundle.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum BundleError {
-    /// The bundle has no roots, or too many.
+    /// The bundle has no root CAs, or too many.
     #[error("a trust bundle must have 1 to {MAX_ROOTS} roots")]
     Count,
-    /// One of the roots is invalid.
+    /// One of the root CAs is invalid.
     #[error(transparent)]
     Root(#[from] RootError),
-    /// The roots belong to different clusters.
+    /// The root CAs belong to different clusters.
     #[error("all roots of a trust bundle must belong to the same cluster")]
     Clusters,
 }
 
 impl Bundle {
-    /// Parses the roots of one cluster.
+    /// Parses the root CAs of one cluster.
     ///
     /// # Errors
     /// Fails if there are no roots or too many, if one is invalid, or if they belong to different clusters.
@@ -259,8 +259,8 @@ impl Bundle {
         })
     }
 
-    /// Sets the previous root, which managers still accept from each other. A manager that was offline during
-    /// the rotation must count toward the quorum before it can re-enroll.
+    /// Sets the previous root CA, which managers still accept from each other. A manager that was offline during the
+    /// rotation must count toward the quorum before it can re-enroll.
     ///
     /// # Errors
     /// Fails if `der` is not a root of this cluster.
@@ -280,37 +280,37 @@ impl Bundle {
         Ok(Self { previous, ..self })
     }
 
-    /// Returns the previous root, if one is set.
+    /// Returns the previous root CA, if one is set.
     pub fn previous_root(&self) -> Option<&[u8]> {
         self.previous.as_ref().map(|previous| previous.root.der())
     }
 
-    /// Returns the roots in DER, as sent on the wire and stored in the key file.
+    /// Returns the root CAs in DER, as sent on the wire and stored in the key file.
     pub fn ders(&self) -> Vec<Vec<u8>> {
         self.roots.iter().map(|root| root.der.to_vec()).collect()
     }
 
-    /// Returns the roots.
+    /// Returns the root CAs.
     pub fn roots(&self) -> &[Root] {
         &self.roots
     }
 
-    /// Returns the cluster that the roots belong to.
+    /// Returns the cluster that the root CAs belong to.
     pub fn cluster(&self) -> ClusterId {
         self.roots[0].cluster
     }
 
-    /// Returns the ids of the roots' keys.
+    /// Returns the ids of the root CAs' keys.
     pub fn key_ids(&self) -> Vec<Vec<u8>> {
         self.roots.iter().map(|root| root.key_id.to_wire()).collect()
     }
 
-    /// Returns the root that the certificate names as its issuer, if it is in this bundle.
+    /// Returns the root CA that the certificate names as its issuer, if it is in this bundle.
     pub fn issuer_of(&self, certificate: &Certificate) -> Option<&Root> {
         self.roots.iter().find(|root| root.is_issuer_of(certificate))
     }
 
-    /// Returns whether the DER certificate names one of these roots as its issuer.
+    /// Returns whether the DER certificate names one of these root CAs as its issuer.
     pub(crate) fn issued(&self, der: &[u8]) -> bool {
         let x509 = certificate::parse(der);
         x509.is_ok_and(|x509| self.roots.iter().any(|root| root.name == x509.issuer().as_raw()))
@@ -330,7 +330,7 @@ impl Bundle {
         self.verifiers.verify_manager(certificate, &intermediates, now)
     }
 
-    /// Like [`Bundle::verify_manager`], but accepts a recently expired certificate or the previous root, as
+    /// Like [`Bundle::verify_manager`], but accepts a recently expired certificate or the previous root CA, as
     /// described at [`Bundle::verify_client`].
     ///
     /// # Errors
@@ -383,8 +383,8 @@ impl Bundle {
         self.verify_client(&certificate.into(), &chain, UnixTime::since_unix_epoch(at))
     }
 
-    /// Returns the verifiers and the time to use for `certificate`. A manager's certificate may come from the
-    /// previous root, and if it expired recently it is verified as of its expiry.
+    /// Returns the verifiers and the time to use for `certificate`. A manager's certificate may come from the previous
+    /// root CA, and if it expired recently it is verified as of its expiry.
     fn lenient_verifiers(&self, certificate: &Certificate, now: UnixTime) -> (&Verifiers, UnixTime) {
         if !certificate.subject.role.serves_api() {
             return (&self.verifiers, now);
@@ -427,7 +427,7 @@ impl Bundle {
 /// An error from verifying a peer's certificate.
 #[derive(Debug, Clone, PartialEq, thiserror::Error)]
 pub enum VerifyError {
-    /// The certificate does not match the profile.
+    /// The certificate does not match the cluster's certificate profile.
     #[error(transparent)]
     Profile(#[from] ProfileError),
     /// The certificate belongs to another cluster.

@@ -19,7 +19,7 @@ use crate::keys::private_key::is_p256_spki;
 pub const MAX_CERTIFICATE_BYTES: usize = 4 << 10;
 /// Size of the random, positive serial numbers that the cluster generates.
 pub const SERIAL_BYTES: usize = 16;
-/// Maximum size of any serial number (RFC 5280 §4.1.2.2). An imported root may use any size up to this.
+/// Maximum size of any serial number (RFC 5280 §4.1.2.2). An imported root CA may use any size up to this.
 const SERIAL_BYTES_MAX: usize = 20;
 
 /// The identity in a certificate.
@@ -45,7 +45,8 @@ pub fn manager_name(cluster: ClusterId) -> String {
     format!("manager.{cluster}")
 }
 
-/// A leaf certificate that matches the profile. [`crate::Bundle`] verifies its signature.
+/// A leaf certificate that matches the cluster's certificate profile (required names, key type and extensions).
+/// [`crate::Bundle`] verifies its signature.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Certificate {
     der: Vec<u8>,
@@ -88,7 +89,7 @@ pub enum ProfileError {
     /// The alternative names are not exactly those of the subject.
     #[error("the subject alternative names do not match the subject's cluster, node and role")]
     AlternativeNames,
-    /// The certificate is a CA, or lacks basic constraints.
+    /// The leaf certificate is a CA, or lacks basic constraints.
     #[error("a node's certificate must have critical basic constraints with CA:FALSE")]
     Authority,
     /// Key usage is not exactly that of the role.
@@ -151,8 +152,8 @@ impl Certificate {
     }
 }
 
-/// Parses a certificate and applies the checks common to leaves and roots: size, encoding, algorithm, key and
-/// serial number.
+/// Parses a certificate and applies the checks common to leaves and root CAs: size, encoding, algorithm, key and serial
+/// number.
 pub(crate) fn parse(der: &[u8]) -> Result<X509Certificate<'_>, ProfileError> {
     if der.len() > MAX_CERTIFICATE_BYTES {
         return Err(ProfileError::TooLarge);

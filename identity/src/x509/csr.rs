@@ -134,7 +134,7 @@ mod tests {
     }
 
     #[test]
-    fn unsupported_key_type_is_rejected() {
+    fn csr_with_unsupported_key_type_is_rejected() {
         for algorithm in [&rcgen::PKCS_ECDSA_P384_SHA384, &rcgen::PKCS_ED25519] {
             let pair = KeyPair::generate_for(algorithm).expect("a key");
             let csr = empty().serialize_request(&pair).expect("a request");

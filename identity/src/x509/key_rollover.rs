@@ -16,12 +16,12 @@ use x509_parser::oid_registry::OID_X509_COMMON_NAME;
 use crate::x509::certificate::{attributes, parse};
 use crate::{Key, KeyError};
 
-/// Number of notes that a manager keeps. A node that knows only older keys must join again. With the default
-/// 90-day certificates this covers more than two years; each note adds about 350 bytes to a handshake between
-/// managers.
+/// Number of key rollover notes (an old key's signature of its successor) that a manager keeps. A node that knows only
+/// older keys must join again. With the default 90-day certificates this covers more than two years; each note adds
+/// about 350 bytes to a handshake between managers.
 pub(crate) const MAX_ROLLOVER_NOTES: usize = 16;
 
-/// Creates the note in which `old` names its successor.
+/// Creates a key rollover note: a certificate in which the key `old` names `next` as its successor.
 pub(crate) fn sign_note(old: &Key, next: KeyId) -> Result<Vec<u8>, KeyError> {
     let mut params = CertificateParams::default();
     params.distinguished_name = DistinguishedName::new();
@@ -32,7 +32,8 @@ pub(crate) fn sign_note(old: &Key, next: KeyId) -> Result<Vec<u8>, KeyError> {
     Ok(note.der().to_vec())
 }
 
-/// Returns whether `der` is a rollover note. All other certificates in a chain name a cluster.
+/// Returns whether `der` is a key rollover note, in which an old key names its successor. Unlike the other certificates
+/// in a chain, a note names no cluster.
 pub(crate) fn is_note(der: &[u8]) -> bool {
     parse_note(der).is_some()
 }
@@ -88,7 +89,7 @@ mod tests {
     }
 
     #[test]
-    fn lineage_follows_chain_of_notes() {
+    fn peer_key_history_follows_chain_of_signed_key_rollovers() {
         let [first, second, third, other] = keys();
         let ids = |keys: &[&Key]| keys.iter().map(|key| key.key_id()).collect::<Vec<_>>();
         let all = signed_notes(&[(&first, &second), (&second, &third)]);
@@ -99,7 +100,7 @@ mod tests {
     }
 
     #[test]
-    fn forged_note_is_ignored() {
+    fn forged_key_rollover_signature_is_ignored() {
         let [old, next] = keys();
         let mut forged = signed_notes(&[(&old, &next)])[0].to_vec();
         let last = forged.len() - 1;
@@ -109,7 +110,7 @@ mod tests {
     }
 
     #[test]
-    fn lineage_terminates_on_cycles_and_long_chains() {
+    fn peer_key_history_terminates_on_cyclic_and_long_rollover_chains() {
         let [one, two] = keys();
         let circle = signed_notes(&[(&one, &two), (&two, &one)]);
         assert_eq!(

@@ -100,7 +100,7 @@ mod tests {
     }
 
     #[test]
-    fn certificate_round_trips() {
+    fn certificate_round_trips_through_pem() {
         for bytes in [1, 47, 48, 49, 700] {
             let der = vec![0x30; bytes];
             let text = encode(&der);
@@ -110,7 +110,7 @@ mod tests {
     }
 
     #[test]
-    fn file_must_have_exactly_one_matching_block() {
+    fn pem_file_must_have_exactly_one_matching_block() {
         let certificate = |text: &str| certificate(text.as_bytes());
         assert_eq!(certificate(&block(CERTIFICATE)), Ok(vec![1, 2, 3]));
         assert_eq!(

@@ -22,7 +22,7 @@ pub enum CertificateKind {
         /// The node's public key.
         key: PublicKey,
     },
-    /// A cross-certificate with the name and key of the next root.
+    /// A cross-certificate with the name and key of the next root CA.
     Cross(Root),
 }
 
@@ -58,7 +58,7 @@ pub enum TemplateMismatchError {
         /// The certificate's role.
         got: Role,
     },
-    /// The subject is not the requested node, or not the name of the next root.
+    /// The subject is not the requested node, or not the name of the next root CA.
     #[error("its subject is not the requested one")]
     Subject,
     /// The serial number differs, for example because the certificate is an older one.
@@ -75,10 +75,10 @@ pub enum TemplateMismatchError {
         /// The end of the certificate's validity.
         not_after: i64,
     },
-    /// The certificate's issuer is not the root.
+    /// The certificate's issuer is not the root CA.
     #[error("its issuer is not the root")]
     Issuer,
-    /// The root's key did not sign the certificate.
+    /// The root CA's key did not sign the certificate.
     #[error("its signature was not made with the root's key")]
     Signature,
 }
@@ -104,8 +104,8 @@ impl CertificateTemplate {
         Ok(Self::with_serial(serial, kind, not_before_ms, not_after_ms))
     }
 
-    /// Creates a template for the cross-certificate from `root` to `next`, for nodes that trust only `root`
-    /// so far. It is valid from `now_ms` for as long as both roots are.
+    /// Creates a template for the cross-certificate from `root` to `next`, for nodes that trust only `root` so far. It
+    /// is valid from `now_ms` for as long as both root CAs are.
     ///
     /// # Errors
     /// Fails if the roots belong to different clusters, or the random number generator fails.

@@ -53,7 +53,7 @@ macro_rules! signatures {
             verify_tls13_signature(message, leaf, signature, &algorithms)
         }
 
-        /// The one scheme also binds the curve (RFC 8446 §4.2.3).
+        /// Returns the only supported signature scheme, which also determines the curve (RFC 8446 §4.2.3).
         fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
             vec![SignatureScheme::ECDSA_NISTP256_SHA256]
         }

@@ -28,7 +28,7 @@ use bulkhead_platform::tls::{finish_client, finish_server, provider};
 
 /// The ALPN protocol (RFC 7301) of connections between tasks, which use HTTP/2.
 const ALPN: &[u8] = b"bulkhead-call";
-/// Maximum number of issuers that are trusted at once: one per key ring epoch.
+/// Maximum number of workload CAs that are trusted at once: one per version (epoch) of the cluster's key ring.
 pub const MAX_ISSUERS: usize = 16;
 
 /// The SPIFFE identity of a client or server in the mesh.
@@ -56,8 +56,8 @@ pub enum WorkloadPath {
         /// The service's name.
         service: String,
     },
-    /// `spiffe://<cluster>/ingress/<node>`: external clients of a published port on this worker. It is only
-    /// ever a client.
+    /// `spiffe://<cluster>/ingress/<node>`: external clients of a published port on this worker. This identity is never
+    /// used by a server.
     Ingress(NodeId),
 }
 
@@ -76,7 +76,7 @@ pub enum WorkloadError {
     /// No issuer of this cluster signed the certificate, or it has expired.
     #[error("the certificate is not signed by an issuer of this cluster, or it has expired")]
     Untrusted,
-    /// The list of issuers is invalid.
+    /// The list of workload CAs is invalid.
     #[error("the list of issuers is empty, too long, or holds something that is not a certificate")]
     Issuers,
 }
@@ -163,7 +163,7 @@ pub fn remaining_validity(der: &[u8]) -> Option<Duration> {
 /// The key and certificate of a task or of a node's ingress.
 #[derive(Debug, Clone)]
 pub struct Svid {
-    /// The identity.
+    /// The SPIFFE identity in the certificate.
     pub workload: Workload,
     /// The certificate in DER.
     pub certificate: Vec<u8>,
@@ -261,7 +261,7 @@ impl ResolvesServerCert for TaskCertResolver {
 #[cfg(any(test, feature = "authority"))]
 pub use authority::Issuer;
 
-/// Issuing of workload certificates, which only managers do.
+/// The CA that issues workload certificates. Only managers use it.
 #[cfg(any(test, feature = "authority"))]
 mod authority {
     use bulkhead_proto::limits::WORKLOAD_CERTIFICATE_VALIDITY;
@@ -438,7 +438,7 @@ mod tests {
     }
 
     #[test]
-    fn issuer_is_deterministic_per_epoch_and_secret() {
+    fn workload_ca_is_derived_deterministically_from_epoch_and_secret() {
         assert_eq!(issuer(1).der(), issuer(1).der());
         assert_ne!(issuer(1).der(), issuer(2).der());
         let other = Issuer::derive(CLUSTER, 1, &[8; 32]).expect("derived");
@@ -446,7 +446,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn tasks_authenticate_each_other() {
+    async fn tasks_authenticate_each_other_with_mutual_tls() {
         let (one, now) = (issuer(1), now_ms());
         let (web, api) = (
             svid(&one, workload("web", 1), now),

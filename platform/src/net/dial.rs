@@ -49,13 +49,13 @@ pub enum DialError {
         /// The TLS error.
         source: io::Error,
     },
-    /// None of the server's roots matches the join token.
+    /// None of the server's root CAs matches the join token.
     #[error("the root certificate of the manager at {address} does not match the join token")]
     WrongRoot {
         /// The dialed address.
         address: String,
     },
-    /// The join token refers to a root that has been retired.
+    /// The join token refers to a root CA that has been retired.
     #[error(
         "the join token is older than the cluster's root: the manager at {address} reports that the \
          token's root was rotated out"
@@ -178,7 +178,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn address_is_split_or_rejected() {
+    fn address_is_split_into_host_and_port_or_rejected() {
         for (text, want) in [
             ("127.0.0.1:7443", Some(("127.0.0.1", 7443))),
             ("[::1]:7443", Some(("::1", 7443))),

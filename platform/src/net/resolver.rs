@@ -132,7 +132,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn name_resolves_with_search_list_despite_dead_and_unaware_servers() {
+    async fn name_resolves_with_search_list_even_if_other_dns_servers_are_down_or_return_nxdomain() {
         let silent = UdpSocket::bind("127.0.0.1:0").await.expect("a port");
         let dead = silent.local_addr().expect("an address").port();
         let unaware = start_server("other.example.").await;
@@ -144,7 +144,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn unknown_name_has_no_addresses() {
+    async fn unknown_dns_name_resolves_to_no_addresses() {
         let server = start_server("db.corp.example.").await;
         for host in ["web", "web.corp.example"] {
             assert!(query(&[server], host).await.expect(host).is_empty(), "{host}");

@@ -24,7 +24,7 @@ use crate::net::Stream;
 pub struct DialError {
     /// The socket.
     pub path: PathBuf,
-    /// The reason.
+    /// The reason why the socket cannot be used.
     pub why: SocketError,
 }
 
@@ -154,7 +154,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_root_caller_and_directory_owner_may_serve() {
+    fn unix_socket_server_must_run_as_root_caller_or_directory_owner() {
         for (uid, owner, own, may) in [
             (0, 1000, 1001, true),
             (1000, 1000, 0, true),

@@ -39,8 +39,8 @@ pub enum Fault {
 #[derive(Clone, Default)]
 pub struct SimFileSystem {
     disk: Arc<Mutex<Disk>>,
-    /// The run of the simulated process that created this handle. After a kill or power loss, operations on
-    /// the handle fail.
+    /// The boot number of the simulated process that created this handle. After a kill or power loss, operations on the
+    /// handle fail.
     boot: Option<u64>,
 }
 
@@ -51,7 +51,7 @@ struct Disk {
     /// A directory is locked while its [`Handle`] lives.
     locked: BTreeMap<PathBuf, Weak<Handle>>,
     fault: Fault,
-    /// A fault that starts after this many more changes.
+    /// A fault that starts after this many more changes to the disk.
     delayed_fault: Option<(u64, Fault)>,
     capacity: Option<u64>,
     boots: u64,

@@ -64,7 +64,7 @@ fn content(fs: &dyn FileSystem, name: &str) -> Option<Vec<u8>> {
 }
 
 #[test]
-fn crash_during_replace_leaves_old_or_new_content() {
+fn crash_during_atomic_file_replacement_leaves_old_or_new_content() {
     let old = vec![b'o'; 1500];
     let new = vec![b'n'; 1700];
     let mut choices = ExhaustiveChooser::default();
@@ -94,7 +94,7 @@ fn crash_during_replace_leaves_old_or_new_content() {
 }
 
 #[test]
-fn unsynced_write_tears_at_sector_boundaries() {
+fn simulated_disk_tears_unsynced_write_at_sector_boundaries() {
     let mut seen = std::collections::BTreeSet::new();
     for seed in 0..200 {
         let fs = SimFileSystem::new();
@@ -134,7 +134,7 @@ fn unsynced_directory_entry_can_be_lost_in_crash() {
 }
 
 #[test]
-fn crash_invalidates_files_and_locks() {
+fn simulated_crash_invalidates_open_files_and_locks() {
     let fs = SimFileSystem::new();
     fs.create_directory(&store()).expect("a directory");
     let file = create(&fs, "log", b"x");
@@ -167,7 +167,7 @@ fn full_disk_rejects_only_writes_that_need_space() {
 }
 
 #[test]
-fn space_is_freed_after_durable_unlink_and_close() {
+fn simulated_disk_space_is_freed_after_durable_unlink_and_close() {
     let fs = SimFileSystem::new();
     fs.create_directory(&store()).expect("create");
     let first = create(&fs, "first", &[1; 600]);
@@ -245,7 +245,7 @@ fn real_and_simulated_file_systems_agree() {
 }
 
 #[test]
-fn killed_process_cannot_rename() {
+fn killed_process_cannot_rename_files_on_simulated_disk() {
     let disk = SimFileSystem::new();
     let before = disk.mounted();
     before.create_directory(Path::new("/d")).expect("made");

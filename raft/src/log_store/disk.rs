@@ -16,7 +16,7 @@ use crate::file_system::{File, Lock};
 use crate::store_config::Store;
 use bulkhead_proto::mutants::{Bug, is_injected};
 
-/// A segment that is in use.
+/// A segment file of the Raft log that is in use.
 #[derive(Debug)]
 pub(super) struct OpenSegment {
     /// The sequence number of the segment's first frame, which also names its file.
@@ -26,7 +26,8 @@ pub(super) struct OpenSegment {
     pub(super) end: u64,
 }
 
-/// The end of the log. Recovery finds it by reading each frame, and each write advances it in the same way.
+/// The position and state at the end of the on-disk Raft log. Recovery finds it by reading each frame, and each write
+/// advances it.
 pub(super) struct Tail {
     /// Segments in use, oldest first; frames go to the last.
     pub(super) segments: VecDeque<OpenSegment>,
@@ -90,14 +91,14 @@ pub(super) struct Disk {
     pub(super) mark: AckMarker,
     pub(super) spares: Arc<SpareSegments>,
     pub(super) tail: Tail,
-    /// The durable watermark, which may be reported to peers.
+    /// The latest vote and entry id on disk, which may be reported to peers.
     pub(super) durable: DurableWatermark,
     pub(super) _lock: Box<dyn Lock>,
 }
 
 impl Disk {
-    /// Writes a record durably and marks it as acknowledged. Returns its location and the segments that no
-    /// longer hold live entries.
+    /// Writes a batch of Raft log changes durably and marks it as acknowledged. Returns its location and the segments
+    /// that no longer hold live entries.
     pub(super) fn write(&mut self, record: &LogRecord) -> Result<(FrameRef, Vec<OpenSegment>), WriteError> {
         let needed = HEADER_BYTES + record.encoded_len() + TAG_BYTES;
         let needed = needed.next_multiple_of(BLOCK_BYTES) as u64;
@@ -108,7 +109,7 @@ impl Disk {
         Ok((self.put(record)?, self.take_retired()))
     }
 
-    /// Returns whether the last segment is full enough that the next one should be prepared.
+    /// Returns whether the log's last segment file is full enough that the next one should be prepared.
     pub(super) fn wants_spare(&self) -> bool {
         self.tail.offset > self.store.log.segment_bytes / 2 && self.spares.is_empty()
     }

@@ -65,8 +65,8 @@ fn ids(store: &Store) -> Vec<u8> {
     [&MAGIC[..], &sealing.store, &epoch, &member].concat()
 }
 
-/// Writes the store's header: its ids in plaintext, so that an error can distinguish a foreign store from a
-/// wrong key, then a frame that only the right key decrypts.
+/// Writes the Raft store's header: its ids in plaintext, so that an error can distinguish a foreign store from a wrong
+/// key, then a frame that only the right key decrypts.
 pub(super) fn write_header(store: &Store) -> io::Result<()> {
     let mut frame = vec![0; HEADER_BYTES];
     let position = FramePosition::first(StorePart::Header);
@@ -76,7 +76,7 @@ pub(super) fn write_header(store: &Store) -> io::Result<()> {
     replace_file(&*store.fs, &store.directory.join(STORE), &content)
 }
 
-/// Returns whether the directory holds a store. Fails if its header does not match `store`.
+/// Returns whether the directory holds a Raft store. Fails if its header does not match `store`.
 pub(super) fn check_header(store: &Store) -> Result<bool, OpenError> {
     let file = store.directory.join(STORE);
     let content = match read_file(&*store.fs, &file, 4096) {
@@ -153,7 +153,7 @@ impl AckMarker {
     }
 }
 
-/// The unused segments in the directory. One is kept ready for the next rotation.
+/// The unused segment files of the Raft log. One is kept ready for when the current segment is full.
 #[derive(Debug)]
 pub(super) struct SpareSegments {
     pub(super) store: Store,
@@ -188,7 +188,7 @@ impl SpareSegments {
         Ok(file)
     }
 
-    /// Creates a spare if there is none.
+    /// Creates a preallocated, unused log segment file if there is none.
     pub(super) fn prepare(&self, number: u64) -> io::Result<()> {
         if !self.is_empty() {
             return Ok(());
@@ -203,8 +203,8 @@ impl SpareSegments {
         Ok(())
     }
 
-    /// Removes all spares, including those of earlier runs, because their old content may be encrypted with a
-    /// key that is being retired.
+    /// Removes all unused log segment files, including those of earlier runs, because their old content may be
+    /// encrypted with a key that is being retired.
     pub(super) fn discard(&self) -> io::Result<()> {
         *lock(&self.ready) = None;
         let names = self.store.fs.list(&self.store.directory)?;
@@ -231,7 +231,8 @@ impl SpareSegments {
         Ok(!older.is_empty())
     }
 
-    /// Retires segments, oldest first, so that a crash in between leaves the newer ones.
+    /// Recycles or deletes log segment files that are no longer needed, oldest first, so that a crash in between leaves
+    /// the newer ones.
     pub(super) fn retire(&self, segments: &[OpenSegment]) -> io::Result<()> {
         let mut spare = None;
         for OpenSegment { name, file, .. } in segments {

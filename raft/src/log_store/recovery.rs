@@ -30,10 +30,10 @@ use crate::file_system::{File, FileSystem, OpenMode};
 use crate::store_config::Store;
 use bulkhead_proto::mutants::{Bug, is_injected};
 
-/// Maximum size of a segment, which is either of normal size or a single frame.
+/// Maximum size of a log segment file. A segment exceeds the configured size only if it holds a single large frame.
 const MAX_SEGMENT_BYTES: u64 = 64 << 20;
 
-/// Opens the store in a directory, or creates it if there is none.
+/// Opens the Raft store in a directory, or creates it if there is none.
 pub(super) fn open(store: &Store) -> Result<(Disk, LogView), OpenError> {
     let (fs, directory) = (&*store.fs, &*store.directory);
     fs.create_directory(directory).map_err(OpenError::io(directory))?;
@@ -159,7 +159,7 @@ fn read_segment(fs: &dyn FileSystem, path: &Path) -> Result<(Box<dyn File>, Vec<
     Ok((file, content))
 }
 
-/// The reason why a frame does not continue the log.
+/// The reason why recovery does not accept a frame as the next part of the Raft log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 enum StopReason {
     #[error(transparent)]
@@ -175,7 +175,8 @@ enum StopReason {
 /// The segment and offset at which reading stopped, and the reason.
 type StopPoint = (u64, u64, StopReason);
 
-/// Reads segments in order. It works on bytes that were already read and does no I/O.
+/// Scans the Raft log's segments in order during recovery. The scanner works on bytes that were already read and does
+/// no I/O.
 struct LogScanner<'a> {
     store: &'a Store,
     view: LogView,
@@ -188,7 +189,7 @@ struct LogScanner<'a> {
     before: u64,
     /// The point at which reading stopped.
     stop: StopPoint,
-    /// The point at which reading stopped before the first segment of the current run.
+    /// The point at which reading stopped before the first segment of the current sequence of contiguous segments.
     gap: StopPoint,
 }
 
@@ -228,7 +229,7 @@ impl<'a> LogScanner<'a> {
         }
     }
 
-    /// Checks a segment's first frame, which either continues the log or starts a new run after a gap.
+    /// Checks a segment's first frame, which either continues the log or starts a new sequence of segments after a gap.
     fn begin(&mut self, segment: u64, first: &Frame<'_>) -> Result<(), StopReason> {
         if first.position.number != segment || segment < self.tail.next.number {
             return Err(StopReason::Chain);

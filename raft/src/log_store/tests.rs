@@ -55,7 +55,7 @@ pub(super) fn options() -> Options {
     }
 }
 
-/// Returns a store on the simulated disk.
+/// Returns a Raft store on the simulated disk.
 pub(crate) fn store(fs: &SimFileSystem, sealing: FrameCipher) -> Store {
     Store {
         fs: Arc::new(fs.clone()),
@@ -114,7 +114,7 @@ fn names(fs: &SimFileSystem) -> Vec<String> {
 }
 
 #[tokio::test]
-async fn missing_store_is_not_recreated() {
+async fn missing_raft_store_is_not_recreated() {
     let fs = SimFileSystem::new();
     let again = || {
         let mut store = store(&fs, sealing());
@@ -178,7 +178,7 @@ async fn commit_index_beyond_log_is_rejected() {
 }
 
 #[tokio::test]
-async fn recycled_segments_do_not_expose_old_frames() {
+async fn recycled_raft_log_segment_files_do_not_expose_old_data() {
     let fs = SimFileSystem::new();
     let mut store = open(&fs);
     for index in 1..=200 {
@@ -206,7 +206,7 @@ async fn recycled_segments_do_not_expose_old_frames() {
 }
 
 #[tokio::test]
-async fn locked_or_foreign_store_is_rejected() {
+async fn raft_store_that_is_locked_or_belongs_to_another_member_is_rejected() {
     let fs = SimFileSystem::new();
     let store = open(&fs);
     assert!(matches!(open_with(&fs, sealing()), Err(OpenError::Locked { .. })));
@@ -236,7 +236,7 @@ async fn locked_or_foreign_store_is_rejected() {
 }
 
 #[tokio::test]
-async fn missing_spare_segment_is_tolerated() {
+async fn raft_log_tolerates_missing_preallocated_segment_file() {
     let fs = SimFileSystem::new();
     fs.create_directory(&directory()).expect("a directory");
     let mut store = open(&fs);

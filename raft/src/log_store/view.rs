@@ -15,7 +15,7 @@ use crate::file_system::File;
 use crate::type_config::{Entry, LogId, Vote};
 use bulkhead_proto::mutants::{Bug, is_injected};
 
-/// The log's current vote and bounds.
+/// The Raft log's current vote, and its committed, purged and last entry ids.
 #[derive(Debug, Clone, Copy, PartialEq, Default)]
 pub(crate) struct Checkpoint {
     pub(crate) vote: Option<Vote>,
@@ -225,7 +225,7 @@ impl LogView {
         entries.take_while(move |entry| budget.take(entry))
     }
 
-    /// Clips a range to the live entries.
+    /// Clips a range of log indexes to the entries that exist and are not purged.
     pub(super) fn clip(&self, start: u64, end: u64) -> (u64, u64) {
         let first = self.frames.front().map_or(u64::MAX, |frame| frame.first);
         let first = first.min(self.cached_from()).max(index_after(self.now.purged));

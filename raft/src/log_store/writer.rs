@@ -42,7 +42,7 @@ pub(super) struct Queue {
     pub(super) view: LogView,
     /// The last entry that has been written to a frame and is still part of the log.
     written: Option<LogId>,
-    /// Whether something changed since the last frame.
+    /// Whether the log's state changed since the last write to disk.
     changed: bool,
     /// Flush callbacks, each with the index up to which the log must be durable first. The indexes never
     /// decrease.
@@ -106,7 +106,7 @@ impl Queue {
         }
     }
 
-    /// Returns whether a flush is needed. Changes that no caller waits for are deferred to the next frame.
+    /// Returns whether a flush is needed. Changes that no caller waits for are deferred to the next write.
     fn has_work(&self) -> bool {
         let urgent = self.closing || is_injected(Bug::AcknowledgesBeforeFlush);
         self.failed.is_none() && (!self.waiting.is_empty() || (self.changed && urgent))
@@ -164,7 +164,7 @@ pub(super) struct Shared {
     helper: Mutex<Option<SyncSender<Job>>>,
 }
 
-/// Background work on unused segments.
+/// Background work on unused log segment files, such as preallocating or deleting one.
 type Job = Box<dyn FnOnce(&SpareSegments) -> io::Result<()> + Send>;
 
 /// Runs a job and logs its failure, which only costs time or space: a rotation creates its own segment if
@@ -386,7 +386,7 @@ fn corruption_error(what: std::fmt::Arguments<'_>) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, message)
 }
 
-/// Owner of the writer, which stops it when the last handle is dropped.
+/// A guard that stops the Raft log's writer when the last handle is dropped.
 pub(super) struct WriterGuard {
     pub(super) shared: Arc<Shared>,
     threads: Vec<JoinHandle<()>>,
@@ -466,7 +466,7 @@ impl Drop for WriterGuard {
     }
 }
 
-/// Flushes pending changes until the store is closed.
+/// Flushes pending changes until the Raft store is closed.
 async fn run(shared: Weak<Shared>, work: Arc<Notify>, delay: Option<Arc<Delay>>) {
     loop {
         work.notified().await;

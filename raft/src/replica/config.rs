@@ -43,7 +43,7 @@ impl Timing {
     }
 }
 
-/// The dependencies and settings needed to start a replica.
+/// The dependencies and settings needed to start a Raft replica.
 #[derive(Debug)]
 pub struct ReplicaConfig {
     /// The log and snapshot storage, which also determines the member id.
@@ -54,11 +54,12 @@ pub struct ReplicaConfig {
     pub timing: Timing,
     /// The executor for blocking I/O, such as writing snapshots.
     pub blocking: BlockingExecutor,
-    /// Tracks the log watermarks of all members. Must be the same instance that the network uses.
+    /// Tracks each member's latest durable vote and log entry, to detect a Raft store that was restored from an old
+    /// copy. Must be the same instance that the network uses.
     pub rollback_detector: RollbackDetector,
 }
 
-/// An error from starting a replica.
+/// An error from starting a Raft replica.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
     /// The log cannot be opened.
@@ -91,8 +92,8 @@ pub enum StartError {
 }
 
 impl StartError {
-    /// Returns whether the store is missing or corrupt. The member has then lost data that it acknowledged,
-    /// so it must not vote or acknowledge entries again.
+    /// Returns whether the Raft store is missing or corrupt. The member has then lost data that it acknowledged, so it
+    /// must not vote or acknowledge entries again.
     pub fn is_data_loss(&self) -> bool {
         match self {
             StartError::Log(OpenError::Corrupt { .. } | OpenError::Missing { .. })

@@ -20,15 +20,15 @@ const DISK_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// all disks are full.
 const MIN_TRANSFER_INTERVAL: Duration = Duration::from_secs(30);
 
-/// This replica's view of the leader.
+/// This Raft replica's view of the leader.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Leadership {
-    /// The latest term that this replica has seen.
+    /// The latest term that this Raft replica has seen.
     pub term: u64,
     /// The leader of that term, if known.
     pub leader: Option<u64>,
-    /// The term, while this replica may act as its leader: it has applied an entry of this term, and a quorum
-    /// has acknowledged it recently.
+    /// The current term, set only while this Raft replica may act as its leader: it has applied an entry of this term,
+    /// and a quorum has acknowledged it recently.
     pub leading: Option<u64>,
 }
 
@@ -127,7 +127,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn leading_requires_quorum_and_applied_entry_of_own_term() {
+    fn acting_as_raft_leader_requires_quorum_and_applied_entry_of_own_term() {
         let leads = LeadershipInputs {
             term: 3,
             leader: Some(1),

@@ -17,7 +17,7 @@ use crate::log_store::LogStore;
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
 impl Replica {
-    /// Re-encrypts the store after its data key was rotated. On success, the previous key decrypts nothing on
+    /// Re-encrypts the Raft store after its data key was rotated. On success, the previous key decrypts nothing on
     /// disk, and no entry or snapshot from before the call remains.
     ///
     /// Waits until the current log is committed, which needs a quorum. Use a timeout and retry; every step is

@@ -13,7 +13,7 @@ tokio::task_local! {
     static GATE: Gate;
 }
 
-/// A pause switch for tasks, initially open. Clones share the same state.
+/// A switch that pauses a group of async tasks while it is closed. It starts open. Clones share the same state.
 #[derive(Clone, Debug, Default)]
 pub struct Gate(Arc<Mutex<Inner>>);
 
@@ -98,7 +98,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn closed_gate_pauses_tasks_while_time_passes() {
+    async fn closed_pause_gate_suspends_async_tasks_while_time_passes() {
         let gate = Gate::default();
         let start = Instant::now();
         let held = gate.clone().hold(async move {
@@ -121,7 +121,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn spawn_without_gate_runs_normally() {
+    async fn task_spawned_without_pause_gate_runs_normally() {
         assert_eq!(spawn(async { 7 }).await.expect("no panic"), 7);
     }
 }

@@ -179,7 +179,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn receivers_wake_in_fifo_order() {
+    async fn watch_channel_receivers_wake_in_fifo_order() {
         for _ in 0..20 {
             let (sender, receiver) = OrderedWatch::channel(0);
             let order = Arc::new(Mutex::new(Vec::new()));
@@ -208,7 +208,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn changed_ignores_exhausted_coop_budget() {
+    async fn watch_channel_reports_change_despite_exhausted_tokio_coop_budget() {
         let (sender, mut receiver) = OrderedWatch::channel(0);
         // Far more iterations than tokio's coop budget allows.
         for n in 1..=1_000 {
@@ -219,7 +219,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn last_value_is_received_after_sender_is_dropped() {
+    async fn watch_channel_delivers_last_value_after_sender_is_dropped() {
         let (sender, mut receiver) = OrderedWatch::channel(0);
         let other = sender.clone();
         sender.send(1).expect("there is a receiver");

@@ -83,7 +83,7 @@ fn load_returns_latest_saved_snapshot() {
 }
 
 #[test]
-fn save_is_atomic_under_crashes_and_failures() {
+fn snapshot_save_is_atomic_under_crashes_and_failures() {
     let (mut olds, mut news) = (0, 0);
     for changes in 0.. {
         let fs = disk();
@@ -140,7 +140,7 @@ fn flipped_bit_or_truncation_in_snapshot_is_detected() {
 }
 
 #[test]
-fn misplaced_frame_is_rejected() {
+fn snapshot_with_misplaced_encrypted_frame_is_rejected() {
     let fs = disk();
     store_on(&fs)
         .save_snapshot(&meta(3), &state(3))

@@ -26,7 +26,7 @@ type RequestKey = (u128, Option<Key>);
 /// The retained audit records, oldest first. Cloning only copies pointers.
 #[derive(Clone, Debug, Default)]
 pub struct AuditLog {
-    /// The newest evicted record.
+    /// The newest evicted audit record, to which the first retained record is chained.
     anchor: Head,
     head: Head,
     records: Vector<Arc<AuditRecord>>,
@@ -51,7 +51,7 @@ impl AuditLog {
         self.anchor
     }
 
-    /// Returns the head of the chain.
+    /// Returns the head of the audit log's hash chain.
     pub fn head(&self) -> Head {
         self.head
     }
@@ -92,7 +92,7 @@ impl AuditLog {
             .is_some_and(|(recorded, _)| (0..quiet).contains(&at.saturating_sub(*recorded)))
     }
 
-    /// Appends a record to the chain.
+    /// Appends an audit record to the hash chain.
     pub(super) fn append(&mut self, record: AuditRecord) {
         let record = self.head.append(record);
         self.retain(record);
@@ -150,7 +150,7 @@ fn request_key(record: &AuditRecord) -> Option<RequestKey> {
     Some((request_id_to_u128(&record.request_id)?, key))
 }
 
-/// Returns the secret and the node of an access record.
+/// Returns the secret and the node of an audit record about a node's access to a secret.
 fn access_key(record: &AuditRecord) -> Option<(Key, Key)> {
     if record.action() != AuditAction::Access {
         return None;

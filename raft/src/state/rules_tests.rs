@@ -178,7 +178,7 @@ fn repeated_writes_in_one_transaction_emit_one_event() {
 }
 
 #[test]
-fn key_ring_epoch_requires_envelope_for_every_registered_manager() {
+fn new_cluster_key_requires_encrypted_copy_for_every_registered_manager() {
     let founded = || {
         let mut state = State::default();
         let first = vec![
@@ -258,7 +258,7 @@ fn snapshot_format_matches_golden_bytes() {
 }
 
 #[test]
-fn value_encrypted_with_removed_epoch_is_rejected() {
+fn value_encrypted_with_removed_key_version_is_rejected() {
     let sealed = |epoch| {
         Some(Sealed {
             epoch,
@@ -347,7 +347,7 @@ fn joins(n: u8) -> Step {
 }
 
 #[test]
-fn node_bound_join_token_rejects_other_names() {
+fn join_token_bound_to_node_name_rejects_other_names() {
     let mut state = join_token(|token| token.for_node = "node-4".into());
     let rejection = apply(
         &mut state,
@@ -432,7 +432,7 @@ fn join_token_with_approval_rejects_unapproved_nodes() {
 }
 
 #[test]
-fn pending_and_rejected_lists_are_bounded() {
+fn lists_of_pending_and_rejected_joins_are_bounded() {
     let mut state = join_token(|token| {
         token.approve = true;
         token.uses_left = 1_000;
@@ -476,7 +476,7 @@ fn pending_join_is_invalid_if_token_needs_no_approval() {
 }
 
 #[test]
-fn role_changes_only_at_operator_request() {
+fn node_role_changes_only_at_operator_request() {
     let of = |role: Role, wanted: Role| {
         object(Any::Node(Box::new(Node {
             id: vec![2; 16],
@@ -546,7 +546,7 @@ fn role_changes_only_at_operator_request() {
 }
 
 #[test]
-fn retry_is_recognized_after_secret_reencryption() {
+fn request_retry_is_recognized_after_secret_reencryption() {
     let secret = |epoch, size| {
         object(Any::Secret(Box::new(Secret {
             id: vec![1; 16],
@@ -585,7 +585,7 @@ fn retry_is_recognized_after_secret_reencryption() {
 }
 
 #[test]
-fn retry_is_recognized_after_leader_updates_cluster() {
+fn request_retry_is_recognized_after_leader_updates_cluster_object() {
     let step = |state: &mut State, request: u8, term: u64, reseal: u32| {
         let cluster = object(Any::Cluster(Box::new(Cluster {
             id: vec![1; 16],
@@ -643,7 +643,7 @@ fn retry_is_recognized_after_leader_updates_cluster() {
 }
 
 #[test]
-fn manager_with_new_store_gets_new_member_id() {
+fn manager_with_new_raft_store_gets_new_raft_member_id() {
     let mut state = State::default();
     let options = ApplyOptions::default;
     let create = |object| Step::Create(object);

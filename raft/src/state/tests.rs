@@ -147,7 +147,7 @@ fn late_duplicate_request_does_not_recreate_deleted_object() {
 }
 
 #[test]
-fn name_is_unique_and_released_on_deletion() {
+fn object_name_is_unique_and_released_on_deletion() {
     let mut state = State::default();
     assert_eq!(apply(&mut state, 1, vec![Step::Create(secret(1, "db"))]), None);
     assert_eq!(
@@ -333,7 +333,7 @@ fn different_node_with_reused_request_id_is_not_a_retry() {
 }
 
 #[test]
-fn task_state_is_monotonic_and_reported_only_by_owner() {
+fn task_state_only_advances_and_only_assigned_node_may_report_it() {
     let mut state = State::default();
     let steps = vec![
         secret(1, "db"),
@@ -394,7 +394,7 @@ fn request_id_must_be_16_bytes_or_empty() {
 }
 
 #[test]
-fn node_is_found_by_current_keys_only() {
+fn node_lookup_by_public_key_matches_only_current_keys() {
     let with = |n: u8, keys: &[u8]| {
         let keys = keys.iter().map(|key| NodeKey {
             key_id: vec![*key; 32],
@@ -423,7 +423,7 @@ fn node_is_found_by_current_keys_only() {
 }
 
 #[test]
-fn event_ring_reports_compaction() {
+fn event_buffer_returns_error_if_requested_events_were_evicted() {
     let mut state = State::default();
     let mut ring = EventRing::new(0, 2);
     for n in 1..=4 {
@@ -547,7 +547,7 @@ proptest! {
 }
 
 #[test]
-fn manager_gets_fresh_member_id_regardless_of_request() {
+fn new_manager_gets_unused_raft_member_id_regardless_of_requested_id() {
     let manager = |n: u8, requested_id: u64| {
         object(Any::Node(Box::new(Node {
             id: id(n),

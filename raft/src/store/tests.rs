@@ -116,7 +116,7 @@ async fn write(replica: &Replica, n: u8) -> u64 {
     outcome.index
 }
 
-/// Reads the store, after waiting for other tasks to release the log.
+/// Reads the Raft store, after waiting for other tasks to release the log.
 async fn read(store: &Store) -> StoreContents {
     for _ in 0..1_000 {
         match store.read() {
@@ -152,7 +152,7 @@ async fn purged_log_without_snapshot_is_data_loss() {
 }
 
 #[tokio::test]
-async fn store_contents_carry_over_to_next_epoch() {
+async fn raft_store_contents_carry_over_to_next_cluster_epoch() {
     let fs = SimFileSystem::new();
     let old = store(&fs, "/raft", 1, 1);
     let replica = start(&old).await;
@@ -196,7 +196,7 @@ async fn store_contents_carry_over_to_next_epoch() {
 /// Before terms were bounded, a vote with the maximum term could be stored, after which no election is
 /// possible.
 #[tokio::test]
-async fn store_with_exhausted_terms_recovers_in_next_epoch() {
+async fn raft_store_at_maximum_term_recovers_in_next_cluster_epoch() {
     let fs = SimFileSystem::new();
     let old = store(&fs, "/raft", 1, 1);
     let replica = start(&old).await;
@@ -225,7 +225,7 @@ async fn store_with_exhausted_terms_recovers_in_next_epoch() {
 }
 
 #[tokio::test]
-async fn foreign_or_occupied_store_is_rejected() {
+async fn offline_access_rejects_foreign_raft_store_and_occupied_directory() {
     let fs = SimFileSystem::new();
     let recovered = store(&fs, "/raft", 2, 5);
     recovered

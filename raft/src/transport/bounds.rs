@@ -27,11 +27,11 @@ use bulkhead_proto::mutants::{Bug, is_injected};
 const EARLIEST_CLUSTER_MS: u64 = 1_735_689_600_000;
 /// Maximum cluster age, whatever the clock reports: about 500 years. Keeps all limits far from overflow.
 const MAX_CLUSTER_AGE_MS: u64 = 1 << 44;
-/// Term limit that applies even if the clock is before 2025. An election takes at least 1/8 s, so this many
-/// take 36 hours. The limit then grows by one per millisecond.
+/// Highest plausible Raft term that applies even if the clock is before 2025. An election takes at least 1/8 s, so this
+/// many take 36 hours. The limit then grows by one per millisecond.
 const BASE_TERM_LIMIT: u64 = 1 << 20;
-/// Index limit that applies whatever the clock reports: four months at 100,000 commits per second. The limit
-/// then grows by 1,000 per millisecond.
+/// Highest plausible log index that applies whatever the clock reports: four months at 100,000 commits per second. The
+/// limit then grows by 1,000 per millisecond.
 const BASE_INDEX_LIMIT: u64 = 1 << 40;
 const MAX_ENTRIES_PER_MS: u64 = 1_000;
 /// Maximum number of members for which a warning is logged, once each.
@@ -234,7 +234,7 @@ fn require(holds: bool, otherwise: InvalidMessageError) -> Result<(), InvalidMes
 pub(super) struct LogThrottle(Arc<Mutex<BTreeSet<u64>>>);
 
 impl LogThrottle {
-    /// Logs a member's misbehavior, once per member, and returns the error.
+    /// Logs a Raft member's misbehavior, once per member, and returns the error.
     pub(super) fn warn_once(&self, member: u64, reason: InvalidMessageError) -> InvalidMessageError {
         let mut logged = lock(&self.0);
         if reason.is_misbehavior() && logged.len() < MAX_LOGGED_MEMBERS && logged.insert(member) {

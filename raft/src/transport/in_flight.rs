@@ -49,7 +49,7 @@ impl AcknowledgedEntries {
         lock(&self.0)
     }
 
-    /// Records that a member has `entry` and all earlier entries.
+    /// Records that a Raft member has `entry` and all earlier entries.
     pub(super) fn add(&self, member: u64, to: Vote, entry: Option<LogId>) {
         let Some(entry) = entry else { return };
         let mut newest = self.newest();
@@ -59,7 +59,7 @@ impl AcknowledgedEntries {
         }
     }
 
-    /// Returns whether a member has acknowledged `entry` to this leader.
+    /// Returns whether a Raft member has acknowledged `entry` to this leader.
     fn has(&self, member: u64, leader: Vote, entry: LogId) -> bool {
         let newest = self.newest();
         newest
@@ -68,7 +68,7 @@ impl AcknowledgedEntries {
     }
 }
 
-/// The appends that were sent to a member and have no response yet.
+/// The appends that were sent to a Raft member and have no response yet.
 #[derive(Debug)]
 pub(super) struct InFlight {
     member: u64,
@@ -86,7 +86,7 @@ struct State {
 }
 
 impl InFlight {
-    /// Creates the tracker for a new stream to a member.
+    /// Creates the tracker for a new stream to a Raft member.
     pub(super) fn new(member: u64, acknowledged: AcknowledgedEntries) -> Self {
         Self {
             member,
@@ -250,14 +250,14 @@ mod tests {
     }
 
     #[test]
-    fn conflict_response_is_never_withheld() {
+    fn raft_append_conflict_response_is_never_withheld_from_openraft() {
         let in_flight = sent(&[(3, 5), (5, 5)]);
         let conflict = Err(StreamAppendError::Conflict(id(3)));
         assert_eq!(respond(&in_flight, conflict.clone()), Ok(Some(conflict)));
     }
 
     #[test]
-    fn response_must_match_request_and_cannot_name_a_leader() {
+    fn raft_append_response_must_match_request_and_cannot_name_a_leader() {
         let same = |response: AppendResponse| (response.clone(), Ok(Some(response)));
         let rejected = |response: AppendResponse| (response, Err(InvalidMessageError::Contradiction));
         let higher = |vote| Err(StreamAppendError::HigherVote(vote));
@@ -302,7 +302,7 @@ mod tests {
     }
 
     #[test]
-    fn conflict_at_acknowledged_entry_is_rejected() {
+    fn raft_append_conflict_at_already_acknowledged_entry_is_rejected() {
         let acknowledged = AcknowledgedEntries::default();
         let stream = |appends| send(Arc::new(InFlight::new(2, acknowledged.clone())), appends);
         assert!(respond(&stream(&[(3, 5)]), Ok(Some(id(5)))).is_ok());
@@ -322,7 +322,7 @@ mod tests {
     }
 
     #[test]
-    fn no_append_is_taken_until_response_is_processed() {
+    fn next_append_is_not_sent_until_openraft_has_processed_previous_response() {
         let in_flight = empty_tracker();
         let appends = stream::iter([append(3, 5), append(5, 5)]);
         let mut requests = in_flight.requests(appends);

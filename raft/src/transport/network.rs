@@ -34,14 +34,14 @@ use crate::state::{State, chunks};
 use crate::state_machine::Snapshot;
 use crate::{Member, TypeConfig, Vote};
 
-/// An error that prevents dialing a member at all, such as a malformed address.
+/// An error that prevents dialing a Raft member at all, such as a malformed address.
 #[derive(Debug, thiserror::Error)]
 #[error("cannot dial the member: {0}")]
 pub struct DialError(pub String);
 
 /// A source of gRPC channels that accept only the given member's certificate.
 pub trait Dial: Send + Sync + 'static {
-    /// Returns a channel to a member, which connects lazily and reconnects automatically.
+    /// Returns a channel to a Raft member, which connects lazily and reconnects automatically.
     ///
     /// # Errors
     /// See [`DialError`].
@@ -54,7 +54,7 @@ pub trait RaftTransport: Send + Sync + 'static {
     /// Calls a method of the `Raft` service. Most methods are unary.
     fn call(&self, to: u64, member: &Member, method: Method, requests: Requests) -> PendingCall;
 
-    /// Called when a member's response is rejected, so that a simulation can check that the rejection was
+    /// Called when a Raft member's response is rejected, so that a simulation can check that the rejection was
     /// justified.
     fn on_rejected(&self, _from: u64, _error: InvalidMessageError) {}
 }
@@ -65,7 +65,7 @@ pub type Requests = BoxStream<'static, RaftMessage>;
 pub type PendingCall = BoxFuture<'static, Result<Messages, Status>>;
 
 impl<D: Dial> RaftTransport for D {
-    /// Gets the channel for each call, because it is replaced when this member's credentials change.
+    /// Gets the channel for each call, because it is replaced when this Raft member's credentials change.
     fn call(&self, to: u64, member: &Member, method: Method, requests: Requests) -> PendingCall {
         over_grpc(self.channel(to, member), method, requests)
     }
@@ -152,7 +152,8 @@ impl Peer {
         )
     }
 
-    /// Checks a response's watermarks for a rollback of this member's store, and decodes its payload.
+    /// Checks the vote and log positions (watermarks) in a response for a rollback of this Raft member's store, and
+    /// decodes its payload.
     fn decode_response<M: Message + Default>(&self, response: RaftMessage) -> RpcResult<M> {
         let checked = self.network.local.rollback_detector.check_watermarks(&response);
         checked.map_err(|found| Unreachable::new(&found))?;

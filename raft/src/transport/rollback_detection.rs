@@ -25,13 +25,13 @@ use tokio::sync::watch;
 use crate::file_system::{File, FileSystem, OpenMode};
 use crate::log_store::DurableWatermark;
 
-/// Maximum number of reporters, and of watermarks per reporter. Exceeds the number of voters, including
-/// replaced ones.
+/// Maximum number of members whose reports are kept, and of watermarks (latest durable vote and entry) per report.
+/// Exceeds the number of voters, including replaced ones.
 const MAX_TRACKED_MEMBERS: usize = 32;
 /// Size of the watermark file, which is enough for the maximum number of watermarks.
 const FILE_BYTES: usize = 80 << 10;
 
-/// This member's store is behind a watermark that another member remembers.
+/// This Raft member's store has an older vote or log than another member remembers, so it was rolled back.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error(
     "the store was restored from a copy: member {by} remembers a vote in term {} and entry {} of term {}, \
@@ -43,18 +43,18 @@ pub struct RolledBackError {
     by: u64,
     /// The reported watermark.
     known: Watermark,
-    /// The store's actual watermark.
+    /// The Raft store's actual watermark.
     own: Watermark,
 }
 
-/// HMAC key with which a member authenticates its own log watermarks. Only that member can create or verify
-/// the tags.
+/// HMAC key with which a Raft member authenticates its own watermarks (latest durable vote and log entry). Only that
+/// member can create or verify the tags.
 #[derive(Debug, Clone)]
 pub struct WatermarkKey(hmac::Key);
 
 impl WatermarkKey {
-    /// Derives the key for a member's store from a secret of that member. A restored store must yield the
-    /// same key, so the secret may only change together with the store id.
+    /// Derives the key for a Raft member's store from a secret of that member. A restored store must yield the same
+    /// key, so the secret may only change together with the store id.
     pub fn new(secret: &[u8; 32], store: &[u8; 16], epoch: u64, member: u64) -> Self {
         let mut name = b"bulkhead store marks".to_vec();
         name.extend(store);
@@ -64,8 +64,8 @@ impl WatermarkKey {
         Self(hmac::Key::new(hmac::HMAC_SHA256, derived.as_ref()))
     }
 
-    /// Returns the HMAC truncated to 64 bits. An attacker gets one guess per message, and a correct guess
-    /// only forces this member to get a new id.
+    /// Returns the HMAC truncated to 64 bits. An attacker gets one guess per message, and a correct guess only forces
+    /// this Raft member to get a new id.
     fn tag(&self, numbers: &[u64]) -> u64 {
         let bytes: Vec<u8> = numbers.iter().flat_map(|number| number.to_be_bytes()).collect();
         let tag = hmac::sign(&self.0, &bytes);
@@ -83,8 +83,8 @@ impl WatermarkKey {
     }
 }
 
-/// A detector for rollbacks of this member's store. It tracks each member's watermark (its latest durable vote
-/// and log entry). Clones share the same state.
+/// A detector for rollbacks of this Raft member's store. It tracks each member's watermark (its latest durable vote and
+/// log entry). Clones share the same state.
 #[derive(Debug, Clone, Default)]
 pub struct RollbackDetector(Arc<Inner>);
 
@@ -93,7 +93,7 @@ struct Inner {
     memory: Mutex<WatermarkTable>,
     rolled_back: watch::Sender<Option<RolledBackError>>,
     file: Option<Box<dyn File>>,
-    /// If `None`, all watermarks about this member's store are ignored.
+    /// If `None`, all watermarks about this Raft member's store are ignored.
     key: Option<WatermarkKey>,
 }
 
@@ -112,7 +112,7 @@ struct WatermarkTable {
 struct LocalWatermark {
     durable: DurableWatermark,
     key: Option<WatermarkKey>,
-    /// The highest durable watermark since startup. A follower's log may be truncated temporarily.
+    /// The highest durable vote and log entry since startup. A follower's log may be truncated temporarily.
     highest: Watermark,
 }
 
@@ -131,7 +131,7 @@ impl LocalWatermark {
         self.highest
     }
 
-    /// Returns whether `mark` has a valid tag and is ahead of this store, which proves a rollback.
+    /// Returns whether `mark` has a valid HMAC tag and is ahead of this store, which proves a rollback.
     fn is_behind(&mut self, mark: &Watermark) -> bool {
         let own = self.highest();
         self.key.as_ref().is_some_and(|key| {
@@ -173,8 +173,8 @@ impl WatermarkTable {
     }
 }
 
-/// Merges `mark` into `known`, taking each part that is later, or equal and tagged. Returns whether `known`
-/// changed.
+/// Merges `mark` into `known`, taking the vote and the last entry each if it is later, or if it is equal and has an
+/// HMAC tag. Returns whether `known` changed.
 fn merge_watermark(known: &mut Watermark, mark: &Watermark) -> bool {
     let before = *known;
     if mark.vote_term > known.vote_term || (mark.vote_term == known.vote_term && mark.vote_tag != 0) {
@@ -193,8 +193,8 @@ fn last(mark: &Watermark) -> (u64, u64) {
 }
 
 impl RollbackDetector {
-    /// Opens or creates a detector backed by a file. `key` is the key of this member's store. A corrupt file
-    /// is reset, because the file is not flushed and may be lost on power failure.
+    /// Opens or creates a detector backed by a file. `key` is the key of this Raft member's store. A corrupt file is
+    /// reset, because the file is not flushed and may be lost on power failure.
     ///
     /// # Errors
     /// Returns any I/O error.
@@ -246,7 +246,7 @@ impl RollbackDetector {
         written
     }
 
-    /// Resolves when a rollback of this member's store is detected.
+    /// Resolves when a rollback of this Raft member's store is detected.
     pub async fn rolled_back(&self) -> RolledBackError {
         let mut seen = self.0.rolled_back.subscribe();
         let found = seen.wait_for(Option::is_some).await;
@@ -256,8 +256,8 @@ impl RollbackDetector {
         }
     }
 
-    /// Registers this member's opened store. From now on its watermark is sent to other members and compared
-    /// with what they remember.
+    /// Registers this Raft member's opened store. From now on its watermark is sent to other members and compared with
+    /// what they remember.
     pub(crate) fn register_store(&self, member: u64, durable: DurableWatermark) {
         let mut memory = self.memory();
         memory.reported.remove(&member);
@@ -291,7 +291,7 @@ impl RollbackDetector {
             .collect()
     }
 
-    /// Attaches the watermarks to an outgoing message.
+    /// Attaches the members' watermarks (latest durable vote and log entry) to an outgoing message.
     pub(super) fn attach_watermarks(&self, message: &mut RaftMessage) {
         let mut memory = self.memory();
         message.held = memory.own.as_mut().map(LocalWatermark::highest);

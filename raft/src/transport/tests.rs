@@ -250,7 +250,7 @@ async fn learner_catches_up_by_snapshot_becomes_voter_and_takes_leadership() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn misaddressed_or_spoofed_message_is_rejected() {
+async fn misaddressed_or_spoofed_raft_message_is_rejected() {
     let manager = Manager::start(1, timing()).await;
     let channel = PlaintextDialer.channel(1, &manager.member).expect("an address");
     let mut client = raft_client::RaftClient::new(channel);
@@ -307,7 +307,7 @@ async fn misaddressed_or_spoofed_message_is_rejected() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn rolled_back_member_rejects_all_messages_and_reports_it() {
+async fn member_with_rolled_back_store_rejects_all_raft_messages_and_reports_rollback() {
     let store = |last_index| {
         let (fs, directory) = (SimFileSystem::new(), Path::new("/data"));
         fs.create_directory(directory).expect("the directory is created");

@@ -5,7 +5,8 @@ use openraft::raft::{VoteRequest, VoteResponse};
 use crate::{TypeConfig, Vote, log_id};
 use bulkhead_proto::mutants::{Bug, is_injected};
 
-/// Returns the request to pass to a voter. It is unchanged unless a mutant is active.
+/// Returns the request to pass to a voter. The request is unchanged unless a test has enabled a deliberate bug (a
+/// mutant).
 pub(super) fn adjust_request(request: VoteRequest<TypeConfig>) -> VoteRequest<TypeConfig> {
     if is_injected(Bug::VotesForStaleLog) {
         VoteRequest {

@@ -27,7 +27,7 @@ pub struct JoinAttempts {
     pending: Option<JoinRequest>,
 }
 
-/// The identity under which a node tries to join.
+/// The key and request id with which a node tries to join.
 #[derive(Debug, Clone)]
 pub(super) struct Attempt {
     /// The digest of the join parameters.
@@ -57,8 +57,8 @@ impl JoinAttempts {
         self.last().as_ref().and(self.pending.clone())
     }
 
-    /// Returns the last attempt if it had the same parameters, otherwise a new one. Returns `None` if the
-    /// random number generator fails.
+    /// Returns the last join attempt if it had the same parameters, otherwise a new one. Returns `None` if the random
+    /// number generator fails.
     pub(super) fn attempt_for(&self, request: &JoinOptions) -> Option<Attempt> {
         let digest = digest_request(request.role, &to_join_request(request));
         let mut last = self.last();
@@ -71,7 +71,7 @@ impl JoinAttempts {
         last.clone()
     }
 
-    /// Writes the last attempt to disk, because the wait for approval may outlast this process.
+    /// Writes the last join attempt to disk, because the wait for approval may outlast this process.
     pub(super) fn persist(&self, request: &JoinOptions) {
         let last = self.last();
         let (Some(file), Some(attempt)) = (&self.file, last.as_ref()) else {
@@ -129,7 +129,7 @@ fn to_join_request(request: &JoinOptions) -> JoinRequest {
     }
 }
 
-/// Returns the digest of all parameters that determine the node's record.
+/// Returns the digest of all join parameters that determine the new node's object.
 fn digest_request(role: Role, join_request: &JoinRequest) -> [u8; 32] {
     let mut digest = Sha256::new();
     let role = role.as_str();

@@ -20,7 +20,7 @@ use bulkhead_platform::environment::SystemClock;
 #[derive(Clone)]
 struct FakeManager {
     authority: Arc<Authority>,
-    /// The root that signs the new node's certificate. It differs from `authority` after a rotation.
+    /// The root CA that signs the new node's certificate. It differs from `authority` after a rotation.
     issuer: Arc<Authority>,
     role: Role,
     clock_ahead_ms: i64,
@@ -132,7 +132,7 @@ impl FakeManager {
     }
 }
 
-/// A worker's request.
+/// Returns a worker's join options.
 fn request(addresses: &[&str], join_token: JoinToken) -> JoinOptions {
     JoinOptions {
         require_name: false,
@@ -159,7 +159,7 @@ async fn join(addresses: &[&str], join_token: JoinToken) -> (Result<Enrolled, Jo
 }
 
 #[tokio::test]
-async fn join_succeeds_if_a_rotation_ends_during_the_request() {
+async fn join_succeeds_if_a_root_ca_rotation_ends_during_the_request() {
     let mut manager = FakeManager::new(Role::Worker);
     manager.issuer = Arc::new(authority());
     let (address, _server) = manager.serve().await;
@@ -193,7 +193,7 @@ async fn worker_join_reports_each_step() {
 }
 
 #[tokio::test]
-async fn retry_after_lost_response_is_same_node() {
+async fn join_retry_after_lost_response_counts_as_same_node() {
     let mut manager = FakeManager::new(Role::Worker);
     manager.failure = Some((tonic::Code::Unavailable, Code::NoQuorum));
     let (address, _server) = manager.serve().await;
@@ -226,7 +226,7 @@ async fn retry_after_lost_response_is_same_node() {
 }
 
 #[tokio::test]
-async fn retry_after_rejection_uses_new_key() {
+async fn join_retry_after_rejection_uses_new_key() {
     let mut manager = FakeManager::new(Role::Worker);
     manager.failure = Some((tonic::Code::PermissionDenied, Code::JoinTokenRejected));
     let (address, _server) = manager.serve().await;
@@ -254,7 +254,7 @@ async fn retry_after_rejection_uses_new_key() {
 }
 
 #[tokio::test]
-async fn unreachable_address_falls_back_to_next() {
+async fn join_tries_next_manager_if_address_is_unreachable() {
     let manager = FakeManager::new(Role::Worker);
     let (address, _server) = manager.serve().await;
     let free = TcpListener::bind("127.0.0.1:0")
@@ -276,7 +276,7 @@ async fn unreachable_address_falls_back_to_next() {
 }
 
 #[tokio::test]
-async fn secret_is_not_sent_to_wrong_root() {
+async fn join_secret_is_not_sent_to_server_with_wrong_root_ca() {
     let (impostor, ours) = (FakeManager::new(Role::Worker), FakeManager::new(Role::Worker));
     let (address, _server) = impostor.serve().await;
     let (outcome, _) = join(&[&address], ours.join_token()).await;
@@ -285,7 +285,7 @@ async fn secret_is_not_sent_to_wrong_root() {
 }
 
 #[tokio::test]
-async fn token_for_retired_root_is_reported_as_outdated() {
+async fn join_token_for_retired_root_ca_is_reported_as_outdated() {
     let (old, mut now) = (FakeManager::new(Role::Worker), FakeManager::new(Role::Worker));
     let other = FakeManager::new(Role::Worker).authority;
     now.retired_roots = [other, old.authority.clone()]
@@ -306,7 +306,7 @@ async fn token_for_retired_root_is_reported_as_outdated() {
 }
 
 #[tokio::test]
-async fn pending_approval_survives_restart() {
+async fn join_that_awaits_approval_survives_node_restart() {
     let manager = FakeManager::new(Role::Worker);
     *manager.waits.lock().expect("waits") = u32::MAX;
     let (address, _server) = manager.serve().await;
@@ -369,7 +369,7 @@ async fn pending_approval_survives_restart() {
 }
 
 #[tokio::test]
-async fn secret_is_not_sent_to_impostor_with_copied_root() {
+async fn join_secret_is_not_sent_to_impostor_with_copied_root_ca_certificate() {
     // The impostor returns the real root from GetRoot, but its own certificate is from another CA.
     let ours = FakeManager::new(Role::Worker);
     let impostor = FakeManager::new(Role::Worker);
@@ -391,7 +391,7 @@ async fn secret_is_not_sent_to_impostor_with_copied_root() {
 }
 
 #[tokio::test]
-async fn each_failure_has_code_and_hint() {
+async fn each_join_failure_has_code_and_hint() {
     for (change, code, hint) in [
         (
             (|m| m.clock_ahead_ms = 31_000) as fn(&mut FakeManager),

@@ -55,7 +55,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn unreadable_file_is_reported_and_missing_file_is_not() {
+    fn unreadable_join_token_file_is_reported_and_missing_file_is_not() {
         let directory = tempfile::tempdir().expect("a directory");
         let mut file = TokenFile::default();
         assert!(file.poll(&directory.path().join("missing")).is_none());

@@ -67,7 +67,7 @@ fn p256() -> KeyPair {
 }
 
 #[test]
-fn issued_certificates_match_profile() {
+fn issued_certificates_match_cluster_certificate_profile() {
     for (role, text) in [
         (
             Role::Manager,
@@ -95,7 +95,7 @@ fn issued_certificates_match_profile() {
 }
 
 #[test]
-fn profile_matches_golden_file() {
+fn certificate_profile_matches_golden_file() {
     let authority = authority();
     let leaf = |role| {
         issue(
@@ -173,7 +173,7 @@ fn assert_all_rejected(table: &[InvalidCase]) {
 }
 
 #[test]
-fn invalid_names_are_rejected() {
+fn certificate_with_invalid_subject_or_alternative_names_is_rejected() {
     use ProfileError as E;
     let cluster = CLUSTER.to_string();
     let node = subject(Role::Worker, 1).node.to_string();
@@ -266,7 +266,7 @@ fn invalid_names_are_rejected() {
 }
 
 #[test]
-fn invalid_usages_and_fields_are_rejected() {
+fn certificate_with_invalid_key_usage_or_fields_is_rejected() {
     use ProfileError as E;
     assert_all_rejected(&[
         ("a worker with serverAuth", Role::Worker, E::KeyUsage, |p| {
@@ -316,7 +316,7 @@ fn invalid_usages_and_fields_are_rejected() {
 }
 
 #[test]
-fn unsupported_keys_and_signatures_are_rejected() {
+fn certificate_with_unsupported_key_or_signature_algorithm_is_rejected() {
     for algorithm in [&PKCS_ECDSA_P384_SHA384, &PKCS_ED25519] {
         let other = KeyPair::generate_for(algorithm).expect("a key");
         let params = leaf(Role::Worker);
@@ -358,7 +358,7 @@ fn unsupported_keys_and_signatures_are_rejected() {
 }
 
 #[test]
-fn reloaded_authority_signs_only_for_its_cluster() {
+fn reloaded_ca_signs_only_for_its_cluster() {
     let authority = authority();
     let again = Authority::from_parts(authority.root_der(), authority.key_pkcs8()).expect("our own root");
     let key = Key::generate().expect("a key");
@@ -389,7 +389,7 @@ fn reloaded_authority_signs_only_for_its_cluster() {
 }
 
 #[test]
-fn bundle_requires_one_to_four_roots_of_one_cluster() {
+fn trust_bundle_requires_one_to_four_root_cas_of_one_cluster() {
     let (one, two) = (authority(), authority());
     let ders = |count: usize| vec![one.root_der().to_vec(); count];
     assert_eq!(Bundle::from_ders(ders(0)).expect_err("none"), BundleError::Count);
@@ -418,7 +418,7 @@ fn bundle_requires_one_to_four_roots_of_one_cluster() {
 
 proptest! {
     #[test]
-    fn changed_bytes_never_panic(at in any::<prop::sample::Index>(), byte in any::<u8>(), cut in any::<prop::sample::Index>()) {
+    fn x509_parsers_never_panic_on_mutated_input(at in any::<prop::sample::Index>(), byte in any::<u8>(), cut in any::<prop::sample::Index>()) {
         let authority = shared();
         for der in [authority.0.clone(), authority.1.clone(), authority.2.clone()] {
             let mut der = der;
@@ -433,14 +433,14 @@ proptest! {
     }
 
     #[test]
-    fn arbitrary_bytes_never_panic(der in proptest::collection::vec(any::<u8>(), 0..300)) {
+    fn x509_parsers_never_panic_on_arbitrary_bytes(der in proptest::collection::vec(any::<u8>(), 0..300)) {
         let _ = Certificate::from_der(&der); // must not panic
         let _ = Bundle::from_ders(vec![der.clone()]);
         let _ = csr::public_key(&der);
     }
 }
 
-/// Returns a root, a leaf and a CSR, generated once.
+/// Returns a root CA, a leaf and a CSR, generated once.
 fn shared() -> &'static (Vec<u8>, Vec<u8>, Vec<u8>) {
     static SHARED: std::sync::LazyLock<(Vec<u8>, Vec<u8>, Vec<u8>)> = std::sync::LazyLock::new(|| {
         let authority = authority();

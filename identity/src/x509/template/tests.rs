@@ -16,7 +16,7 @@ fn root(authority: &Authority) -> Root {
     Root::from_der(authority.root_der()).expect("a root")
 }
 
-/// Returns a root with the given common name.
+/// Returns a root CA with the given common name.
 fn named(name: &str) -> Authority {
     let key = Key::generate().expect("a key");
     let mut params = CertificateParams::default();
@@ -43,7 +43,7 @@ fn with(
 }
 
 #[test]
-fn each_template_mismatch_is_reported() {
+fn each_mismatch_between_certificate_and_template_is_reported() {
     use TemplateMismatchError as D;
     let signer = named("a root");
     let (root, key) = (root(&signer), public(&Key::generate().expect("a key")));

@@ -15,7 +15,7 @@ use crate::encryption::{Frame, StorePart};
 use crate::file_system::Fault;
 use crate::file_system::tests::seeded_chooser;
 
-/// An operation on the log.
+/// An operation on the Raft log, in the model-based test.
 #[derive(Debug, Clone, Copy)]
 enum Step {
     Vote(u64),
@@ -33,7 +33,7 @@ enum Step {
     Rekey,
     /// Drops the previous data key, once the segments encrypted with it are gone.
     Forget,
-    /// Closes and reopens the store. Unacknowledged changes may be lost.
+    /// Closes and reopens the Raft store. Unacknowledged changes may be lost.
     Reopen,
 }
 
@@ -69,7 +69,7 @@ impl Model {
     }
 }
 
-/// A store, its model, and the states that the store may have after a crash.
+/// A Raft store, its model, and the states that the store may have after a crash.
 struct ModelRun {
     fs: SimFileSystem,
     store: Option<LogStore>,
@@ -316,7 +316,7 @@ fn run_scenario(scenario: &[Step], changes: u64, fault: Fault) -> (ModelRun, boo
 }
 
 #[test]
-fn crash_at_any_point_loses_nothing_acknowledged() {
+fn raft_log_crash_at_any_point_loses_nothing_acknowledged() {
     // This is the crate's longest test, so two threads share it. Each takes the next untested point.
     let (next, points, states) = (AtomicU64::new(0), AtomicU64::new(0), AtomicU64::new(0));
     let try_points = || {
@@ -347,7 +347,7 @@ fn crash_at_any_point_loses_nothing_acknowledged() {
 }
 
 #[test]
-fn crash_during_open_loses_nothing_acknowledged() {
+fn crash_while_opening_raft_log_loses_nothing_acknowledged() {
     let mut opens = 0;
     for seed in 0..150 {
         let mut choose = seeded_chooser(seed);
@@ -370,7 +370,7 @@ fn crash_during_open_loses_nothing_acknowledged() {
 }
 
 #[test]
-fn frame_recovered_after_kill_survives_power_loss() {
+fn raft_log_write_recovered_after_process_kill_survives_power_loss() {
     // The process is killed between write and flush. The next one finds the frame and must flush it before
     // building on it.
     let mut kept = 0;
@@ -434,7 +434,7 @@ fn completed_scenario() -> (SimFileSystem, Model) {
 }
 
 #[test]
-fn any_flipped_bit_is_detected_or_harmless() {
+fn any_flipped_bit_in_raft_log_is_detected_or_harmless() {
     let (fs, expected) = completed_scenario();
     let (mut noticed, mut harmless) = (0, 0);
     for name in names(&fs) {
@@ -467,7 +467,7 @@ fn any_flipped_bit_is_detected_or_harmless() {
 }
 
 #[test]
-fn corruption_error_names_file_and_offset() {
+fn raft_log_corruption_error_names_file_and_offset() {
     let (fs, _) = completed_scenario();
     let mut store = open(&fs);
     for _ in 0..2 {
@@ -529,7 +529,7 @@ impl StaleAckMarker {
 }
 
 #[test]
-fn missing_files_are_detected() {
+fn missing_raft_log_files_are_detected() {
     let (fs, _) = completed_scenario();
     for name in names(&fs).iter().filter(|name| !name.starts_with("spare-")) {
         let copy = fs.fork();

@@ -13,7 +13,7 @@ use crate::type_config::{ApplyResponse, Member, StoredMembership};
 type Meta = openraft::alias::SnapshotMetaOf<TypeConfig>;
 type Snapshot = openraft::alias::SnapshotOf<TypeConfig, ()>;
 
-/// A member without an address, which openraft's test suite needs to create memberships.
+/// A Raft member without an address, which openraft's test suite needs to create memberships.
 impl Default for Member {
     fn default() -> Self {
         Self {

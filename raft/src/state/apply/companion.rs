@@ -9,7 +9,7 @@ use super::{TransactionApplier, reject};
 use crate::state::{IntoObject as _, Key, State, Stored as _};
 
 impl TransactionApplier<'_> {
-    /// Creates `node` as the second record of the machine that its `companion_id` names.
+    /// Creates `node` as the second node object of the machine that its `companion_id` names.
     pub(super) fn create_companion(&mut self, key: Key, mut node: Node) -> Result<(), Rejection> {
         let token = self.state.by_id::<JoinToken>(&node.join_token_id);
         // A recovery creates the record of the surviving manager again, in the transaction that raises the epoch.
@@ -33,7 +33,7 @@ impl TransactionApplier<'_> {
         self.put(key, node.into_object())
     }
 
-    /// Makes the other record of `node`'s machine, if there is one, refer to `node` and its current role.
+    /// Makes the other node object of `node`'s machine, if there is one, refer to `node` and its current role.
     pub(super) fn update_companion(&mut self, node: &Node) -> Result<(), Rejection> {
         self.edit_companion(node, |record| {
             record.companion_id.clone_from(&node.id);
@@ -41,8 +41,8 @@ impl TransactionApplier<'_> {
         })
     }
 
-    /// Unlinks the machine's other node record after `removed` was deleted. That record keeps the machine's
-    /// name and labels.
+    /// Unlinks the machine's other node object after `removed` was deleted. That object keeps the machine's name and
+    /// labels.
     pub(super) fn unlink_companion(&mut self, removed: &Node) -> Result<(), Rejection> {
         self.edit_companion(removed, |record| {
             record.companion_id.clear();

@@ -238,7 +238,7 @@ fn check(what: &str, steps: Vec<Step>, expected: &[&str]) {
 }
 
 #[test]
-fn node_changes_produce_one_record_each() {
+fn node_changes_produce_one_audit_record_each() {
     let joiner = Node {
         join_token_id: id(JOIN_TOKEN),
         ..test_node(3, Role::Worker)
@@ -323,7 +323,7 @@ fn node_changes_produce_one_record_each() {
 }
 
 #[test]
-fn manager_and_cluster_changes_produce_one_record_each() {
+fn manager_and_cluster_changes_produce_one_audit_record_each() {
     check(
         "a manager's address",
         vec![manager(|node| node.address = "10.0.0.1:7443".into())],
@@ -406,7 +406,7 @@ fn manager_and_cluster_changes_produce_one_record_each() {
 }
 
 #[test]
-fn secret_access_changes_produce_one_record_each() {
+fn secret_access_changes_produce_one_audit_record_each() {
     check(
         "a join token is revoked",
         vec![delete(Kind::JoinToken, JOIN_TOKEN)],
@@ -512,7 +512,7 @@ fn secret_access_changes_produce_one_record_each() {
 }
 
 #[test]
-fn unaudited_changes_produce_no_record() {
+fn unaudited_changes_produce_no_audit_record() {
     let worker = |edit: fn(&mut Node)| {
         let mut node = test_node(WORKER, Role::Worker);
         edit(&mut node);
@@ -573,7 +573,7 @@ fn unaudited_changes_produce_no_record() {
 }
 
 #[test]
-fn root_rotation_steps_produce_one_record_each() {
+fn root_ca_rotation_steps_produce_one_audit_record_each() {
     let mut state = initial_state();
     let rotation = |phase: RotationPhase, cross: &[u8]| {
         Some(Rotation {
@@ -636,7 +636,7 @@ fn root_rotation_steps_produce_one_record_each() {
 }
 
 #[test]
-fn record_has_actor_time_and_request_but_no_secrets() {
+fn audit_record_has_actor_time_and_request_but_no_secrets() {
     let mut state = initial_state();
     let index = state.index() + 1;
     let before = state.audit().head().sequence;
@@ -668,7 +668,7 @@ fn record_has_actor_time_and_request_but_no_secrets() {
 }
 
 #[test]
-fn rejected_and_retried_transactions_produce_no_record() {
+fn rejected_and_retried_transactions_produce_no_audit_record() {
     let mut state = initial_state();
     let head = state.audit().head();
     let name_taken = Secret {
@@ -699,7 +699,7 @@ fn note(action: Action, count: u64) -> Step {
 }
 
 #[test]
-fn notes_are_deduplicated_truncated_and_validated() {
+fn audit_notes_are_deduplicated_truncated_and_validated() {
     let mut state = initial_state();
     let before = state.audit().head().sequence;
     assert_eq!(apply(&mut state, 70, 1_000, vec![note(Action::Deny, 3)]), None);
@@ -732,7 +732,7 @@ fn notes_are_deduplicated_truncated_and_validated() {
 }
 
 #[test]
-fn repeated_access_is_recorded_only_after_interval() {
+fn repeated_secret_access_is_audited_again_only_after_interval() {
     let mut state = initial_state();
     let mut n = 100;
     let mut assign = |at: i64| {

@@ -29,7 +29,7 @@ fn head(last: Option<LogId>, membership: Option<LogId>) -> SnapshotMeta {
 }
 
 #[test]
-fn valid_messages_pass_at_any_clock_time() {
+fn valid_raft_messages_pass_plausibility_checks_at_any_clock_time() {
     let (asks, leads) = (Vote::new(7, 2), Vote::new_committed(7, 2));
     let last = Some(log_id(6, 900));
     for wall_ms in [0, NOW_MS, u64::MAX] {
@@ -65,7 +65,7 @@ fn valid_messages_pass_at_any_clock_time() {
 }
 
 #[test]
-fn implausible_messages_are_rejected() {
+fn implausible_raft_messages_are_rejected() {
     let bounds = Bounds::at(NOW_MS);
     let (asks, leads) = (Vote::new(7, 2), Vote::new_committed(7, 2));
     let last = Some(log_id(6, 900));
@@ -135,10 +135,10 @@ fn implausible_messages_are_rejected() {
     }
 }
 
-/// However often a member pushes the others to the term limit, the next election has a valid term that absent
+/// However often a Raft member pushes the others to the term limit, the next election has a valid term that absent
 /// members also accept.
 #[test]
-fn bounds_always_allow_next_term_and_index() {
+fn plausibility_limits_always_allow_next_raft_term_and_index() {
     let mut now_ms = NOW_MS;
     for _ in 0..1_000 {
         let highest = Bounds::at(now_ms);

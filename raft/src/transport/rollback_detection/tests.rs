@@ -34,7 +34,7 @@ fn unsigned(mark: Watermark) -> Watermark {
     }
 }
 
-/// Returns a member whose store has this vote term and last entry.
+/// Returns a Raft member whose store has this vote term and last entry.
 fn member(id: u64, vote_term: u64, last: (u64, u64)) -> (RollbackDetector, DurableWatermark) {
     let (detector, durable) = (new_detector(id), DurableWatermark::default());
     durable.set(&log_state_with(vote_term, last));
@@ -62,7 +62,7 @@ fn relayed_watermarks(detector: &RollbackDetector) -> Vec<Watermark> {
 }
 
 #[test]
-fn rollback_is_detected_from_direct_and_relayed_watermarks() {
+fn raft_store_rollback_is_detected_from_direct_and_relayed_log_positions() {
     let (leader, _) = member(1, 5, (5, 900));
     let (follower, _) = member(2, 5, (5, 900));
     let (other, _) = member(3, 5, (5, 900));
@@ -100,7 +100,7 @@ fn rollback_is_detected_from_direct_and_relayed_watermarks() {
 
 /// If forged watermarks were trusted, one malicious manager could force all others to discard their stores.
 #[test]
-fn forged_watermarks_are_ignored() {
+fn rollback_detector_ignores_forged_log_positions() {
     let (victim, _) = member(2, 5, (5, 900));
     let ahead = mark(2, 9, (9, 1_000));
     let (earlier, later) = (key(2), mark(2, 5, (5, 901)));
@@ -161,7 +161,7 @@ fn forged_watermarks_are_ignored() {
 }
 
 #[test]
-fn forged_watermark_does_not_displace_genuine_ones() {
+fn forged_log_position_does_not_displace_genuine_ones_in_rollback_detector() {
     let (leader, _) = member(1, 5, (5, 900));
     let (follower, _) = member(2, 5, (5, 900));
     let (other, _) = member(3, 5, (5, 900));
@@ -211,7 +211,7 @@ fn follower_knows_last_index_of_each_member() {
 }
 
 #[test]
-fn log_truncation_is_not_a_rollback() {
+fn raft_log_truncation_is_not_reported_as_store_rollback() {
     let (leader, _) = member(1, 5, (5, 900));
     let (follower, durable) = member(2, 5, (3, 1_000));
     leader
@@ -226,7 +226,7 @@ fn log_truncation_is_not_a_rollback() {
 }
 
 #[test]
-fn watermarks_survive_restart_and_corrupt_file_is_reset() {
+fn rollback_detector_state_survives_restart_and_corrupt_file_is_reset() {
     let fs = SimFileSystem::new();
     let path = Path::new("/data/members");
     fs.create_directory(Path::new("/data"))
@@ -249,7 +249,7 @@ fn watermarks_survive_restart_and_corrupt_file_is_reset() {
 }
 
 #[test]
-fn tracked_members_are_bounded_and_newest_are_kept() {
+fn rollback_detector_tracks_limited_number_of_members_and_keeps_newest() {
     let detector = new_detector(1_000);
     for id in 1..=200 {
         let (other, _) = member(id, u64::MAX, (u64::MAX, u64::MAX));
@@ -268,7 +268,7 @@ fn tracked_members_are_bounded_and_newest_are_kept() {
 }
 
 #[test]
-fn active_member_is_never_evicted() {
+fn rollback_detector_never_evicts_active_member() {
     let detector = new_detector(1_000);
     for id in 2..=200 {
         for (who, entry) in [(1, id), (id, id - 1)] {

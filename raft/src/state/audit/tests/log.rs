@@ -19,11 +19,11 @@ fn restored(state: &State) -> Result<State, crate::state::SnapshotError> {
     decoder.finish()
 }
 
-/// Number of notes in each transaction.
+/// Number of audit notes in each transaction.
 const NOTES_PER_TRANSACTION: usize = 1_000;
 
 #[test]
-fn oldest_records_are_evicted_and_chain_still_verifies() {
+fn oldest_audit_records_are_evicted_and_hash_chain_still_verifies() {
     let mut state = initial_state();
     let mut request = 100;
     while state.audit().head().sequence < u64::try_from(limits::MAX_AUDIT_RECORDS).expect("small") + 50 {
@@ -63,7 +63,7 @@ fn oldest_records_are_evicted_and_chain_still_verifies() {
 }
 
 #[test]
-fn corrupt_record_in_snapshot_is_detected() {
+fn corrupt_audit_record_in_snapshot_is_detected() {
     let state = initial_state();
     let parts: Vec<Vec<u8>> = chunks(&state).collect();
     let records = parts.last().expect("records");
@@ -193,7 +193,7 @@ fn assign_in_one_transaction(state: &mut State, nodes: u16, secrets: u16) -> Vec
 }
 
 #[test]
-fn bulk_accesses_are_summarized_and_all_counted() {
+fn bulk_secret_accesses_are_summarized_in_audit_log_and_all_counted() {
     let check = |nodes: u16, secrets: u16, named: usize, by_secret: usize, rest: usize| {
         let records = assign_in_one_transaction(&mut initial_state(), nodes, secrets);
         let count = |secret: bool, node: bool| {
