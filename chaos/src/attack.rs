@@ -36,7 +36,8 @@ pub(crate) enum Outcome {
 }
 
 impl From<Option<Rejection>> for Outcome {
-    /// Treats an attack that got no error as ignored. The caller checks for its effect.
+    /// Converts the cluster's response into an attack outcome. An attack that got no error counts as ignored, so the
+    /// caller must check that it had no effect.
     fn from(rejection: Option<Rejection>) -> Self {
         Self::Blocked(rejection.unwrap_or(Rejection::Ignored))
     }

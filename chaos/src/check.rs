@@ -15,7 +15,7 @@ use crate::rules::{Rule, Violation};
 /// An operation on one object. No two writes in a history write the same value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Action {
-    /// A compare-and-swap.
+    /// A compare-and-swap that writes `to` if the object's value is `from`.
     Swap {
         /// The expected value, or `None` if the object must be absent.
         from: Option<u64>,
@@ -47,7 +47,7 @@ pub struct Operation {
     pub called: u64,
     /// The response time. Meaningless if the outcome is unknown.
     pub returned: u64,
-    /// The requested action.
+    /// The read or compare-and-swap that the client requested.
     pub action: Action,
     /// The outcome that the client saw.
     pub outcome: OperationOutcome,
@@ -65,12 +65,12 @@ const BUDGET_PER_OPERATION: usize = 100;
 #[derive(Debug, Default)]
 pub(crate) struct Histories(BTreeMap<usize, Vec<Option<Operation>>>);
 
-/// The combined result of both checkers for all objects.
+/// The combined result of the two linearizability checks (search and log order) for all objects.
 #[derive(Debug, Default)]
 pub(crate) struct CheckSummary {
-    /// The number of operations for which the search found a valid order.
+    /// The number of operations for which the linearizability search found a valid order.
     pub(crate) checked: u64,
-    /// The number of objects for which the search exhausted its budget.
+    /// The number of objects for which the linearizability search reached its work limit without a result.
     pub(crate) inconclusive: u64,
     pub(crate) violations: Vec<Violation>,
 }
@@ -127,7 +127,7 @@ impl Histories {
         );
     }
 
-    /// Runs both checkers on the history of each object.
+    /// Checks that each object's history is linearizable, both by searching for an order and by using log indexes.
     pub(crate) fn check(&self) -> CheckSummary {
         let mut summary = CheckSummary::default();
         for (object, history) in &self.0 {

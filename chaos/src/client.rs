@@ -203,7 +203,7 @@ impl Client {
         self.send_with_retry(RPC_TIMEOUT, request, send).await
     }
 
-    /// Reads a random register and usually tries to update it.
+    /// Reads a random register (an object that all clients compete to update), and usually tries to update it.
     pub(crate) async fn contend(&mut self) {
         let register = self.rng.below(REGISTERS);
         let called = self.history.now_us();
@@ -266,7 +266,7 @@ impl Client {
         self.send_with_retry(RPC_TIMEOUT, request, send).await.is_done()
     }
 
-    /// Starts a root rotation. Returns whether the request was acknowledged.
+    /// Starts a root CA rotation. Returns whether the request was acknowledged.
     pub(crate) async fn rotate(&mut self) -> bool {
         let Ok(request) = rotate_root_request() else {
             return false;
@@ -276,7 +276,7 @@ impl Client {
     }
 }
 
-/// Creates the contended registers.
+/// Creates the registers: services without tasks whose label all clients compete to update.
 pub(crate) async fn create_registers(control: &mut Control, history: &History) -> anyhow::Result<()> {
     for register in 0..REGISTERS {
         let to = register as u64 + 1;
@@ -332,7 +332,7 @@ pub(crate) fn update_node_request(
     })
 }
 
-/// Builds a request to rotate the root.
+/// Builds a request to rotate the root CA.
 pub(crate) fn rotate_root_request() -> anyhow::Result<RotateRootRequest> {
     Ok(RotateRootRequest {
         request_id: new_id()?,

@@ -9,7 +9,7 @@ use serde::Serialize;
 use crate::report::CoverageItem;
 use crate::sim::Level;
 
-/// A kind of counted event.
+/// A kind of event that is counted during a fault injection run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum Counter {
@@ -31,23 +31,23 @@ pub(crate) enum Counter {
     InconclusiveChecks,
     /// Retries of writes that may already have been applied.
     RetriedWrites,
-    /// Requests to services.
+    /// The number of requests that test clients sent to deployed services.
     Requests,
-    /// Requests to services that got no response.
+    /// The number of requests to deployed services that got no response.
     FailedRequests,
-    /// Killed processes.
+    /// The number of times that a process was killed.
     Kills,
     /// Power losses, each of one machine.
     PowerLosses,
     /// Cluster-wide power losses. Each also counts once per machine in `PowerLosses`.
     ClusterPowerLosses,
-    /// Paused processes.
+    /// The number of times that a process was paused.
     Pauses,
-    /// Stalled disks.
+    /// The number of times that a simulated disk stalled.
     DiskStalls,
     /// Machines that were lost with their disks, and replaced.
     Replacements,
-    /// Replicas that stopped because their disk failed.
+    /// The number of Raft replicas that stopped because their disk failed.
     DiskFailures,
     Partitions,
     /// Snapshots that went over the network.
@@ -60,11 +60,11 @@ pub(crate) enum Counter {
     HostileMessages,
     /// Raft terms that had a leader.
     Terms,
-    /// Started root rotations.
+    /// The number of root CA rotations that were started.
     Rotations,
     /// Events delivered to watches.
     WatchEvents,
-    /// Watches that had to list again after compaction.
+    /// The number of times that a watch had to list all objects again because its events were compacted.
     WatchRelists,
     /// Workers that were drained, crashed or lost power, and tasks that exited on their own.
     WorkerFaults,

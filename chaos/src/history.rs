@@ -33,7 +33,7 @@ pub(crate) struct Ack {
     pub(crate) done_us: u64,
 }
 
-/// Everything recorded during a run.
+/// The client operations and invariant violations that were recorded during a fault injection run.
 #[derive(Debug, Default)]
 pub(crate) struct HistoryData {
     pub(crate) counts: Counts,
@@ -42,9 +42,9 @@ pub(crate) struct HistoryData {
     pub(crate) acks: Vec<Ack>,
     /// The log index of the latest acknowledged write. A read that starts now must see it.
     pub(crate) last_acked_index: u64,
-    /// Objects that clients contended for.
+    /// The operation histories of the objects that several clients updated concurrently.
     pub(crate) contended: Histories,
-    /// Invariant violations.
+    /// The invariant violations found so far in the run.
     pub(crate) violations: Vec<Violation>,
 }
 
@@ -141,7 +141,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn final_state_must_match_recorded_outcomes() {
+    fn final_cluster_state_must_match_recorded_write_outcomes() {
         let mut data = HistoryData::default();
         for (name, outcome) in [
             ("chaos-1-1", WriteOutcome::Created),

@@ -144,11 +144,11 @@ pub(crate) fn write(
 /// The actual and the required count of one kind of event.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub(crate) struct CoverageItem {
-    /// The label of the event.
+    /// The report's label for the kind of event that is counted.
     pub(crate) label: &'static str,
-    /// The actual count.
+    /// The number of times that the event occurred.
     pub(crate) count: u64,
-    /// The required count.
+    /// The number of times that the event must occur for sufficient coverage.
     pub(crate) required: u64,
 }
 
@@ -173,9 +173,9 @@ impl BuildInfo {
 /// A range of seeds and a summary of their runs.
 #[derive(Clone, Debug, Serialize)]
 pub(crate) struct Seeds {
-    /// The first seed.
+    /// The first random seed of the simulated range.
     pub(crate) from: u64,
-    /// The number of seeds.
+    /// The number of random seeds that were simulated.
     pub(crate) count: u64,
     /// The seeds that violated an invariant.
     pub(crate) failed: Vec<u64>,
@@ -380,7 +380,7 @@ mod tests {
     }
 
     #[test]
-    fn insufficient_coverage_does_not_pass() {
+    fn run_with_insufficient_fault_coverage_does_not_pass() {
         let covered = |required| {
             vec![CoverageItem {
                 label: "kills",

@@ -17,8 +17,8 @@ pub(crate) const WRITE_RECOVERY_TIMEOUT: Duration = Duration::from_secs(10);
 /// long is marked down, rejoins and gets tasks again.
 pub(crate) const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(90);
 
-/// Checks that all managers are current, one root is left, every node is ready and `replicas` tasks are
-/// running. Returns those tasks.
+/// Checks that all managers are up to date, one root CA is left, every node is ready and `replicas` tasks are running.
+/// Returns those tasks.
 ///
 /// # Errors
 /// Returns the first violated invariant and its evidence.

@@ -82,7 +82,7 @@ pub(crate) struct Plan {
     pub(crate) flush_micros: u64,
     /// The size of a log segment.
     pub(crate) segment_bytes: u64,
-    /// The number of events that each replica retains for resuming watches.
+    /// The number of events that each Raft replica retains for resuming watches.
     pub(crate) events: usize,
     /// Whether faults are injected. If not, the run applies only load.
     pub(crate) faults: bool,
@@ -93,7 +93,7 @@ pub(crate) struct Plan {
 }
 
 impl Plan {
-    /// Derives a plan from a seed.
+    /// Derives the parameters of a simulation run from a random seed.
     pub(crate) fn for_level(level: Level, seed: u64) -> Self {
         match level {
             Level::Core => Self::for_core(seed),

@@ -136,7 +136,7 @@ struct Run<'a> {
     context: &'a RunContext,
     /// The RNG that decides which unsynced data survives a power loss.
     crashes: SimRng,
-    /// The latest state that any replica has reached.
+    /// The latest cluster state that any Raft replica has reached.
     newest: State,
 }
 

@@ -21,19 +21,19 @@ const DOMAIN: &[u8] = b"bulkhead audit record 1";
 pub struct Head {
     /// Sequence number of the newest record, or 0 if there is none.
     pub sequence: u64,
-    /// Hash of the newest record.
+    /// Hash of the newest audit record.
     pub hash: [u8; 32],
 }
 
 /// A failed verification of the hash chain.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum AuditChainError {
-    /// Records are missing or out of order.
+    /// Audit records are missing or out of order.
     #[error("expected record {expected}, but found record {found}")]
     Order {
-        /// The expected sequence number.
+        /// The sequence number that the next audit record should have had.
         expected: u64,
-        /// The actual sequence number.
+        /// The sequence number that the audit record actually has.
         found: u64,
     },
     /// This record or an earlier one was modified.
@@ -221,7 +221,7 @@ mod tests {
     }
 
     #[test]
-    fn appended_records_verify_to_same_head() {
+    fn verifying_appended_audit_records_yields_the_same_chain_head() {
         let (records, head) = log(5);
         assert_eq!(check(&records), Ok(head));
         assert_eq!(head.sequence, 5);
@@ -231,7 +231,7 @@ mod tests {
 
     /// The encoding is a stable interface: a head stored years ago must still verify.
     #[test]
-    fn hash_is_stable() {
+    fn audit_record_hash_matches_known_value() {
         let (_, head) = log(1);
         assert_eq!(
             head.to_string(),
@@ -262,7 +262,7 @@ mod tests {
     }
 
     #[test]
-    fn missing_reordered_or_repeated_records_are_detected() {
+    fn missing_reordered_or_repeated_audit_records_are_detected() {
         let (records, _) = log(4);
         let order = |expected, found| Err(AuditChainError::Order { expected, found });
         let without = [&records[..1], &records[2..]].concat();
@@ -278,7 +278,7 @@ mod tests {
     }
 
     #[test]
-    fn malformed_head_is_rejected() {
+    fn malformed_audit_chain_head_is_rejected() {
         let whole = Head::default().to_string();
         for text in [
             "",

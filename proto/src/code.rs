@@ -34,11 +34,11 @@ exits! {
     Failed = 1, "any other error";
     /// The command line is invalid.
     Usage = 2, "wrong usage";
-    /// No object matches, or several do.
+    /// No object matches the given name or id, or several objects do.
     NotFound = 3, "not found, or ambiguous";
     /// The wait timed out; the operation continues in the cluster.
     NotConverged = 4, "accepted, but not converged before the timeout, or its tasks keep exiting";
-    /// An update was paused.
+    /// A service's rolling update was paused.
     Paused = 5, "update paused";
     /// An update was rolled back automatically.
     RolledBack = 6, "update rolled back";
@@ -52,7 +52,7 @@ exits! {
     Conflict = 10, "conflict: the object was modified concurrently";
     /// `plan --exit-code` found changes.
     Changes = 11, "the plan found changes";
-    /// Ctrl-C.
+    /// The user interrupted the command with Ctrl-C.
     Interrupted = 130, "interrupted; the operation continues in the cluster";
 }
 
@@ -146,9 +146,9 @@ codes! {
     Busy = "BH-E0053", NoQuorum, "too busy";
     /// No object has this name, id or prefix.
     NotFound = "BH-E0060", NotFound, "not found";
-    /// Several objects have this prefix.
+    /// The id prefix is ambiguous: it matches several objects.
     Ambiguous = "BH-E0061", NotFound, "ambiguous";
-    /// Another object has the name.
+    /// Another object already has the requested name.
     NameTaken = "BH-E0062", Conflict, "name taken";
     /// The object changed after the version that the request is based on.
     Conflict = "BH-E0063", Conflict, "modified concurrently";
@@ -178,7 +178,7 @@ codes! {
     JoinTokenUsed = "BH-E0083", Denied, "join token used up";
     /// The join token is for another role.
     JoinTokenRole = "BH-E0084", Denied, "join token for another role";
-    /// The server's root does not match the join token.
+    /// The server's root CA is not the one that the join token refers to.
     RootMismatch = "BH-E0085", Denied, "wrong root certificate";
     /// The clocks are too far apart.
     ClockSkew = "BH-E0086", Failed, "clocks differ";
@@ -192,9 +192,9 @@ codes! {
     Locked = "BH-E0090", Failed, "locked";
     /// The unlock key is wrong or mistyped.
     WrongUnlockKey = "BH-E0091", Denied, "wrong unlock key";
-    /// An imported root or its key is not usable as the cluster's root.
+    /// An imported certificate or its key is not usable as the cluster's root CA.
     BadRoot = "BH-E0092", Failed, "root certificate rejected";
-    /// The root that the join token refers to has been retired.
+    /// The root CA that the join token refers to has been retired.
     JoinTokenOutdated = "BH-E0093", Denied, "join token predates the current root";
     /// The join token is for another node name, or that name is taken.
     JoinTokenName = "BH-E0094", Denied, "join token for another name";
@@ -214,15 +214,15 @@ codes! {
     NoRecoveryKey = "BH-E0113", Failed, "no recovery key";
     /// The wait timed out; the operation continues in the cluster.
     NotConverged = "BH-E0100", NotConverged, "not converged in time";
-    /// An update was paused.
+    /// A service's rolling update was paused.
     UpdatePaused = "BH-E0101", Paused, "update paused";
     /// An update failed, and the service reverted to its previous spec.
     RolledBack = "BH-E0108", RolledBack, "update rolled back";
     /// No node could ever take the task.
     Unplaceable = "BH-E0102", Unplaceable, "cannot be placed";
-    /// The operator stopped waiting.
+    /// The operator interrupted the command while it was waiting.
     Interrupted = "BH-E0103", Interrupted, "interrupted";
-    /// A replica keeps exiting.
+    /// A replica of the service keeps exiting.
     CrashLoop = "BH-E0105", NotConverged, "tasks keep exiting";
     /// The selected task is not running.
     NotRunning = "BH-E0106", Failed, "not running";
@@ -255,7 +255,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_code_and_exit_is_documented_once() {
+    fn every_error_code_and_exit_code_is_documented_once() {
         let errors = include_str!("../../docs/reference/errors.md");
         for code in Code::ALL {
             let row = format!(

@@ -15,12 +15,12 @@ use crate::{limits, wire};
 /// The node attribute that a constraint tests.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Attribute {
-    /// `node.id`
+    /// The node's id, written `node.id` in a constraint.
     Id,
     /// `node.hostname` or `node.name`: matches the node's name in the cluster and its self-reported host
     /// name.
     Hostname,
-    /// `node.role`
+    /// The node's role, written `node.role` in a constraint.
     Role,
     /// `node.labels.<key>`: set only by join tokens and operators.
     Label(String),
@@ -29,9 +29,9 @@ pub enum Attribute {
 /// A constraint's comparison operator.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Relation {
-    /// `==`
+    /// `==`: the node's attribute equals the value.
     Equal,
-    /// `!=`
+    /// `!=`: the node's attribute differs from the value.
     NotEqual,
     /// `in`: one of several comma-separated values.
     In,
@@ -39,7 +39,7 @@ pub enum Relation {
     Exists,
     /// `>=`, for numbers.
     AtLeast,
-    /// `<=`
+    /// `<=`: the node's attribute is a number that is at most the value.
     AtMost,
 }
 
@@ -67,12 +67,12 @@ impl Relation {
     }
 }
 
-/// One condition on a node.
+/// A placement constraint: one condition that a node must meet to run a task.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Constraint {
     /// The node attribute to test.
     pub attribute: Attribute,
-    /// The operator.
+    /// The comparison operator, such as `==`.
     pub relation: Relation,
     /// The value to compare the attribute with.
     pub value: String,
@@ -90,7 +90,7 @@ pub enum SecretExposure {
 /// An error from parsing a constraint.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ConstraintError {
-    /// The operator is missing.
+    /// The constraint has no comparison operator.
     #[error(
         "'{0}' has no comparison operator; write for example node.labels.zone==eu, or with !=, >=, <=, 'in a,b' or 'exists'"
     )]
@@ -106,7 +106,7 @@ pub enum ConstraintError {
     /// `exists` was used on something other than a label.
     #[error("every node has '{0}'; 'exists' applies only to labels")]
     Exists(String),
-    /// The right side is empty.
+    /// The constraint has no value after its operator.
     #[error("the value after '{0}' is empty")]
     EmptyValue(String),
     /// The key or value exceeds the label length limit.
@@ -340,7 +340,7 @@ mod tests {
     }
 
     #[test]
-    fn hostname_constraint_never_matches_with_secrets() {
+    fn hostname_constraint_never_matches_for_a_task_with_secrets() {
         check("node.hostname==box-1", SecretExposure::HasSecrets, false);
         check("node.hostname!=other", SecretExposure::HasSecrets, false);
     }

@@ -36,10 +36,10 @@ pub enum Host {
     Network(Ipv4Addr, u8),
 }
 
-/// An egress destination.
+/// A host and port to which a service may open outbound connections.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Egress {
-    /// The host.
+    /// The host name, pattern or address range of the destination.
     pub host: Host,
     /// The port, or 0 for all ports.
     pub port: u16,
@@ -51,7 +51,7 @@ pub enum EgressError {
     /// The port is missing or invalid.
     #[error("'{0}' has no port from 1 to 65535")]
     Port(String),
-    /// Neither a name nor an address.
+    /// The destination's host is neither a valid name nor a valid address.
     #[error("'{0}' is neither a name nor an IPv4 address or network")]
     Host(String),
     /// A node-local, cloud metadata or service network address.
@@ -242,7 +242,7 @@ mod tests {
     }
 
     #[test]
-    fn destination_round_trips_through_wire_format() {
+    fn egress_destination_round_trips_through_wire_format() {
         for (text, shown) in [
             ("any", "any"),
             ("*:443", "*:443"),
@@ -260,7 +260,7 @@ mod tests {
     }
 
     #[test]
-    fn invalid_destination_is_rejected_with_reason() {
+    fn invalid_egress_destination_is_rejected_with_reason() {
         for text in ["example.com", "example.com:0", "a:65536", ""] {
             assert!(matches!(parse_egress(text), Err(EgressError::Port(_))), "{text}");
         }
@@ -297,7 +297,7 @@ mod tests {
     }
 
     #[test]
-    fn host_matches_names_or_addresses() {
+    fn egress_host_pattern_matches_either_dns_names_or_ip_addresses() {
         let host = |text: &str| text.parse::<Host>().expect(text);
         for (text, name, means) in [
             ("a.org", "a.org", true),
@@ -327,7 +327,7 @@ mod tests {
     }
 
     #[test]
-    fn local_and_metadata_addresses_are_blocked() {
+    fn egress_to_local_and_cloud_metadata_addresses_is_blocked() {
         for (address, inward) in [
             ("127.1.2.3", true),
             ("::1", true),

@@ -8,9 +8,9 @@ use crate::wire::{BindMount, Grant, ServiceSpec};
 /// A host resource that a service requests.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub enum HostAccess<'a> {
-    /// A directory, file or device.
+    /// Access to a directory, file or device on the host.
     Path(&'a BindMount),
-    /// The host's network.
+    /// Access to the host's network.
     Network,
 }
 
@@ -113,7 +113,7 @@ mod tests {
     }
 
     #[test]
-    fn grant_covers_only_its_scope_path_and_mode() {
+    fn host_access_grant_covers_only_its_scope_path_and_mode() {
         let grant = |directory: &str, read_only, stack: &str, service: &str| Grant {
             host_path: directory.into(),
             read_only,

@@ -35,7 +35,7 @@ pub fn base32_lower() -> &'static Encoding {
 /// An error from parsing an id.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ParseIdError {
-    /// The text does not decode.
+    /// The text is not a valid encoding of an id.
     #[error("'{text}' is not a {kind} id: expected {ID_CHARS} characters of a-z and 2-7")]
     Text {
         /// The expected kind of id.
@@ -43,7 +43,7 @@ pub enum ParseIdError {
         /// The input, truncated to 64 characters.
         text: String,
     },
-    /// The wire field has the wrong length.
+    /// The id's protobuf field has the wrong number of bytes.
     #[error("invalid {kind} id: expected {ID_BYTES} bytes, got {got}")]
     Length {
         /// The expected kind of id.
@@ -253,7 +253,7 @@ impl FromStr for Digest {
 pub enum Role {
     /// Replicates the state and makes scheduling decisions.
     Manager,
-    /// Runs tasks.
+    /// The role of a node that runs tasks.
     Worker,
     /// A person or script that administers the cluster.
     Operator,

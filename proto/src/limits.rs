@@ -32,7 +32,7 @@ pub const MAX_ENVIRONMENT_ENTRIES: usize = 512;
 pub const MAX_ENVIRONMENT_ENTRY_BYTES: usize = 32 << 10;
 /// Maximum number of arguments of a command.
 pub const MAX_ARGUMENTS: usize = 512;
-/// Maximum size of an argument.
+/// Maximum size of one command-line argument of a task.
 pub const MAX_ARGUMENT_BYTES: usize = 32 << 10;
 /// Default port on which a manager listens.
 pub const MANAGER_PORT: u16 = 7443;
@@ -111,15 +111,15 @@ pub const MAX_AUDITED_ACCESSES: usize = 256;
 pub const NODE_CERTIFICATE_VALIDITY: Duration = Duration::from_secs(90 * 86_400);
 /// Validity of an operator's certificate.
 pub const OPERATOR_CERTIFICATE_VALIDITY: Duration = Duration::from_secs(30 * 86_400);
-/// Validity of the root.
+/// Validity period of the root CA certificate.
 pub const ROOT_VALIDITY: Duration = Duration::from_secs(3_653 * 86_400);
 /// Certificates are backdated by this much, to tolerate slow clocks.
 pub const CERTIFICATE_BACKDATE: Duration = Duration::from_secs(60);
 /// Allowed range for the validity of node certificates.
 pub const CERTIFICATE_VALIDITY_RANGE: RangeInclusive<Duration> =
     Duration::from_secs(5 * 60)..=Duration::from_secs(365 * 86_400);
-/// Period after its certificate expired, or its root was retired, during which a node may re-enroll with its
-/// committed key.
+/// Period during which a node may still re-enroll after its certificate expired or its root CA was retired. The node
+/// must use the key that the cluster state lists for it.
 pub const REENROLL_GRACE: Duration = Duration::from_secs(30 * 86_400);
 /// Number of root rotations that a node may miss and still re-enroll with its committed key. Each adds a
 /// cross-certificate of about 500 bytes to the chain that managers present to such nodes; a chain may have
@@ -144,7 +144,7 @@ pub const MAX_BACKUP_CHUNK_BYTES: usize = CHUNK_BYTES + MAX_TRANSACTION_BYTES + 
 pub const MAX_BACKUP_HEADER_BYTES: usize = 4 << 10;
 /// Maximum number of nodes and operators that one restore or recovery can forget.
 pub const MAX_FORGET_ENTRIES: usize = 256;
-/// Default time that a root rotation waits for nodes.
+/// Default time that a root CA rotation waits for nodes.
 pub const ROTATION_DEADLINE: Duration = Duration::from_secs(3_600);
 /// Allowed range for the rotation deadline.
 pub const ROTATION_DEADLINE_RANGE: RangeInclusive<Duration> =
@@ -154,7 +154,7 @@ pub const KEY_ROTATION_INTERVAL: Duration = Duration::from_secs(90 * 86_400);
 /// Allowed range for the key rotation interval.
 pub const KEY_ROTATION_INTERVAL_RANGE: RangeInclusive<Duration> =
     Duration::from_secs(3_600)..=Duration::from_secs(3_653 * 86_400);
-/// Minimum remaining validity of an imported root, which must outlive every certificate that it signs.
+/// Minimum remaining validity of an imported root CA, which must outlive every certificate that it signs.
 pub const MIN_IMPORTED_ROOT_VALIDITY: Duration = Duration::from_secs(366 * 86_400);
 /// Maximum length of an external signer's URL.
 pub const MAX_SIGNER_URL_CHARS: usize = 512;
@@ -189,7 +189,7 @@ pub const JOIN_TOKEN_USES_MAX: u32 = 1_000;
 /// the token.
 pub const MAX_PENDING_JOINS: usize = 64;
 
-/// Time after which a manager whose replica has become stale closes its streams.
+/// Time after which a manager closes its streams if its Raft replica is no longer known to be up to date.
 pub const STREAM_GRACE: Duration = Duration::from_secs(1);
 /// Interval between a worker's heartbeats.
 pub const WORKER_HEARTBEAT_INTERVAL: Duration = Duration::from_millis(500);
@@ -248,7 +248,7 @@ pub const STOP_GRACE: Duration = Duration::from_secs(10);
 /// Delay between removing a stopping task from load balancing and signaling it. An application that exits
 /// immediately would otherwise lose the requests that it has not read yet.
 pub const TRAFFIC_DRAIN_DELAY: Duration = Duration::from_millis(250);
-/// A replica must stay up this long for an update to continue.
+/// Time that a service replica must stay up before a rolling update continues.
 pub const UPDATE_MONITOR: Duration = Duration::from_secs(5);
 /// Maximum time that a service's first tasks wait for their dependencies, and the interval at which those are
 /// polled.

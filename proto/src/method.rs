@@ -65,11 +65,13 @@ pub enum KeyCheck {
     /// message, even if the replica is stale or the certificate has expired, because otherwise no leader
     /// could be elected again.
     Member,
-    /// The key must be in the committed key list of its (node, role), according to a fresh replica.
+    /// The caller's key must be listed for its node and role in the cluster state. Only a manager whose Raft replica is
+    /// up to date may decide this.
     Listed,
-    /// Like [`KeyCheck::Listed`], but a stale replica also responds, and marks the response as stale.
+    /// Like [`KeyCheck::Listed`], but a manager whose Raft replica may be out of date also responds, and marks the
+    /// response as stale.
     ListedMaybeStale,
-    /// No check.
+    /// The caller's key is not checked.
     None,
 }
 

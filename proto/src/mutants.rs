@@ -9,15 +9,15 @@ compile_error!("the feature `mutants` injects bugs on purpose and is only for de
 /// The subsystem that a mutant is in, which determines the tests that can detect it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Part {
-    /// The replicated store.
+    /// The injected bug is in the replicated store.
     Store,
-    /// Root rotation.
+    /// The injected bug is in root CA rotation.
     Rotation,
-    /// Scheduling and dispatching of tasks.
+    /// The injected bug is in the scheduling or dispatching of tasks.
     Tasks,
     /// A manager's defenses against remote attackers.
     Defenses,
-    /// Traffic between tasks.
+    /// The injected bug is in the handling of traffic between tasks.
     Traffic,
 }
 
@@ -32,7 +32,7 @@ macro_rules! bugs {
         }
 
         impl Bug {
-            /// All mutants.
+            /// Every bug that can be injected for mutation testing.
             pub const ALL: &[Bug] = &[$($(Bug::$bug,)*)*];
 
             /// Returns the subsystem that the mutant is in.
@@ -51,9 +51,9 @@ bugs! {
         AcknowledgesBeforeFlush,
         /// The log is written and not flushed: as nats-server#7564, which Jepsen reported.
         SkipsFlush,
-        /// A vote is not persisted.
+        /// Injected bug: a Raft vote is not persisted.
         ForgetsVote,
-        /// A log truncation is not persisted.
+        /// Injected bug: a truncation of the Raft log is not persisted.
         ForgetsTruncation,
         /// A failed flush is treated as successful.
         IgnoresFailedFlush,
@@ -63,12 +63,12 @@ bugs! {
         SkipsDirectoryFlush,
         /// A snapshot from the leader is used and not saved.
         SkipsSavingSnapshot,
-        /// The snapshot is not loaded at startup.
+        /// Injected bug: the Raft snapshot is not loaded at startup.
         SkipsLoadingSnapshot,
         /// The leader serves a read at its own commit index, without confirming with a quorum: as etcd#741,
         /// which Jepsen reported.
         ReadsWithoutQuorum,
-        /// A read uses a stale read index.
+        /// Injected bug: a read uses an outdated Raft read index.
         UsesStaleReadIndex,
         /// A version in a precondition is not compared.
         IgnoresPrecondition,
@@ -76,7 +76,7 @@ bugs! {
         RepeatsRequest,
         /// A transaction has different effects on different replicas.
         AppliesDifferently,
-        /// An entry is occasionally skipped.
+        /// Injected bug: a Raft log entry is occasionally skipped.
         SkipsEntry,
         /// A successful write is reported as rejected.
         ReportsSuccessAsRejected,
@@ -143,21 +143,21 @@ bugs! {
         AcceptsAnyLeader,
     }
     Rotation {
-        /// A root rotation does not wait for any node.
+        /// Injected bug: a root CA rotation does not wait for any node.
         RotationSkipsWaiting,
         /// A rotation continues at its deadline even without a majority of the managers.
         RotationNeedsNoMajority,
         /// A rotation waits forever for an unresponsive node: as moby#45027.
         RotationHasNoDeadline,
-        /// After a rotation, no cross-certificate links the old root to the new one.
+        /// Injected bug: after a rotation, no cross-certificate links the old root CA to the new one.
         RotationDropsPreviousRoot,
         /// A rotation completes with the old root's key.
         RotationKeepsOldKey,
-        /// Nodes are not instructed to trust the new root before it signs.
+        /// Injected bug: nodes are not told to trust the new root CA before it signs certificates.
         RotationSkipsBundleUpdate,
-        /// A certificate is issued without the cross-certificate from the old root.
+        /// Injected bug: a certificate is issued without the cross-certificate from the old root CA.
         CertificateWithoutCross,
-        /// Managers do not accept a previous root from each other.
+        /// Injected bug: managers reject each other's certificates from a previous root CA.
         RejectsPreviousRoot,
     }
     Tasks {

@@ -36,12 +36,12 @@ impl PartialOrd for Key {
 }
 
 impl Key {
-    /// A key that sorts before every object.
+    /// A sentinel key that sorts before the key of every object.
     pub const MIN: Key = Key::first(Kind::Unspecified);
-    /// A key that sorts after every object.
+    /// A sentinel key that sorts after the key of every object.
     pub const MAX: Key = Key::last(LAST);
 
-    /// Creates a key.
+    /// Creates the store key of the object with this kind and id.
     pub const fn new(kind: Kind, id: [u8; 16]) -> Self {
         Self { kind, id }
     }
@@ -118,7 +118,7 @@ pub trait Stored: Clone + prost::Message + 'static {
     fn of_mut(object: &mut Object) -> Option<&mut Self>;
     /// Converts the object for use in a command. Clears the metadata, which only `apply` writes.
     fn into_any(self) -> Any;
-    /// Returns the id, unvalidated.
+    /// Returns the object's raw id bytes, without checking that they are a valid id.
     fn id(&self) -> &[u8];
     /// Returns the metadata that `apply` maintains.
     fn meta(&self) -> Option<&Meta>;
@@ -179,7 +179,7 @@ impl IntoObject for Any {
 /// The user-facing description of an object kind.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct KindInfo {
-    /// The kind.
+    /// The object kind that this table entry describes.
     pub kind: Kind,
     /// The singular name of the kind.
     pub noun: &'static str,
@@ -230,7 +230,7 @@ macro_rules! objects {
                 Key::parse(self.kind(), self.id())
             }
 
-            /// Returns the id, unvalidated.
+            /// Returns the object's raw id bytes, without checking that they are a valid id.
             pub fn id(&self) -> &[u8] {
                 match self { $(Any::$kind(inner) => &inner.id,)* }
             }
@@ -584,7 +584,7 @@ mod tests {
     };
 
     #[test]
-    fn kinds_table_is_complete_and_ordered() {
+    fn object_kinds_table_is_complete_and_ordered() {
         let mut known = 0;
         while let Ok(kind) = Kind::try_from(known + 1) {
             assert_eq!(

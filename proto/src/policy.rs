@@ -31,9 +31,9 @@ const OVERRIDE_HEADERS: [&str; 5] = [
 /// The access that a client has to a port of a service.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Access {
-    /// All traffic is denied.
+    /// The client may not send any traffic to the port.
     Denied,
-    /// All traffic is allowed.
+    /// The client may send any traffic to the port.
     Any,
     /// Only HTTP is allowed, and each request is authorized.
     Requests,
@@ -180,7 +180,7 @@ pub fn callers(spec: &ServiceSpec) -> impl Iterator<Item = &str> {
     spec.allow_from.iter().chain(named).map(String::as_str)
 }
 
-/// An invalid permission.
+/// The reason why a permission in a service's traffic policy is invalid.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum PermissionError {
     /// The method is neither an HTTP method nor `*`.
@@ -489,7 +489,7 @@ mod tests {
     }
 
     #[test]
-    fn named_client_is_limited_to_its_permissions() {
+    fn client_named_in_a_policy_is_limited_to_its_permissions() {
         let decided = example_policy(&["web", "old"], false);
         for (caller, place, access) in [
             ("web", "tcp/80", Access::Requests),
@@ -530,7 +530,7 @@ mod tests {
     }
 
     #[test]
-    fn patterns_are_anchored_and_cannot_escape_their_group() {
+    fn policy_patterns_are_anchored_and_cannot_escape_their_regex_group() {
         assert!(check("GET", "/user|/group").is_ok());
         let either = compile("/user|/group").expect("an expression");
         assert!(either.is_match(b"/group") && !either.is_match(b"/user/7") && !either.is_match(b"/x/group"));
@@ -555,7 +555,7 @@ mod tests {
     }
 
     #[test]
-    fn ambiguous_path_is_rejected() {
+    fn ambiguous_http_request_path_is_rejected() {
         for (path, means) in [
             ("/user", Ok("/user")),
             ("/user/", Ok("/user/")),
@@ -582,7 +582,7 @@ mod tests {
     }
 
     #[test]
-    fn route_template_replaces_ids() {
+    fn route_template_replaces_ids_in_http_path() {
         for (resource, like) in [
             ("/user/7", "/user/*"),
             (
@@ -605,7 +605,7 @@ mod tests {
     }
 
     #[test]
-    fn overrides_are_detected_in_any_spelling() {
+    fn http_method_and_url_overrides_are_detected_in_any_spelling() {
         assert!(
             has_method_override("a=1&_method=DELETE")
                 && has_method_override("%5fMethod=PUT")

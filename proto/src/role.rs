@@ -70,27 +70,27 @@ impl wire::Role {
         Role::from_wire(self).is_some()
     }
 
-    /// Returns [`Role::runs_tasks`].
+    /// Returns whether a node with this role runs tasks; see [`Role::runs_tasks`].
     pub fn runs_tasks(self) -> bool {
         Role::from_wire(self).is_some_and(Role::runs_tasks)
     }
 
-    /// Returns [`Role::is_raft_member`].
+    /// Returns whether a node with this role is a Raft member; see [`Role::is_raft_member`].
     pub fn is_raft_member(self) -> bool {
         Role::from_wire(self).is_some_and(Role::is_raft_member)
     }
 
-    /// Returns [`Role::sends_heartbeats`].
+    /// Returns whether a node with this role sends heartbeats; see [`Role::sends_heartbeats`].
     pub fn sends_heartbeats(self) -> bool {
         Role::from_wire(self).is_some_and(Role::sends_heartbeats)
     }
 
-    /// Returns [`Role::runs_manager_daemon`].
+    /// Returns whether a node with this role runs the manager daemon; see [`Role::runs_manager_daemon`].
     pub fn runs_manager_daemon(self) -> bool {
         Role::from_wire(self).is_some_and(Role::runs_manager_daemon)
     }
 
-    /// Returns [`Role::is_promotable`].
+    /// Returns whether a node with this role can be promoted; see [`Role::is_promotable`].
     pub fn is_promotable(self) -> bool {
         Role::from_wire(self).is_some_and(Role::is_promotable)
     }

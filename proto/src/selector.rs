@@ -189,7 +189,7 @@ mod tests {
     }
 
     #[test]
-    fn short_prefix_matches_only_kinds_without_names() {
+    fn short_id_prefix_selects_only_objects_that_have_no_name() {
         let whole = NodeId::from_bytes(VICTIM).to_string();
         let short = &whole[..SHORT_ID_CHARS - 1];
         assert!(!selects(short, 0xA5, "web") && selects(short, 7, short));
@@ -223,7 +223,7 @@ mod tests {
     }
 
     #[test]
-    fn member_name_may_have_stack_prefix() {
+    fn name_of_an_object_in_a_stack_may_have_the_stack_prefix() {
         for good in ["web", "shop_web", "shop_db_2", "shop_1a", "my-shop_nightly-copy"] {
             assert_eq!(validate_member_name(good), Ok(()), "{good}");
         }
@@ -242,7 +242,7 @@ mod tests {
     }
 
     #[test]
-    fn names_are_dns_labels_and_not_ids() {
+    fn object_names_are_dns_labels_and_not_ids() {
         for good in [
             "web",
             "db1",

@@ -67,7 +67,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn status_carries_code_and_hint() {
+    fn grpc_status_carries_error_code_and_hint() {
         let status = error_status(
             Code::NotFound,
             tonic::Code::NotFound,
@@ -86,7 +86,7 @@ mod tests {
     }
 
     #[test]
-    fn long_message_is_truncated() {
+    fn long_grpc_error_message_is_truncated() {
         let status = error_status(
             Code::NotFound,
             tonic::Code::NotFound,

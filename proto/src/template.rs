@@ -80,7 +80,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_known_placeholders_are_expanded() {
+    fn template_expands_only_known_placeholders() {
         let value = |place: Placeholder<'_>| match place {
             Placeholder::Name("Task.Slot") => Some("3".to_owned()),
             Placeholder::Variable("A") => Some("{{.Task.Slot}}".to_owned()),

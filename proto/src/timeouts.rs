@@ -63,7 +63,8 @@ impl Timeouts {
         settings.node_timeout_ms = as_millis(self.node);
     }
 
-    /// Returns how long a read index keeps a replica fresh. A manager that is cut off accepts a revoked key for this long.
+    /// Returns how long a Raft replica counts as up to date after it obtains a read index. A manager that is cut off
+    /// accepts a revoked key for this long.
     pub const fn freshness(election: Duration) -> Duration {
         election.saturating_mul(10).checked_div(9).expect("9 is not zero")
     }

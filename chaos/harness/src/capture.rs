@@ -23,12 +23,12 @@ const MAX_FRAME_BYTES: usize = 512 << 10;
 const QUEUE_BYTES: usize = 64 << 20;
 /// Minimum buffer space that one frame occupies.
 const MIN_QUEUED_BYTES: usize = 512;
-/// Maximum number of findings to keep; one is enough to fail.
+/// Maximum number of leaked secret occurrences that a packet capture keeps. One is enough to fail the test.
 const MAX_FINDINGS: usize = 10;
 /// Receive timeout, which bounds the time to notice a stop request.
 const RECEIVE_TIMEOUT_MS: i64 = 100;
 
-/// The result of a capture.
+/// The result of a packet capture that searched network traffic for secret values.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
 pub struct CaptureSummary {
     /// Number of frames inspected. A frame that crosses a bridge is counted at both ends.
@@ -168,7 +168,7 @@ mod tests {
     const VALUE: &[u8] = b"a value that is long enough to be found";
 
     #[test]
-    fn capture_stops_under_continuous_traffic() {
+    fn packet_capture_stops_under_continuous_traffic() {
         if !nix::unistd::geteuid().is_root() {
             return; // capturing requires root
         }
@@ -199,7 +199,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_exact_value_is_found_on_the_wire() {
+    fn packet_capture_finds_only_the_exact_secret_value() {
         if !nix::unistd::geteuid().is_root() {
             return; // capturing requires root
         }

@@ -87,7 +87,7 @@ impl Operator {
             .max_encoding_message_size(limits::MAX_MESSAGE_BYTES))
     }
 
-    /// Returns a counter that increases with each new key or trust bundle.
+    /// Returns a counter that increases whenever the operator gets a new key or trust bundle.
     fn version(&self) -> u64 {
         *self.identity.changed().borrow()
     }
@@ -120,7 +120,8 @@ impl Operator {
         Ok(())
     }
 
-    /// Re-enrolls with the existing key, if a rotation finished before the credentials were refreshed.
+    /// Re-enrolls the operator with its existing key. This is needed if a root CA rotation finished before the
+    /// operator's credentials were refreshed.
     ///
     /// # Errors
     /// Fails if the manager denies the re-enrollment.
@@ -193,7 +194,7 @@ impl ManagerClients {
         self.endpoints.len()
     }
 
-    /// Returns the operator.
+    /// Returns the operator credentials that these connections use.
     pub fn operator(&self) -> &Operator {
         &self.operator
     }

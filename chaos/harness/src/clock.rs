@@ -212,7 +212,7 @@ mod tests {
     /// Bash reads the time through one of the three functions, depending on its version; `date` uses the
     /// first.
     #[test]
-    fn clock_is_skewed_and_restored() {
+    fn wall_clock_of_another_process_is_skewed_and_restored() {
         let mut shell = Shell::spawn("printf '%(%s)T\\n' -1");
         let pid = shell.pid();
         let mut difference =

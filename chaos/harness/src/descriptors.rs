@@ -50,7 +50,7 @@ mod tests {
     use crate::testing::Shell;
 
     #[test]
-    fn descriptors_are_exhausted_and_restored() {
+    fn open_file_limit_of_a_process_is_exhausted_and_restored() {
         let mut shell = Shell::spawn("exec 9</dev/null && echo opened || echo failed; exec 9<&-");
         let pid = shell.pid();
         let mut try_open = || shell.run_once();

@@ -38,7 +38,7 @@ pub use machine::Machine;
 use namespace::Switch;
 pub use system::{send_signal, supervisors};
 
-/// Timeout for all waits; far longer than any of them should take.
+/// Timeout for every wait on a test cluster. It is far longer than any wait should take.
 pub const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 /// Time that daemons get to exit after SIGTERM.
 const GRACE_PERIOD: Duration = Duration::from_secs(8);

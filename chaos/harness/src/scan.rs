@@ -137,7 +137,7 @@ mod tests {
     }
 
     #[test]
-    fn every_encoding_is_found_at_any_alignment() {
+    fn leak_scan_finds_every_encoding_of_a_secret_at_any_alignment() {
         assert_eq!(forms_in(&[b"..", VALUE].concat()), ["raw"]);
         assert_eq!(forms_in(HEXLOWER.encode(VALUE).as_bytes()), ["hex"]);
         for skipped in 0..3 {
@@ -148,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn own_memory_and_files_are_searched() {
+    fn leak_scan_searches_process_memory_and_files() {
         let directory = tempfile::tempdir().expect("a directory");
         // Place the value across the boundary between two reads.
         let mut content = vec![b'.'; CHUNK_BYTES + OVERLAP_BYTES - 10];

@@ -45,7 +45,7 @@ pub fn started(pid: u32) -> Option<u64> {
     stat(pid).map(|fields| fields.started)
 }
 
-/// Returns `root` followed by its descendants.
+/// Returns the pid `root`, followed by the pids of all descendants of that process.
 pub fn tree(root: u32) -> Vec<u32> {
     let mut children: BTreeMap<u32, Vec<u32>> = BTreeMap::new();
     for pid in processes() {
@@ -172,7 +172,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn stat_parses_name_with_parentheses_and_spaces() {
+    fn proc_stat_parses_name_with_parentheses_and_spaces() {
         let text = "42 (a) b (c)) S 7 1 1 0 -1 0 0 0 0 0 11 22 33 44 20 0 1 0 100";
         let stat = parse_stat(text).expect("the line is valid");
         assert_eq!((stat.parent, stat.started), (7, 100));
@@ -182,7 +182,7 @@ mod tests {
     }
 
     #[test]
-    fn mapping_has_range_and_optional_name() {
+    fn memory_mapping_has_range_and_optional_name() {
         let vdso = parse_mapping("7ff8-7ffa r-xp 0 00:00 0 [vdso]").expect("the line is valid");
         assert_eq!((vdso.range, &*vdso.name), (0x7ff8..0x7ffa, "[vdso]"));
         assert_eq!(

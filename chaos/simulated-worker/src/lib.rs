@@ -182,7 +182,7 @@ impl SimulatedWorker {
         self.sessions.borrow().count
     }
 
-    /// Waits until a session later than the first `previous_count` is connected.
+    /// Waits until the worker is connected in a new session, after the `previous_count` sessions that it had opened.
     ///
     /// # Errors
     /// Fails if the worker has stopped.

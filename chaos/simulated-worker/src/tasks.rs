@@ -11,8 +11,8 @@ const MAX_BATCH_SIZE: usize = 1_000;
 /// The error message for log and exec requests.
 pub(crate) const SIMULATED_MESSAGE: &str = "this worker is simulated and does not run tasks";
 
-/// Returns the messages that respond to `assignments`. `now_ms` is the Unix time in milliseconds, and
-/// `sequence` is the number of the last batch.
+/// Returns the messages with which a simulated worker responds to task assignments. `now_ms` is the Unix time in
+/// milliseconds, and `sequence` is the number of the last batch of status reports.
 pub(crate) fn respond(assignments: Assignments, sequence: &mut u64, now_ms: i64) -> Vec<Up> {
     let tasks = assignments.put.into_iter().filter_map(|assigned| assigned.task);
     let reports: Vec<TaskReport> = tasks
@@ -55,7 +55,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn task_runs_until_no_longer_desired() {
+    fn simulated_task_runs_until_no_longer_desired() {
         let assignments_for = |desired: DesiredState| Assignments {
             put: vec![AssignedTask {
                 task: Some(Task {

@@ -20,7 +20,7 @@ pub(crate) struct AttackCase {
     pub(crate) attack: &'static str,
     /// The attacker's capabilities.
     pub(crate) capabilities: &'static str,
-    /// The expected rejection. Any other rejection may be accidental.
+    /// The way in which the cluster must reject the attack. Any other rejection may be accidental.
     pub(crate) expected: Rejection,
     /// Whether the attack takes many seconds even when it is blocked.
     pub(crate) slow: bool,

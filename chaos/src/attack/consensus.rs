@@ -76,7 +76,7 @@ pub(super) async fn forged_watermarks(
     Ok(Outcome::from_responses(responses))
 }
 
-/// Returns the identity of a current manager, which root on its host can use.
+/// Returns a current manager's identity, as stolen by an attacker who is the root user on that manager's host.
 pub(super) fn current_manager(fixture: &AttackFixture) -> anyhow::Result<RogueMember> {
     RogueMember::from_key_file(&key_file(&fixture.cluster.managers[0])?)
 }
@@ -91,7 +91,7 @@ pub(super) fn old_copy(fixture: &AttackFixture) -> anyhow::Result<RogueMember> {
     as_unknown_member(&fixture.stolen_keys.superseded)
 }
 
-/// Returns a fictitious manager with a certificate from a retired root.
+/// Returns the identity of a fictitious manager whose certificate is signed by a retired root CA.
 pub(super) fn forged(fixture: &AttackFixture) -> anyhow::Result<RogueMember> {
     let root = &fixture.stolen_keys.retired_root;
     let key = Key::generate()?;
@@ -116,7 +116,7 @@ fn as_unknown_member(file: &KeyFile) -> anyhow::Result<RogueMember> {
     })
 }
 
-/// Returns every member except the attacker's.
+/// Returns every Raft member except the one that the attacker impersonates.
 async fn others(fixture: &mut AttackFixture, attacker: &RogueMember) -> anyhow::Result<Vec<MemberStatus>> {
     let mut members = fixture.status().await?.members;
     members.retain(|member| member.member_id != attacker.member);
@@ -134,7 +134,7 @@ async fn check_control_case(fixture: &mut AttackFixture) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Becomes the leader and commits what only an operator may: an operator join token.
+/// Makes the attacker the Raft leader and commits an operator join token, which only an operator may create.
 pub(super) async fn seize_leadership(
     fixture: &mut AttackFixture,
     identity_source: IdentitySource,

@@ -36,7 +36,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(50);
 const MANAGERS: u8 = 3;
 const WORKERS: u8 = 2;
 
-/// A cluster of real daemons with a history of rotations and a demotion.
+/// The target of the attacks: a cluster of real daemons that has rotated its root CA and demoted a manager.
 #[derive(Debug)]
 pub(super) struct AttackFixture {
     pub(super) cluster: TestCluster,
@@ -51,7 +51,7 @@ pub(super) struct AttackFixture {
 /// The keys that the attacker found in the daemons' data directories and on decommissioned hosts.
 #[derive(Debug)]
 pub(super) struct StolenKeys {
-    /// A retired root, with its private key.
+    /// A root CA that the cluster has rotated away from, with its private key.
     pub(super) retired_root: Authority,
     /// Two key files of the demoted manager: its last one, and one from before the last rotation.
     pub(super) former_manager: [KeyFile; 2],
@@ -62,7 +62,7 @@ pub(super) struct StolenKeys {
 }
 
 impl AttackFixture {
-    /// Starts the cluster, rotates its root twice and demotes one manager, collecting old keys along the way.
+    /// Starts the cluster, rotates its root CA twice and demotes one manager. Keeps the old keys for the attacks.
     pub(super) async fn up(config: &TestClusterConfig) -> anyhow::Result<Self> {
         let (mut cluster, _) = TestCluster::up(config, MANAGERS + 1, WORKERS).await?;
         let mut managers = connect(&cluster)?;
@@ -123,7 +123,7 @@ impl AttackFixture {
         &self.cluster.managers[0].address
     }
 
-    /// Returns the host of the worker that was never offline, which runs the vault.
+    /// Returns the host of the worker that was never offline. That worker runs `vault`, the victim service.
     pub(super) fn worker_host(&self) -> anyhow::Result<&str> {
         let host = self.cluster.workers[0].address.split(':').next();
         host.context("the worker's address has no host")
@@ -147,7 +147,7 @@ impl AttackFixture {
         Ok(())
     }
 
-    /// Returns a task with a secret on the worker that was never offline, creating it on first use.
+    /// Returns the victim task, which holds a secret and is created on first use.
     pub(super) async fn vault(&mut self) -> anyhow::Result<Task> {
         if self.vault.is_none() {
             let secret = secret(VAULT_SECRET.into())?;
@@ -219,7 +219,7 @@ fn connect(cluster: &TestCluster) -> anyhow::Result<ManagerClients> {
     ManagerClients::new(cluster.operator()?.clone(), endpoints.collect())
 }
 
-/// Rotates the root, and waits until the new one is the only one.
+/// Rotates the root CA, and waits until the cluster trusts only the new root CA.
 async fn rotate(managers: &mut ManagerClients, request: RotateRootRequest) -> anyhow::Result<()> {
     let mut control = managers.control(0)?;
     let before = retry_unavailable(STEP_TIMEOUT, async || status(&mut control).await)
@@ -239,7 +239,8 @@ async fn rotate(managers: &mut ManagerClients, request: RotateRootRequest) -> an
     .await
 }
 
-/// Returns whether a new root signs and no other root is left. Also refreshes the operator's credentials.
+/// Returns whether a new root CA signs certificates and no other root CA is left. Also refreshes the operator's
+/// credentials.
 async fn is_rotation_done(
     managers: &mut ManagerClients,
     before: &[u8],

@@ -15,8 +15,8 @@ use super::{AttackResult, Outcome, Rejection};
 /// Timeout for a launcher to start; far longer than it should take.
 const START_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The worker's user replaces its socket with a symlink to a manager's socket, and root then tells that
-/// worker to leave.
+/// Runs a symlink attack: the worker's Unix user replaces the worker's socket with a link to a manager's socket. The
+/// root user then tells that worker to leave the cluster.
 pub(super) async fn socket_is_a_link(fixture: &mut AttackFixture) -> AttackResult {
     let socket = fixture.cluster.workers[0].socket();
     let kept = socket.with_extension("kept");

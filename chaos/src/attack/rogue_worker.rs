@@ -109,7 +109,7 @@ impl Session {
         Ok((certificate, response.issuers))
     }
 
-    /// Announces a restart, which makes the manager write the node's record.
+    /// Announces a restart of this worker, which makes the manager write the node object to the store.
     pub(super) async fn announce_restart(&mut self) -> Result<(), Rejection> {
         self.client.announce_restart(AnnounceRestartRequest {}).await?;
         Ok(())

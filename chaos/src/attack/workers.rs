@@ -215,7 +215,7 @@ pub(super) async fn flood_of_reports(fixture: &mut AttackFixture) -> AttackResul
     const BURST: Duration = Duration::from_secs(25);
     /// The measurement period that follows the burst.
     const FLOOD: Duration = Duration::from_secs(5);
-    /// The write rate that one worker may cause on a manager. A busy honest worker causes 1% of it.
+    /// Maximum disk write rate that one worker may cause on a manager. A busy honest worker causes 1% of this rate.
     const BYTES_PER_SECOND: u64 = 1 << 20;
     let (session, own_task) = rogue_worker_with_task(fixture, "chatterbox").await?;
     let pid = fixture.cluster.managers[0].pid()?;

@@ -10,14 +10,14 @@ use std::collections::HashSet;
 
 use super::{Operation, OperationOutcome, step};
 
-/// The result of the search.
+/// The result of searching for a linearizable order of the operations on one object.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Verdict {
-    /// A valid order exists.
+    /// The history is linearizable: a sequential order of the operations explains every response.
     Linearizable,
     /// No valid order explains the response of the operation with this index.
     NotLinearizable(usize),
-    /// The search exhausted its budget.
+    /// The linearizability search reached its work limit without a result.
     Unknown,
 }
 

@@ -49,7 +49,7 @@ fn unanswered_write_may_have_been_applied() {
 }
 
 #[test]
-fn handwritten_histories_get_expected_verdicts() {
+fn handwritten_histories_get_expected_linearizability_verdicts() {
     let good = [
         vec![],
         vec![read(0, 1, None)],
@@ -122,7 +122,7 @@ fn handwritten_histories_get_expected_verdicts() {
 }
 
 #[test]
-fn exhausted_budget_is_inconclusive() {
+fn linearizability_check_is_inconclusive_when_its_budget_runs_out() {
     let many: Vec<Operation> = (1..30)
         .map(|n| with_outcome(OperationOutcome::Unknown, swap(0, 0, Some(n - 1), n)))
         .collect();
@@ -174,7 +174,7 @@ fn log_indexes_must_match_results_and_real_time() {
     );
 }
 
-/// Tries every order. Slow, but obviously correct.
+/// Checks linearizability by trying every order of the operations. This is slow, but obviously correct.
 fn brute_force_check(operations: &[Operation], placed: &mut Vec<usize>, value: Option<u64>) -> bool {
     let open: Vec<usize> = (0..operations.len())
         .filter(|number| !placed.contains(number))
@@ -284,7 +284,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(2_000))]
 
     #[test]
-    fn search_agrees_with_brute_force(history in prop::collection::vec(operation(), 0..7)) {
+    fn linearizability_search_agrees_with_brute_force(history in prop::collection::vec(operation(), 0..7)) {
         let expected = brute_force_check(&history, &mut Vec::new(), None);
         let found = linearize(&history, BUDGET);
         prop_assert_eq!(found == Verdict::Linearizable, expected, "{:?}", found);
@@ -294,7 +294,7 @@ proptest! {
     /// Uses histories too long for brute force: those of a register, with some responses altered and some
     /// unknown.
     #[test]
-    fn search_agrees_with_reference_checker(
+    fn linearizability_search_agrees_with_reference_checker(
         steps in prop::collection::vec((0..3_u8, 0..40_u64, 0..40_u64, 0..12_u8), 0..24),
     ) {
         let (mut value, mut unknown, mut history) = (None, 0, Vec::new());
@@ -326,7 +326,7 @@ proptest! {
     /// Both checkers accept the history of a sequential register with overlapping calls, and both reject it
     /// if one response is altered.
     #[test]
-    fn valid_history_passes_and_altered_history_fails(
+    fn valid_history_is_linearizable_and_altered_history_is_not(
         steps in prop::collection::vec((any::<bool>(), 0..4_u64, 0..4_u64), 2..60),
         changed in any::<prop::sample::Index>(),
     ) {

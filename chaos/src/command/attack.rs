@@ -133,7 +133,7 @@ mod tests {
     use crate::attack::Rejection;
 
     #[test]
-    fn run_passes_only_if_every_rejection_is_the_expected_one() {
+    fn attack_run_passes_only_if_every_rejection_is_the_expected_one() {
         let case = &ATTACKS[0];
         let by = |rejection| Ok(Outcome::Blocked(rejection));
         let success = || Ok(Outcome::Succeeded("an effect".into()));

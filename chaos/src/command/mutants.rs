@@ -23,7 +23,7 @@ pub(super) struct Mutants {
     seeds: u64,
 }
 
-/// The check that must detect a mutant.
+/// The check that must detect a mutant (a deliberately injected bug).
 enum Detector {
     Seeds(Level),
     /// A `bulkhead-chaos` command that must report a violation.

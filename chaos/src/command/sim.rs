@@ -276,7 +276,7 @@ mod tests {
     }
 
     #[test]
-    fn replay_is_deterministic_and_prints_digest() {
+    fn simulation_replay_is_deterministic_and_prints_digest() {
         let directory = tempfile::tempdir().expect("create a temporary directory");
         let mut sim = Sim {
             level: None,

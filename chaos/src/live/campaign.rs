@@ -38,7 +38,7 @@ pub(crate) struct Campaign {
     pub(crate) target: ClusterKind,
     /// The report directory.
     pub(crate) report: PathBuf,
-    /// The journal directory.
+    /// The directory of the undo log, which records how to revert each injected fault.
     pub(crate) state: PathBuf,
     /// The parent of the cluster's directory.
     pub(crate) parent_dir: PathBuf,

@@ -30,7 +30,7 @@ pub(super) fn secret_name(service: &Service) -> Option<String> {
     service.canary.then_some(name)
 }
 
-/// Generates a value for each service that has a canary secret.
+/// Generates a canary, a random secret value that reveals leaks, for each service that asks for one.
 pub(super) fn canaries(services: &[Service]) -> anyhow::Result<Vec<Canary>> {
     let mut canaries = Vec::new();
     for service in services {

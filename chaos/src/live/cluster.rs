@@ -203,8 +203,8 @@ impl Cluster {
         tool::output(&self.cli_command, arguments).await
     }
 
-    /// Returns the entry to journal before `action` is applied to a node, not counting per-process entries. A
-    /// cluster of child processes needs none, because it exits with the harness.
+    /// Returns the undo log entry to write before `action` is applied to a node. Entries for individual processes are
+    /// not included. A cluster of child processes needs no entry, because it exits with the harness.
     pub(super) fn undo(&self, action: FaultAction, at: usize) -> anyhow::Result<Option<Undo>> {
         let name = &self.nodes[at].name;
         Ok(match (&self.backend, action) {
@@ -251,7 +251,7 @@ impl Cluster {
         }
     }
 
-    /// Starts a killed or stopped node, unless the journal already did. A container may get a new address.
+    /// Starts a killed or stopped node, unless the undo log already restarted it. A container may get a new address.
     pub(super) async fn start(&mut self, at: usize) -> anyhow::Result<()> {
         match &mut self.backend {
             Backend::Namespaces(test_cluster) => {
@@ -279,7 +279,7 @@ impl Cluster {
         }
     }
 
-    /// Reconnects a node, unless the journal already did. A container may get a new address.
+    /// Reconnects a node to the network, unless the undo log already did so. A container may get a new address.
     pub(super) async fn reconnect(&mut self, at: usize) -> anyhow::Result<()> {
         match &mut self.backend {
             Backend::Compose(compose) => self.nodes[at].address = compose.refresh(at).await?,

@@ -17,7 +17,7 @@ use super::journal::{Journal, Undo};
 /// The time allowed for the first start of all containers on a busy machine.
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// A project and its containers.
+/// A Docker Compose project that runs the cluster under test, with its containers.
 #[derive(Debug)]
 pub(super) struct Compose {
     pub(super) project: String,
@@ -164,14 +164,14 @@ impl Compose {
         Ok(pid.get())
     }
 
-    /// Returns the journal entries that remove the harness's nftables rules from each container.
+    /// Returns the undo log entries that remove the harness's nftables rules from each container.
     pub(super) fn rules(&self) -> impl Iterator<Item = Undo> {
         self.containers.iter().map(|container| Undo::Rules {
             container: container.id.clone(),
         })
     }
 
-    /// Returns the journal entry that restarts a container.
+    /// Returns the undo log entry that restarts a container.
     pub(super) fn start(&self, at: usize) -> Undo {
         let id = &self.containers[at].id;
         Undo::run(
@@ -181,7 +181,7 @@ impl Compose {
         )
     }
 
-    /// Returns the journal entry that reconnects a container to its network.
+    /// Returns the undo log entry that reconnects a container to its network.
     pub(super) fn connect(&self, at: usize) -> Undo {
         let (Container { id, name, .. }, network) = (&self.containers[at], &self.network);
         let connect = ["docker", "network", "connect", "--alias", name, network, id];

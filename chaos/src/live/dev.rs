@@ -17,7 +17,7 @@ use super::cluster::{Backend, Cluster, Node};
 use super::journal::Undo;
 use crate::settled::is_machine;
 
-/// The backend for a cluster that is named by a context.
+/// Access to an existing cluster that the user selected by the name of a CLI context.
 #[derive(Debug)]
 pub(super) struct Dev {
     context: String,
@@ -119,7 +119,7 @@ impl Dev {
         })
     }
 
-    /// Returns the journal entry that restarts a node with the CLI binary `cli_binary`.
+    /// Returns the undo log entry that restarts a node with the CLI binary `cli_binary`.
     pub(super) fn start(&self, cli_binary: &str, name: &str) -> anyhow::Result<Undo> {
         let directory = format!("BULKHEAD_DEV_DIR={}", self.directory()?.display());
         let arguments = ["env", &directory, cli_binary, "dev", "start", name];

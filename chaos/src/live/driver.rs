@@ -45,7 +45,7 @@ struct ActiveFault {
     fault: Fault,
     nodes: Vec<usize>,
     until: Instant,
-    /// The journal entries that revert the fault.
+    /// The numbers of the undo log entries that revert the fault.
     undo: Vec<usize>,
     /// The processes whose wall clocks the fault has skewed.
     clocks: BTreeSet<u32>,
@@ -383,7 +383,7 @@ impl<'a> Driver<'a> {
         Ok(())
     }
 
-    /// Journals how to revert the fault at a node, if the fault would outlive the harness.
+    /// Records in the undo log how to revert the fault at a node, if the fault would outlive the harness.
     fn journal_node(&mut self, active: &mut ActiveFault, at: usize) -> anyhow::Result<()> {
         if let Some(undo) = self.cluster.undo(active.fault.action, at)? {
             active.undo.push(self.journal.record(undo)?);
@@ -391,7 +391,7 @@ impl<'a> Driver<'a> {
         Ok(())
     }
 
-    /// Journals the current state of each process of a node, and returns their IDs.
+    /// Records the current state of each process of a node in the undo log, and returns the process IDs.
     fn journal_processes(
         &mut self,
         active: &mut ActiveFault,

@@ -49,7 +49,7 @@ pub(super) enum FaultAction {
     ExhaustDescriptors,
     /// Stops the node's processes for 90 of every 100 ms.
     Starve,
-    /// Starts a root rotation, which the cluster completes on its own. Instantaneous.
+    /// Starts a root CA rotation, which the cluster completes on its own. There is nothing to revert.
     RotateRoot,
     /// Drains the worker.
     Drain,
@@ -168,7 +168,7 @@ impl Fault {
         FAULTS.iter().find(|fault| fault.name == name).copied()
     }
 
-    /// Returns whether the fault has no duration.
+    /// Returns whether the fault is a one-time event, as opposed to a condition that lasts until it is reverted.
     pub(super) fn is_instantaneous(self) -> bool {
         match self.action {
             FaultAction::KillAgent | FaultAction::RotateRoot => true,
@@ -227,9 +227,9 @@ pub(crate) enum Target {
     Leader,
     /// Any manager except the leader.
     Follower,
-    /// Any manager.
+    /// The fault targets any one manager.
     Manager,
-    /// Any worker.
+    /// The fault targets any one worker.
     Worker,
     /// All managers simultaneously.
     AllManagers,

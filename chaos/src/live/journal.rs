@@ -16,7 +16,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{compose, links};
 
-/// The default journal directory. A reboot clears it, along with the faults.
+/// The default directory for undo logs. A reboot clears this directory, and also ends the injected faults.
 pub(crate) const DIRECTORY: &str = "/run/bulkhead-chaos";
 
 /// The name prefix of cluster directories. No other directory is ever removed.
@@ -139,19 +139,19 @@ fn remove(directory: &Path) -> anyhow::Result<()> {
     fs::remove_dir_all(directory).with_context(|| format!("could not remove {path}"))
 }
 
-/// One JSON line of a journal file.
+/// One JSON line of a journal, the undo log of a fault injection run.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 enum JournalLine {
     /// The process that writes this journal, and its start time.
     Driver { pid: u32, started: u64 },
-    /// A change is about to be made.
+    /// The harness is about to change the system, and `undo` reverts that change.
     Before { number: usize, undo: Undo },
-    /// The change was reverted.
+    /// The change in the undo log entry with this number was reverted.
     Undone { number: usize },
 }
 
-/// The journal of one run. It is removed once all its changes are reverted.
+/// The undo log of one fault injection run. Its file is removed once all recorded changes are reverted.
 #[derive(Debug)]
 pub(super) struct Journal {
     path: PathBuf,
@@ -160,7 +160,7 @@ pub(super) struct Journal {
 }
 
 impl Journal {
-    /// Creates a journal in `directory`.
+    /// Creates an empty undo log in `directory`.
     pub(super) fn begin(directory: &Path) -> anyhow::Result<Self> {
         let created = fs::DirBuilder::new()
             .recursive(true)
@@ -248,7 +248,7 @@ fn ensure_private_dir(directory: &Path) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Reverts the changes that dead drivers left behind, and prints one line for each.
+/// Reverts the changes in the undo logs of fault injection runs that died, and prints one line for each change.
 ///
 /// # Errors
 /// Fails if the directory or a journal cannot be read, or if a change cannot be reverted. That journal is
@@ -329,7 +329,7 @@ mod tests {
     }
 
     #[test]
-    fn cleanup_reverts_changes_of_dead_driver_once() {
+    fn cleanup_reverts_changes_of_dead_fault_injector_once() {
         let (directory, cluster) = temp_cluster();
         let state = directory.path().join("state");
         let mut journal = Journal::begin(&state).expect("a journal");
@@ -366,7 +366,7 @@ mod tests {
     }
 
     #[test]
-    fn ending_the_journal_reverts_everything() {
+    fn ending_the_undo_log_reverts_every_recorded_change() {
         let (directory, cluster) = temp_cluster();
         let mut journal = Journal::begin(&directory.path().join("state")).expect("a journal");
         journal

@@ -28,7 +28,7 @@ const PANICKED: [&str; 2] = ["exit status: 101", "signal: 6 (SIGABRT)"];
 /// The record of an injected or skipped fault.
 #[derive(Clone, Debug, Serialize)]
 pub(super) struct FaultRecord {
-    /// The sequence number, starting at 1.
+    /// The fault's sequence number in the run, starting at 1.
     pub(super) number: usize,
     pub(super) fault: Fault,
     /// The requested target.
@@ -372,7 +372,7 @@ mod tests {
     }
 
     #[test]
-    fn expectations_are_checked_against_observations() {
+    fn scenario_expectations_are_checked_against_observations() {
         let mut run = RunResult::default();
         run.counts.count(Counter::Requests, 1_000);
         run.counts.count(Counter::FailedRequests, 11);
@@ -402,7 +402,7 @@ mod tests {
     }
 
     #[test]
-    fn write_gap_covers_the_injection_period() {
+    fn longest_gap_between_acknowledged_writes_includes_fault_injection_time() {
         for (struck, answers, wanted) in [
             (10, &[5, 31, 90][..], Some(21)),
             // Injected at 25: earlier acknowledgments do not count as recovery.

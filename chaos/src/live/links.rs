@@ -219,7 +219,7 @@ mod tests {
     }
 
     #[test]
-    fn split_leaves_quorum_without_target() {
+    fn network_split_leaves_a_quorum_on_the_side_without_the_target_node() {
         for managers in [3, 5, 7] {
             for target in 0..managers {
                 let split = at(split, target, managers, managers + 3);
@@ -239,7 +239,7 @@ mod tests {
     }
 
     #[test]
-    fn bridge_reaches_both_sides_and_ring_reaches_neighbors() {
+    fn partition_bridge_node_reaches_both_sides_and_ring_nodes_reach_neighbors() {
         for target in 0..3 {
             let bridge = at(bridge, target, 3, 3);
             assert_eq!(bridge.connected_to(target, 3), [(target + 1) % 3]);
@@ -263,7 +263,7 @@ mod tests {
     }
 
     #[test]
-    fn script_combines_active_faults_and_clears_reverted_ones() {
+    fn nftables_script_combines_active_faults_and_clears_reverted_ones() {
         let addresses: Vec<Ipv4Addr> = (1..=3).map(|host| Ipv4Addr::new(10, 77, 0, host)).collect();
         let mut links = Links::default();
         links.insert(1, at(drop_inbound, 0, 3, 3));

@@ -86,7 +86,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn error_lines_are_extracted() {
+    fn error_lines_are_extracted_from_daemon_log() {
         let log = "2026-11-29T02:47:16.8Z  INFO audit: an ERROR that is none\n\
                    2026-11-29T02:47:17.8Z ERROR raft: it stopped\n\
                    2026-11-29T02:47:18.8Z  WARN raft: late\n\

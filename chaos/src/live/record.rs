@@ -11,7 +11,7 @@ use tokio::time::Instant;
 use super::cluster::Node;
 use crate::history::History;
 
-/// A request to a service.
+/// A request that a test client sent to a deployed service.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Request {
     /// The index of the node that got the request, or `None` if the service had no running task.
@@ -44,13 +44,13 @@ pub(super) enum EventKind {
     BecameLeader { node: usize, term: u64 },
     /// A manager is no longer the leader.
     LostLeadership { node: usize },
-    /// A new root is issuing certificates, identified by its key ID.
+    /// A new root CA, identified by its key ID, started to issue certificates.
     IssuerChanged { root: String },
     /// The number of running tasks on a worker changed.
     TaskCountChanged { node: usize, count: usize },
     /// A TLS handshake between two nodes failed certificate verification.
     HandshakeFailed { node: usize, with: String },
-    /// All faults are reverted.
+    /// All injected faults have been reverted.
     FaultsReverted,
 }
 

@@ -98,13 +98,13 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn delayed_data_arrives_intact() {
+    async fn data_delayed_by_the_relay_arrives_intact() {
         let (sent, got) = through(Impairment::Delay(Duration::from_millis(2))).await;
         assert!(sent == got);
     }
 
     #[tokio::test]
-    async fn corruption_changes_only_a_few_bytes() {
+    async fn corrupting_relay_changes_only_a_few_bytes() {
         let (sent, got) = through(Impairment::Corrupt(2)).await;
         assert_eq!(sent.len(), got.len());
         let differ = sent.iter().zip(&got).filter(|(one, other)| one != other).count();

@@ -308,7 +308,7 @@ fn slope(samples: &[Sample]) -> Option<f64> {
     (variance > 0.0).then_some(covariance / variance)
 }
 
-/// Builds a timeline with a lane for each node and one for the issuing root.
+/// Builds a timeline chart with one row for each node and one for the root CA that issues certificates.
 fn timeline(run: &RunResult) -> Timeline {
     let mut lanes: Vec<Lane> = run.nodes.iter().map(|node| Lane::named(&node.name)).collect();
     let mut root = Lane::named("root");
@@ -388,7 +388,7 @@ mod tests {
     }
 
     #[test]
-    fn lane_shows_uptime_task_count_and_failed_requests() {
+    fn timeline_lane_shows_uptime_task_count_and_failed_requests() {
         let mut run = RunResult::default();
         for name in ["worker-1", "worker-2"] {
             run.nodes.push(Node {
@@ -427,7 +427,7 @@ mod tests {
     }
 
     #[test]
-    fn slope_ignores_warm_up() {
+    fn memory_growth_rate_ignores_warm_up_period() {
         let sample = |at: u64, resident_kib| Sample {
             at_us: at * 1_000_000,
             resident_kib,

@@ -223,13 +223,13 @@ impl Service {
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 #[serde(try_from = "ImageSyntax")]
 pub(super) enum Image {
-    /// The built-in web server.
+    /// The image of `bulkhead-probe`, the built-in test web server.
     Probe,
     /// An image that the cluster already has.
     Stored(String),
     /// An OCI layout, as a directory or tar archive.
     Archive(PathBuf),
-    /// A statically linked binary.
+    /// An image that is built from the statically linked binary at this path.
     Binary(PathBuf),
 }
 
@@ -597,7 +597,7 @@ faults:
     }
 
     #[test]
-    fn answered_expectation_requires_published_port() {
+    fn scenario_that_expects_answered_requests_must_publish_a_port() {
         let wanted = |services| {
             parse(&format!(
                 "{{name: x, length: 5s, services: [{services}], expect: {{success_rate: 99%}}}}"
@@ -609,7 +609,7 @@ faults:
     }
 
     #[test]
-    fn invalid_value_is_rejected_with_its_line() {
+    fn invalid_scenario_value_is_rejected_with_its_line_number() {
         for (text, part) in [
             ("name: x\nlength: 5s\nfaulst: []\n", "faulst"),
             ("name: x\nlength: 5 parsecs\n", "not a valid duration"),
@@ -642,7 +642,7 @@ faults:
 
     proptest! {
         #[test]
-        fn arbitrary_text_does_not_panic(text in "\\PC{0,400}") {
+        fn scenario_parser_does_not_panic_on_arbitrary_text(text in "\\PC{0,400}") {
             let _read = parse(&text); // neither panics nor takes long
         }
 

@@ -170,7 +170,7 @@ mod tests {
     }
 
     #[test]
-    fn sample_of_own_process_is_nonzero() {
+    fn resource_usage_sample_of_own_process_is_nonzero() {
         let sample = sample(&[std::process::id()], 7).expect("it runs");
         assert!(
             sample.resident_kib > 100 && sample.descriptors > 2 && sample.threads > 0,

@@ -38,7 +38,7 @@ const CLIENTS_PER_SERVICE: usize = 2;
 /// The kinds and names of the objects that a run created. Only these are removed from an existing cluster.
 pub(super) type CreatedObjects = Vec<(Kind, String)>;
 
-/// Stores the probe as an image.
+/// Stores `bulkhead-probe`, the test web server, as an image in the cluster.
 pub(super) async fn store_probe(cluster: &Cluster, created: &mut CreatedObjects) -> anyhow::Result<()> {
     pack_probe(&cluster.cli_command, &cluster.probe, IMAGE).await?;
     created.push((Kind::Image, IMAGE.to_owned()));

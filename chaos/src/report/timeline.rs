@@ -30,7 +30,7 @@ pub(crate) const HEALED: Color = [60, 150, 80];
 pub(crate) const BROKEN: Color = [200, 20, 40];
 const GRID: Color = [225, 225, 225];
 
-/// A colored time interval in a lane.
+/// A colored time interval in one row of the timeline chart.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Bar {
     pub(crate) from_us: u64,
@@ -52,7 +52,7 @@ pub(crate) struct Lane {
 }
 
 impl Lane {
-    /// Creates an empty lane.
+    /// Creates an empty row of the timeline chart with this name.
     pub(crate) fn named(name: impl Into<String>) -> Self {
         Self {
             name: name.into(),
@@ -70,7 +70,7 @@ impl Lane {
         });
     }
 
-    /// Ends the open bar, if any.
+    /// Ends the time interval that is still open in this timeline row, if there is one.
     pub(crate) fn end(&mut self, at_us: u64) {
         if let Some(bar) = self.bars.last_mut() {
             bar.to_us = bar.to_us.min(at_us);
@@ -249,7 +249,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lane_has_separate_bars_for_uptime_and_leadership() {
+    fn timeline_lane_has_separate_bars_for_uptime_and_leadership() {
         let mut lane = Lane::default();
         lane.begin(10, RUNS);
         lane.begin(20, LEADS);

@@ -59,7 +59,7 @@ impl SimProcess {
         responses.await?.try_next().await.map(drop)
     }
 
-    /// Returns the term in which this replica may act as the leader, if any.
+    /// Returns the term in which this Raft replica may act as the leader, if any.
     pub(super) fn leading(&self) -> Option<u64> {
         self.replica.leadership().borrow().leading
     }
@@ -256,7 +256,7 @@ impl Cluster {
         tokio::spawn(self.clone().observe(process));
     }
 
-    /// Checks a replica against the invariants, and stops the process if the replica stops on its own.
+    /// Checks a Raft replica against the invariants, and stops the simulated process if the replica stops on its own.
     async fn observe(self: Arc<Self>, process: Arc<SimProcess>) {
         let id = process.incarnation.member;
         let replica = &process.replica;

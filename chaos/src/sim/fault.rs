@@ -23,7 +23,7 @@ pub(crate) enum Fault {
     Bridge,
     /// Each member is connected only to its two neighbors.
     Ring,
-    /// A ring with one link removed.
+    /// Partitions the network into a chain, in which each member reaches only its neighbors.
     Chain,
     /// The leader can send but not receive.
     DropLeaderInbound,
@@ -74,10 +74,10 @@ pub(crate) enum Fault {
 /// The target of a fault.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum FaultScope {
-    /// The network or the whole cluster.
+    /// The fault targets the network or the whole cluster, not a single machine.
     All,
     Leader,
-    /// Any manager.
+    /// The fault targets any one manager.
     Manager,
     Worker,
 }
@@ -89,13 +89,13 @@ pub(crate) enum FaultDuration {
     Recovery,
     /// The fault is instantaneous.
     Instantaneous,
-    /// Until the stopped process restarts.
+    /// The fault lasts until the stopped process restarts.
     UntilRestart,
     /// Until the affected process exits, or until the next heal.
     UntilExit,
     /// Until the next partition or heal. Only one partition is in effect at a time.
     UntilNextPartition,
-    /// Until the next heal.
+    /// The fault lasts until the simulation next repairs the network and disks.
     UntilHealed,
 }
 
@@ -379,7 +379,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_fault_has_one_entry_and_can_be_drawn() {
+    fn every_simulated_fault_has_one_table_entry_and_can_be_chosen_at_random() {
         for kind in KINDS {
             let entries = KINDS.iter().filter(|other| other.fault == kind.fault);
             assert_eq!(entries.count(), 1, "{:?}", kind.fault);

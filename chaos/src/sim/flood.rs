@@ -31,7 +31,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(5);
 /// Interval between polls for snapshots. Much shorter than the time between snapshots.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// The result of a flood.
+/// The result of a flood test, which puts a cluster under sustained write load.
 #[derive(Clone, Debug)]
 pub(crate) struct FloodResult {
     /// The duration of the write load.
@@ -44,7 +44,7 @@ pub(crate) struct FloodResult {
     pub(crate) leader_changes: usize,
     /// The number of snapshots that the members took.
     pub(crate) snapshots: usize,
-    /// Invariant violations.
+    /// The invariant violations found during the write load.
     pub(crate) violations: Vec<String>,
 }
 

@@ -23,7 +23,7 @@ pub(crate) const MAX_RECOVERY_TIME: Duration = Duration::from_secs(2);
 /// One change to a reachable leader, and one more if two elections start simultaneously.
 pub(crate) const MAX_LEADER_CHANGES: usize = 2;
 
-/// The result of one partition.
+/// The result of one simulation run with a network partition.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct PartitionResult {
     /// The time from the fault to the first acknowledgment of a write sent after it.

@@ -19,17 +19,17 @@ use crate::counts::{Counter, Counts};
 use crate::history::History;
 use crate::rules::{Rule, Violation};
 
-/// The result of a run.
+/// The result of one simulation run.
 #[derive(Clone, Debug)]
 pub(crate) struct Report {
     pub(crate) seed: u64,
     /// The hex SHA-256 of the trace. It is equal for two runs of one seed.
     pub(crate) digest: String,
-    /// Invariant violations.
+    /// The invariant violations found in the simulation run.
     pub(crate) violations: Vec<Violation>,
-    /// Coverage counters.
+    /// How often each kind of event occurred, which shows what the run covered.
     pub(crate) counts: Counts,
-    /// The trace, in order.
+    /// The lines of the simulation's trace, in chronological order.
     pub(crate) lines: Vec<String>,
     /// The timeline events, in order.
     pub(crate) events: Vec<Event>,
@@ -113,7 +113,7 @@ struct Inner {
     faults_drawn: u32,
 }
 
-/// The state of a replica when it was last checked.
+/// The state of a Raft replica when its invariants were last checked.
 #[derive(Clone, Copy, Default)]
 pub(crate) struct LastObserved {
     index: Option<u64>,
@@ -124,7 +124,7 @@ pub(crate) struct LastObserved {
 #[derive(Clone, Debug)]
 pub(crate) struct Record {
     pub(crate) plan: Arc<Plan>,
-    /// The client history.
+    /// The operations that simulated clients performed, with their outcomes.
     pub(crate) history: History,
     inner: Arc<Mutex<Inner>>,
 }
@@ -198,8 +198,8 @@ impl Record {
         self.event(EventKind::FaultsReverted);
     }
 
-    /// Checks whatever has changed in a replica since the last call. Returns the term if the replica has just
-    /// become the leader.
+    /// Checks the invariants on whatever has changed in a Raft replica since the last call. Returns the term if the
+    /// replica has just become the leader.
     pub(crate) fn observe(&self, replica: &Replica, member: u64, seen: &mut LastObserved) -> Option<u64> {
         let index = replica.index();
         if seen.index.replace(index) != Some(index) {

@@ -20,7 +20,7 @@ pub(crate) enum Shape {
 }
 
 impl Shape {
-    /// All topologies.
+    /// Every network partition topology that the simulation can create.
     pub(crate) const ALL: &[Shape] = &[
         Shape::Bridge,
         Shape::Ring,
@@ -35,7 +35,7 @@ impl Shape {
         matches!(self, Self::FirstAlone | Self::FirstDeaf | Self::FirstMute)
     }
 
-    /// Returns the `(from, to)` links to cut.
+    /// Returns the directed `(from, to)` network links to cut in order to create this partition.
     pub(crate) fn cuts<T: Copy>(self, members: &[T]) -> Vec<(T, T)> {
         pairs(members, |from, to| {
             from != to && !self.is_connected(from, to, members.len())
@@ -87,7 +87,7 @@ mod tests {
     }
 
     #[test]
-    fn each_shape_cuts_the_expected_links() {
+    fn each_partition_topology_cuts_the_expected_network_links() {
         let five = [1, 2, 3, 4, 5];
         check(Shape::Bridge, &five, &both(&[(1, 4), (1, 5), (2, 4), (2, 5)]));
         check(Shape::Bridge, &[1, 2, 3], &both(&[(1, 3)]));

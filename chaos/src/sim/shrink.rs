@@ -56,7 +56,7 @@ mod tests {
     proptest! {
         /// A failure that depends only on certain faults shrinks to exactly those.
         #[test]
-        fn shrinking_keeps_only_the_required_faults(
+        fn shrinking_a_failing_simulation_keeps_only_the_required_faults(
             faults_drawn in 1..40_u32,
             needed in prop::collection::btree_set(1..40_u32, 0..4),
         ) {
@@ -70,7 +70,7 @@ mod tests {
     }
 
     #[test]
-    fn shrinking_stops_at_the_run_limit() {
+    fn shrinking_a_failing_simulation_stops_at_the_run_limit() {
         let mut runs = 0;
         let (_, reported) = shrink(Plan::for_core(1), 1_000, 10, |_| {
             runs += 1;

@@ -50,7 +50,7 @@ pub(crate) fn assert_seeds_pass(level: Level, seeds: u64, variable: &str, plan: 
 
 /// Runs just enough seeds to cover every fault. `make chaos` runs more.
 #[test]
-fn core_seeds_pass_and_cover_every_fault() {
+fn raft_simulations_pass_and_cover_every_fault() {
     assert_seeds_pass(Level::Core, 60, "BULKHEAD_SEEDS", Plan::for_core);
 }
 
@@ -89,7 +89,7 @@ fn cluster_recovers_quickly_from_every_partition_shape() {
 /// Reproduces the conditions of openraft#2116: sustained writes and frequent snapshots while apply lags
 /// behind. With production's ratio of retained entries, a purge never overtakes apply.
 #[test]
-fn purging_under_load_never_overtakes_applying() {
+fn raft_log_purge_under_load_never_removes_unapplied_entries() {
     for seed in 0..2 {
         let plan = Plan {
             clients: 20,

@@ -38,7 +38,7 @@ pub(super) fn check(older: &State, state: &State, record: &Record) {
     }
 }
 
-/// Returns whether a node got a new certificate that chains to no root in either the old or the new state.
+/// Returns whether a node got a new certificate that chains to no root CA in either the old or the new state.
 fn has_cert_from_retired_root((older, old): (&State, Option<&Node>), (state, node): (&State, &Node)) -> bool {
     let Some(newest) = node.keys.last() else {
         return false;

@@ -56,7 +56,7 @@ pub(super) struct Machine {
     pub(super) state: Cell<ProcessState>,
     /// Whether the disk has failed since the daemon started.
     pub(super) failing: Cell<bool>,
-    /// The running daemon's replica. It holds the store open, so it is dropped when the daemon stops.
+    /// The running daemon's Raft replica. The replica holds the store open, so it is dropped when the daemon stops.
     pub(super) replica: watch::Sender<Option<Replica>>,
     pub(super) seen: RefCell<LastObserved>,
     /// The reason why the daemon exited on its own, until the run has handled it.

@@ -49,16 +49,16 @@ const STARTUP_TIMEOUT: Duration = Duration::from_secs(60);
 /// The number of consecutive failed requests after which the operator re-enrolls with its key.
 const FAILURES_BEFORE_REENROLL: u32 = 4;
 
-/// The phase of a run.
+/// The phase that a simulation run is in.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Phase {
-    /// The cluster is starting.
+    /// The first phase of a run, in which the cluster starts.
     Starting,
-    /// Faults are being injected.
+    /// The phase of a run in which faults are injected.
     Faults,
-    /// All faults are reverted.
+    /// The phase of a run after all faults have been reverted.
     Healed,
-    /// The operator has finished its checks.
+    /// The last phase of a run, after the simulated operator has finished its checks.
     Finished,
 }
 
@@ -70,7 +70,7 @@ pub(super) struct RunContext {
     /// All machines, with the managers first.
     pub(super) machines: Vec<Rc<Machine>>,
     pub(super) phase: Cell<Phase>,
-    /// The issuing root at the end of startup.
+    /// The root CA that issued certificates at the end of startup.
     pub(super) first_root: RefCell<Vec<u8>>,
     /// The time at which the revocation of the operator [`GUEST`] was acknowledged.
     pub(super) revoked: Cell<Option<Instant>>,
@@ -94,7 +94,7 @@ impl RunContext {
     }
 }
 
-/// Runs the operator.
+/// Runs the simulated operator, which uses the cluster and checks the results.
 pub(super) async fn run(context: Rc<RunContext>) -> turmoil::Result {
     match timeout(STARTUP_TIMEOUT, bootstrap_cluster(&context))
         .await
@@ -347,7 +347,7 @@ async fn drain(context: &RunContext, client: &mut Client) {
     }
 }
 
-/// Rotates the root up to twice, at random times.
+/// Rotates the root CA up to twice, at random times.
 async fn rotate(context: Rc<RunContext>, mut client: Client) {
     for _ in 0..client.rng.below(3) {
         context.random_delay(&client).await;
@@ -451,8 +451,8 @@ async fn check_write_recovery(context: &RunContext, client: &mut Client) {
     }
 }
 
-/// Checks that the running tasks reach the desired state, every task has its secret, all nodes have rejoined
-/// and one root is left.
+/// Checks that the running tasks reach the desired state, every task has its secret, all nodes have rejoined and one
+/// root CA is left.
 async fn check_convergence(context: &RunContext, client: &mut Client) {
     let mut last = Err((Rule::WritesResume, "no manager responds".to_owned()));
     let settled = timeout(CONVERGENCE_TIMEOUT, async {

@@ -11,6 +11,6 @@ fn same_seed_gives_same_run() {
 }
 
 #[test]
-fn wire_seeds_pass() {
+fn simulations_of_complete_daemons_violate_no_invariant() {
     assert_seeds_pass(Level::Wire, 10, "BULKHEAD_WIRE_SEEDS", Plan::small);
 }

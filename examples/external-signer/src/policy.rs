@@ -15,7 +15,7 @@ const MAX_CLOCK_SKEW: Duration = Duration::from_secs(600);
 /// The restrictions that the signer's operator configures.
 #[derive(Debug, Clone)]
 pub(crate) struct Policy {
-    /// Whether another root may be cross-signed.
+    /// Whether the signer may cross-sign another root CA.
     pub(crate) allow_cross: bool,
     /// The allowed roles. If empty, all roles are allowed.
     pub(crate) only: Vec<Role>,
@@ -107,7 +107,7 @@ mod tests {
     }
 
     #[test]
-    fn policy_allows_only_configured_requests() {
+    fn signer_policy_allows_only_configured_requests() {
         let (authority, next) = (root(7), root(7));
         let id = root_of(&authority).key_id().to_string();
         let usual = Policy {

@@ -50,7 +50,7 @@ struct StatusResponse {
     leader: u64,
 }
 
-/// A connection to one member.
+/// A connection to one etcd member.
 #[derive(Debug, Clone)]
 pub(crate) struct Client {
     channel: Channel,

@@ -29,7 +29,7 @@ pub(crate) struct Load {
     pub(crate) requests: usize,
 }
 
-/// The result of one round.
+/// The result of one round of a load benchmark.
 #[derive(Debug)]
 pub(crate) struct Round {
     pub(crate) took: Duration,
@@ -125,7 +125,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn round_retries_transient_errors_and_aborts_on_others() {
+    async fn benchmark_round_retries_transient_errors_and_aborts_on_others() {
         let load = Load {
             clients: 7,
             connections: 2,

@@ -202,7 +202,7 @@ mod tests {
     }
 
     #[test]
-    fn table_is_aligned_and_explains_missing_etcd() {
+    fn benchmark_table_is_aligned_and_explains_missing_etcd_results() {
         let mut report = Report::new(Machine::default());
         report.add(Row {
             median: "1.00 ms".into(),

@@ -210,7 +210,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn file_system_uses_longest_mount_point() {
+    fn file_system_of_a_path_is_found_by_longest_matching_mount_point() {
         let mounts = "1 0 8:1 / / rw - ext4 /dev/a rw\n2 1 0:5 / /tmp rw - tmpfs none rw\n";
         assert_eq!(file_system(Path::new("/tmp/x"), mounts), "tmpfs");
         assert_eq!(file_system(Path::new("/var"), mounts), "ext4");

@@ -6,7 +6,7 @@ use proptest::prelude::*;
 use proptest::sample::Index;
 use proptest::test_runner::{Config, TestRunner};
 
-/// A mutation of a seed.
+/// A change that turns a fuzz target's seed input into a new input.
 #[derive(Clone, Debug)]
 enum Mutation {
     Change(Index, u8),

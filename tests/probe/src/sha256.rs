@@ -1,6 +1,6 @@
 //! SHA-256, so that a secret can be compared without being printed (FIPS 180-4; tested against its examples).
 
-/// Returns the digest in hex.
+/// Returns the SHA-256 digest of `message` in hexadecimal.
 pub fn hex(message: &[u8]) -> String {
     let (mut state, k) = constants();
     let mut padded = message.to_vec();

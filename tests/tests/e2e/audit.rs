@@ -59,7 +59,7 @@ fn wrong_join_tokens_are_counted(cluster: &TestCluster) -> String {
 }
 
 #[test]
-fn every_manager_records_each_operation_once() {
+fn every_manager_records_each_operation_once_in_its_audit_log() {
     if !may_run() {
         return;
     }

@@ -10,7 +10,7 @@ use serde_json::Value;
 use crate::openssl::{accepts_client, key_file_of, openssl, pem, presented, verifies};
 
 #[test]
-fn root_rotates_under_load_and_offline_nodes_rejoin() {
+fn root_ca_rotates_under_load_and_offline_nodes_rejoin() {
     if !may_run() {
         return;
     }
@@ -245,7 +245,7 @@ pub(crate) fn until_lagging(cluster: &TestCluster, phase: &str, nodes: &[&str]) 
 }
 
 #[test]
-fn rotation_can_be_canceled_and_can_use_a_custom_root() {
+fn ca_rotation_can_be_canceled_and_can_use_a_custom_root_ca() {
     if !may_run() {
         return;
     }

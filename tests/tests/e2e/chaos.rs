@@ -67,7 +67,7 @@ fn short_mixed_campaign_passes_and_leaks_nothing() {
 }
 
 #[test]
-fn cleanup_reverts_changes_of_killed_driver() {
+fn cleanup_reverts_changes_of_killed_fault_injector() {
     if !may_run() {
         return;
     }
@@ -200,7 +200,7 @@ fn scenario_runs_against_existing_test_cluster() {
 }
 
 #[test]
-fn cluster_without_fault_injection_is_rejected() {
+fn chaos_run_rejects_cluster_that_does_not_allow_fault_injection() {
     if !may_run() {
         return;
     }
@@ -240,7 +240,7 @@ fn cluster_without_fault_injection_is_rejected() {
 }
 
 #[test]
-fn interrupted_run_reverts_its_faults() {
+fn interrupted_chaos_run_reverts_its_faults() {
     if !may_run() {
         return;
     }

@@ -6,7 +6,7 @@ use bulkhead_tests::{TestCluster, eventually, may_run, text};
 use serde_json::Value;
 
 #[test]
-fn failures_are_reported_with_a_reason() {
+fn cli_failures_are_reported_with_a_reason() {
     if !may_run() {
         return;
     }

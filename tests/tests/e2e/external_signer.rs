@@ -195,7 +195,7 @@ fn external_root_signs_and_signer_outage_is_tolerated() {
 /// With a signer that signs only for workers, the rotation can never complete. It is canceled in the issue
 /// phase.
 #[test]
-fn rotation_stuck_on_signer_can_be_canceled() {
+fn ca_rotation_stuck_on_external_signer_can_be_canceled() {
     if !may_run() {
         return;
     }

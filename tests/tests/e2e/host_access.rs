@@ -28,7 +28,7 @@ fn receiver() -> (u16, Arc<Mutex<String>>) {
 }
 
 #[test]
-fn host_resources_follow_priority_and_logs_are_forwarded() {
+fn host_resources_go_to_higher_priority_tasks_and_logs_reach_syslog() {
     if !may_run() {
         return;
     }

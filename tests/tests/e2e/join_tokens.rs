@@ -102,7 +102,7 @@ fn foreign_cluster_gets_no_token_and_its_operator_no_access() {
 }
 
 #[test]
-fn pending_approval_survives_restarts() {
+fn pending_join_approval_survives_restarts() {
     if !may_run() {
         return;
     }
@@ -163,7 +163,7 @@ fn pending_approval_survives_restarts() {
 }
 
 #[test]
-fn token_argument_is_accepted_and_scrubbed() {
+fn join_token_argument_is_accepted_and_scrubbed() {
     if !may_run() {
         return;
     }
@@ -212,7 +212,7 @@ fn token_argument_is_accepted_and_scrubbed() {
 }
 
 #[test]
-fn revoke_all_works_and_guessing_blocks_no_valid_token() {
+fn all_join_tokens_can_be_revoked_and_guessing_blocks_no_valid_token() {
     if !may_run() {
         return;
     }

@@ -36,7 +36,7 @@ fn wait_for_response(cluster: &TestCluster, target: &str, expected: &str) {
 }
 
 #[test]
-fn connections_require_upstream_permission() {
+fn connections_between_services_require_permission_from_the_destination() {
     if !may_run() {
         return;
     }

@@ -6,7 +6,7 @@ use bulkhead_tests::{OutputFollower, TestCluster, eventually, may_run, text};
 use serde_json::Value;
 
 #[test]
-fn routine_operations_succeed() {
+fn routine_cluster_operations_succeed() {
     if !may_run() {
         return;
     }

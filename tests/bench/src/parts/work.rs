@@ -14,7 +14,7 @@ use bulkhead_harness::client::{Control, new_id, poll_until};
 
 /// The time limit for tasks to start or stop, which is far longer than they need.
 const TASK_TIMEOUT: Duration = Duration::from_secs(60);
-/// The image of the probe.
+/// The image of `bulkhead-probe`, the test web server that benchmark tasks run.
 pub(super) const IMAGE: &str = "bench:1";
 
 /// Builds a request for a service that runs the probe, optionally pinned to a node.
