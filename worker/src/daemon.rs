@@ -32,14 +32,14 @@ use tokio::time::timeout;
 
 /// Poll interval for the join token file.
 const TOKEN_POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// Backoff after a failed automatic join.
+/// Backoff after a failed attempt to join the cluster automatically.
 const JOIN_BACKOFF: BackoffPolicy = BackoffPolicy {
     initial: TOKEN_POLL_INTERVAL,
     max: Duration::from_secs(15),
 };
 /// Maximum time to finish in-flight responses on the local socket at shutdown.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
-/// Maximum time to remove the tasks of a previous membership.
+/// Maximum time to remove the tasks that remain from a cluster that this node no longer belongs to.
 const CLEANUP_TIMEOUT: Duration = Duration::from_secs(30);
 /// Capacity of the queue of join progress updates.
 const PROGRESS_QUEUE_CAPACITY: usize = 16;
@@ -188,8 +188,8 @@ async fn remove_all_tasks(runtime: &LauncherClient) -> Result<(), CleanupError> 
     cleared.await?
 }
 
-/// Waits until the node is enrolled. Also returns the progress sender of a manual join, which goes on to
-/// report the first session.
+/// Waits until the node is enrolled. Also returns the progress sender if an operator requested the join, so that the
+/// first session with a manager can be reported too.
 async fn wait_for_join(
     node: &NodeContext,
     phase: &watch::Sender<NodePhase>,

@@ -180,7 +180,7 @@ impl Drop for Ingest {
     }
 }
 
-/// Tracks since when each blob has been unused. Does no I/O; the agent deletes the expired blobs.
+/// Tracks the time at which each blob became unused. Does no I/O; the agent deletes the expired blobs.
 ///
 /// An image is kept for a while after its last task, because the next task of an update or restart would
 /// fetch it again.
@@ -224,7 +224,7 @@ mod tests {
     }
 
     #[test]
-    fn verified_blob_is_stored() {
+    fn blob_is_stored_after_its_digest_is_verified() {
         let (directory, store) = store(100);
         let digest = Digest::of(b"hello");
         let mut ingest = store.receive(digest, 5).expect("enough space");
@@ -250,7 +250,7 @@ mod tests {
     }
 
     #[test]
-    fn mismatching_blob_is_discarded() {
+    fn blob_that_does_not_match_its_descriptor_is_discarded() {
         let (directory, store) = store(100);
         let digest = Digest::of(b"hello");
         let cases: [(&[u8], &str); 3] = [
@@ -269,7 +269,7 @@ mod tests {
     }
 
     #[test]
-    fn store_enforces_capacity() {
+    fn blob_store_enforces_its_capacity() {
         let (_directory, store) = store(8);
         let mut ingest = store.receive(Digest::of(b"hello"), 5).expect("enough space");
         ingest.write(b"hello").expect("part");
@@ -289,7 +289,7 @@ mod tests {
     }
 
     #[test]
-    fn open_deletes_partial_downloads() {
+    fn opening_the_blob_store_deletes_partial_downloads() {
         let (directory, store) = store(100);
         let ingest = store.receive(Digest::of(b"hello"), 5).expect("enough space");
         std::mem::forget(ingest); // as if the worker had been killed

@@ -84,7 +84,7 @@ fn take_batch(lines: &mut VecDeque<LogLine>) -> Vec<LogLine> {
 /// The state of a log after a read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum ReadState {
-    /// The read used up its budget, and more data may be available.
+    /// The read reached its size limit, and more data may be available.
     More,
     /// Everything written so far has been read.
     CaughtUp,

@@ -45,8 +45,8 @@ use tonic::transport::Channel;
 /// Range of heartbeat intervals that a manager may request.
 const HEARTBEAT_INTERVALS: std::ops::RangeInclusive<Duration> =
     Duration::from_millis(50)..=limits::WORKER_HEARTBEAT_INTERVAL;
-/// Capacity of the send queue. A full queue delays reports, but never the heartbeats of a stream that is
-/// making progress.
+/// Capacity of the queue of messages to the manager. A full queue delays reports, but never the heartbeats of a stream
+/// that is making progress.
 const SEND_QUEUE_CAPACITY: usize = 16;
 /// Maximum number of managers in a cluster.
 const MAX_MANAGERS: usize = 64;
@@ -63,7 +63,7 @@ pub struct ManagerConnection {
 }
 
 impl ManagerConnection {
-    /// Waits until there is a session.
+    /// Waits until the worker has a session with a manager, and returns its connection.
     pub(crate) async fn wait(mut watched: watch::Receiver<Option<ManagerConnection>>) -> ManagerConnection {
         let session = watched.wait_for(Option::is_some).await.ok();
         match session.and_then(|current| current.clone()) {
@@ -108,7 +108,8 @@ pub struct Session {
     pub identity: Identity,
     /// The node's description, as reported to the managers.
     pub description: wire::NodeDescription,
-    /// The managers' addresses, the trusted roots and the signing root. The session keeps them up to date.
+    /// The managers' addresses, the trusted root CAs and the root CA that signs new certificates. The session keeps
+    /// them up to date.
     pub managers: watch::Sender<wire::Managers>,
     /// Publishes the current connection to other components.
     pub connected: watch::Sender<Option<ManagerConnection>>,
@@ -402,7 +403,7 @@ struct SessionStream {
     welcome: wire::Welcome,
     /// Changes when the node's certificate is replaced.
     rekeyed: watch::Receiver<u64>,
-    /// Whether the first message reported that the host is shutting down.
+    /// Whether the worker's first message in this session reported that the host is shutting down.
     announced_shutdown: bool,
 }
 

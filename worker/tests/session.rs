@@ -142,7 +142,7 @@ fn assignments(sequence: u64, index: u64) -> wire::Assignments {
 }
 
 #[tokio::test]
-async fn hello_carries_node_identity_and_state() {
+async fn first_session_message_carries_node_identity_and_state() {
     let cluster = Cluster::new();
     let mut manager = Manager::start(&cluster).await;
     let task = TaskId::from_bytes([3; 16]);
@@ -189,7 +189,7 @@ async fn hello_carries_node_identity_and_state() {
 }
 
 #[tokio::test]
-async fn sequence_gap_starts_new_session_with_full_state() {
+async fn gap_in_assignment_sequence_starts_new_session_with_full_state() {
     let cluster = Cluster::new();
     let mut manager = Manager::start(&cluster).await;
     let mut worker = Worker::start(&cluster, &[&manager], AgentSummary::default());
@@ -222,7 +222,7 @@ async fn sequence_gap_starts_new_session_with_full_state() {
 }
 
 #[tokio::test]
-async fn stale_manager_is_rejected_and_another_is_tried() {
+async fn worker_rejects_a_manager_that_is_behind_and_tries_another() {
     let cluster = Cluster::new();
     let (mut old, mut new) = (Manager::start(&cluster).await, Manager::start(&cluster).await);
     let known = AgentSummary {
@@ -262,7 +262,7 @@ async fn stale_manager_is_rejected_and_another_is_tried() {
 }
 
 #[tokio::test]
-async fn welcome_for_another_node_is_rejected() {
+async fn worker_rejects_welcome_message_addressed_to_another_node() {
     let cluster = Cluster::new();
     let mut manager = Manager::start(&cluster).await;
     let mut worker = Worker::start(&cluster, &[&manager], AgentSummary::default());
@@ -284,7 +284,7 @@ async fn manager_of_another_cluster_receives_nothing() {
 }
 
 #[tokio::test]
-async fn session_without_heartbeats_times_out() {
+async fn manager_session_without_heartbeats_times_out() {
     let cluster = Cluster::new();
     let mut manager = Manager::start(&cluster).await;
     let mut worker = Worker::start(&cluster, &[&manager], AgentSummary::default());
@@ -357,7 +357,8 @@ async fn new_certificate_starts_new_session() {
     );
 }
 
-/// The manager sees only the certificate that opened the session, and a root rotation waits for the new one.
+/// The manager sees only the certificate that opened the session, and a root CA rotation waits until the node uses its
+/// new certificate.
 #[tokio::test]
 async fn renewal_during_session_setup_starts_new_session() {
     let cluster = Cluster::new();

@@ -192,7 +192,7 @@ mod tests {
     }
 
     #[test]
-    fn allowlist_is_parsed_and_validated() {
+    fn host_allowlist_file_is_parsed_and_validated() {
         let text = "# of this host\n/srv/media read-only\n\n  /srv/my data\t\n/read-only\n/srv/a b\tread-only\nnetwork\ngpu=2\n";
         let parsed = parse(text).expect("the lines are valid");
         let gpus = Resource {

@@ -24,9 +24,9 @@ use std::os::unix::process::CommandExt;
 use std::process::Command;
 use std::time::Duration;
 
-/// The initial and the maximum delay before a restart.
+/// The initial and the maximum delay before the worker or proxy is restarted.
 const RESTART_BACKOFF: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(5));
-/// The uptime after which the restart backoff is reset.
+/// The uptime after which the restart backoff of the worker or proxy is reset.
 const STABLE_UPTIME: Duration = Duration::from_secs(10);
 /// Maximum number of queued messages for a child that is not reading. Beyond that the child is restarted.
 const MAX_OUTGOING: usize = 4_096;
@@ -52,12 +52,12 @@ pub(crate) const DATA_FLAG: &str = "--data";
 /// The kind of a long-lived child process.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum ChildKind {
-    /// Holds the node's key and runs tasks.
+    /// The worker process, which holds the node's key and runs tasks.
     Worker,
-    /// Holds the tasks' keys and handles their traffic.
+    /// The proxy process, which holds the tasks' keys and handles their traffic.
     Proxy,
-    /// The outdated proxy of an earlier launcher. It serves until [`ChildKind::Proxy`] has taken over, and is
-    /// never restarted.
+    /// An outdated proxy that an earlier launcher started. It serves traffic until [`ChildKind::Proxy`] has taken over,
+    /// and is never restarted.
     PreviousProxy,
 }
 
@@ -70,14 +70,15 @@ impl ChildKind {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Requester {
     pub kind: ChildKind,
-    /// The run of the child that sent the request. Replies to an earlier run are dropped.
+    /// Identifies which start of the child process sent the request. If the child has restarted since, the reply is
+    /// dropped.
     pub run: u64,
     /// The id of the request.
     pub request: u64,
 }
 
-/// The first stage of a child: drops all privileges except `kept`, then executes the worker or proxy. Returns
-/// only on failure.
+/// Runs in a new child process of the launcher: drops all privileges except `kept`, then executes the worker or proxy.
+/// Returns only on failure.
 pub(crate) fn drop_privileges_and_exec(kept: CapabilitySet) -> io::Result<()> {
     let mut arguments = std::env::args_os().skip(1);
     let uid = arguments.next().and_then(|uid| uid.to_str()?.parse().ok());
@@ -121,15 +122,17 @@ pub(crate) fn drop_privileges_and_exec(kept: CapabilitySet) -> io::Result<()> {
 #[derive(Debug)]
 pub(crate) struct Child {
     pub kind: ChildKind,
-    /// The arguments of the first stage: the uid, the binary, and the binary's own arguments.
+    /// The arguments of the helper that drops privileges and then executes the child: the uid, the child's binary, and
+    /// that binary's own arguments.
     arguments: Vec<OsString>,
     /// The process and its start time.
     running: Option<(Process, Duration)>,
-    /// Set for a proxy that outlives the launcher.
+    /// The configuration for running the proxy so that it outlives the launcher. `None` for a child that exits with the
+    /// launcher.
     pub detached: Option<DetachedProxy>,
     /// Whether an earlier launcher started the running process. Its exit then causes no SIGCHLD.
     adopted: bool,
-    /// The number of starts so far.
+    /// The number of times that the child process has been started.
     pub runs: u64,
     restart_delay: Duration,
     start_at: Duration,
@@ -138,12 +141,13 @@ pub(crate) struct Child {
     /// The child's pending request for a socket between worker and proxy, until the other side requests one
     /// too.
     pub peer_request: Option<Requester>,
-    /// A proxy's pending request for a socket to its predecessor or successor.
+    /// A proxy's pending request for a connection to the proxy that it replaces, or to its own replacement.
     pub handover: Option<Requester>,
 }
 
 impl Child {
-    /// Creates a child that is due to start immediately. `arguments` are those of the first stage.
+    /// Creates a worker or proxy child that is due to start immediately. `arguments` are the uid, the binary and the
+    /// binary's own arguments.
     pub(crate) fn new(kind: ChildKind, arguments: Vec<OsString>) -> Child {
         Child {
             kind,
@@ -169,8 +173,8 @@ impl Child {
         }
     }
 
-    /// Starts the child if it is wanted and due. Kills a child that has closed its socket or sent an invalid
-    /// message.
+    /// Starts the child process if `is_wanted` is set and its restart delay has passed. Kills a child that has closed
+    /// its socket or sent an invalid message.
     pub(crate) fn supervise(&mut self, is_wanted: bool, roles: &RoleSpawner) -> Result<(), HostError> {
         let kind = self.name();
         let now = clock::monotonic();
@@ -194,7 +198,7 @@ impl Child {
         Ok(())
     }
 
-    /// Takes over the detached proxy of an earlier launcher.
+    /// Takes over supervision of a running proxy that an earlier launcher started.
     pub(crate) fn adopt(&mut self, connection: Connection, process: Process) {
         tracing::info!(kind = %self.name(), pid = process.pid, "adopted");
         self.running = Some((process, clock::monotonic()));
@@ -206,7 +210,7 @@ impl Child {
         self.running.is_some()
     }
 
-    /// Checks whether an adopted process has exited, and handles its exit.
+    /// Checks whether a process that an earlier launcher started has exited, and if so handles the exit.
     pub(crate) fn check_adopted(&mut self) -> io::Result<()> {
         if let Some(process) = self.adopted_process()
             && process.exits_within(Duration::ZERO)?
@@ -221,7 +225,8 @@ impl Child {
         self.adopted.then_some(process)
     }
 
-    /// Kills the process before the launcher exits, unless the next launcher can adopt it.
+    /// Kills the child process before the launcher exits, unless it is a proxy that keeps running for the next
+    /// launcher.
     pub(crate) fn release(&mut self) {
         let is_detached = self.adopted || self.detached.is_some();
         if !is_detached || self.connection.is_none() {
@@ -345,7 +350,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn restart_delay_doubles_and_resets_after_stable_run() {
+    fn child_daemon_restart_delay_doubles_and_resets_after_stable_run() {
         let (mut wait, mut at) = (RESTART_BACKOFF.0, Duration::ZERO);
         let mut waits = Vec::new();
         for _ in 0..8 {

@@ -8,8 +8,8 @@ use rustix::thread::CapabilitySet;
 use std::ffi::{CString, OsStr};
 use std::io;
 
-/// Runs the role that `name` selects. Returns `None` if `name` is not a role, so that the launcher itself
-/// runs.
+/// Runs the helper, such as the supervisor or unpacker, that the executable name `name` selects. Returns `None` for any
+/// other name, so that the launcher itself runs.
 pub fn run_role(name: &OsStr) -> Option<io::Result<()>> {
     let role: fn() -> io::Result<()> = match name.as_encoded_bytes() {
         b"bulkhead-supervisor" => || supervisor::run(channel()?),

@@ -34,8 +34,8 @@ use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 use std::time::Duration;
 
-/// The time allowed until `execve`. Other processes of the task can stop or slow the child before that, and
-/// the monitor must not wait for them.
+/// Maximum time an exec command's process may take to reach `execve`. Other processes of the task can stop or slow the
+/// child before that, and the monitor must not wait for them.
 const START_TIMEOUT: Duration = Duration::from_secs(30);
 /// The time from SIGHUP to SIGKILL after the worker disconnects.
 const KILL_GRACE_PERIOD: Duration = Duration::from_secs(5);
@@ -56,7 +56,7 @@ pub(crate) enum ExecRequest {
     Volume(CopyOperation),
 }
 
-/// Receives one request from `channel` and runs it to completion.
+/// Receives one exec or file copy request from `channel` and runs it to completion.
 pub(crate) fn run(channel: Connection) -> io::Result<()> {
     let Some((request, descriptors)) = channel.wait::<ExecRequest>()? else {
         return Ok(());
@@ -76,7 +76,7 @@ pub(crate) fn run(channel: Connection) -> io::Result<()> {
     }
 }
 
-/// The started process and the worker's ends of its streams.
+/// The started exec process and the worker's ends of its standard streams, or the error that prevented the start.
 type StartResult = Result<(Process, Vec<OwnedFd>), LauncherError>;
 
 fn start(request: &ExecRequest, mut descriptors: impl Iterator<Item = OwnedFd>) -> StartResult {

@@ -122,7 +122,7 @@ fn meminfo_total(text: &str) -> u64 {
 #[cfg(test)]
 mod tests {
     #[test]
-    fn memory_is_read_in_bytes() {
+    fn host_memory_size_is_parsed_as_bytes() {
         assert_eq!(
             super::meminfo_total("MemTotal:       24684092 kB\nMemFree: 1 kB\n"),
             24_684_092 * 1_024

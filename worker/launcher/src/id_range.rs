@@ -15,28 +15,31 @@ use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 
-/// The directory in which the launchers of one host claim id ranges.
+/// The directory in which the launchers of one host reserve ranges of uids and gids for their tasks.
 pub(crate) const CLAIMS_DIR: &str = "/run/bulkhead/id-ranges";
-/// The number of host ids in one range.
+/// The number of host uids (and gids) in the range that each task gets.
 const RANGE_SIZE: u32 = 65_536;
-/// The number of ids in a task: 0 to 65,534. The last id of a range is unused, because 65,535 means "no id"
-/// in 16-bit interfaces.
+/// The number of uids (and gids) in a task's user namespace: 0 to 65,534. The last id of a range is unused, because
+/// 65,535 means "no id" in 16-bit interfaces.
 pub(crate) const IDS_PER_TASK: u32 = RANGE_SIZE - 1;
-/// The highest id in a task.
+/// The highest uid or gid in a task's user namespace.
 pub(crate) const MAX_ID: u32 = IDS_PER_TASK - 1;
-/// The first host id. It is above the ids that distributions and directory services assign.
+/// The first host uid and gid that is mapped into tasks. It is above the ids that distributions and directory services
+/// assign.
 const FIRST_HOST_ID: u32 = 0x7000_0000;
-/// The number of ranges that one claim covers. Smaller blocks need more files; larger ones allow fewer
-/// launchers per host.
+/// The number of per-task uid ranges in one block, which a launcher reserves with one file. Smaller blocks need more
+/// files; larger ones allow fewer launchers per host.
 const RANGES_PER_BLOCK: u32 = 32;
-/// The number of blocks on one host: 2,048 ranges, up to 0x7800_0000.
+/// The number of blocks of uid ranges that the launchers on one host can reserve. They hold 2,048 ranges in total, and
+/// end at uid 0x7800_0000.
 const BLOCK_COUNT: u32 = 64;
 
-/// The range that owns the files of unpacked layers. Only the unpacker runs with these ids, except under a
-/// rootless launcher, which has no other range and uses it for all tasks.
+/// The range of host uids and gids that owns the files of unpacked layers. Only the unpacker runs with these ids,
+/// except under a rootless launcher, which has no other range and uses it for all tasks.
 pub(crate) const IMAGE_RANGE: IdRange = IdRange(0);
 
-/// The range of the sandbox check at startup. It follows the last block, so no task has it and it needs no claim.
+/// The host uid range of the test sandbox that the launcher starts at startup. It lies above all ranges for tasks, so
+/// it need not be reserved.
 pub(crate) const CHECK_RANGE: IdRange = IdRange(BLOCK_COUNT * RANGES_PER_BLOCK);
 
 /// A range of 65,536 consecutive host ids, identified by its index.
@@ -91,7 +94,7 @@ impl IdRangeAllocator {
         Ok(ranges)
     }
 
-    /// Allocates an unused range. The caller must persist it before using it.
+    /// Allocates an unused range of host uids and gids for a task. The caller must persist it before using it.
     pub(crate) fn allocate(&mut self) -> Result<IdRange, LauncherError> {
         if self.free.is_empty() {
             self.grow()
@@ -101,7 +104,7 @@ impl IdRangeAllocator {
         self.free.pop_front().ok_or_else(none)
     }
 
-    /// Frees a range. No process or mount may still use its ids.
+    /// Frees a task's range of host uids and gids. No process or mount may still use its ids.
     pub(crate) fn release(&mut self, range: IdRange) {
         self.free.push_back(range);
     }
@@ -147,7 +150,8 @@ impl IdRangeAllocator {
         fs::read_to_string(self.path(block)).ok()
     }
 
-    /// Claims a block that is unclaimed, or whose owner's data directory no longer exists.
+    /// Reserves a block of uid ranges for this launcher, if it is a free block or one whose owner's data directory no
+    /// longer exists.
     fn claim(&self, block: u32) -> io::Result<bool> {
         match self.owner_of(block) {
             Some(owner) if owner == self.owner => return Ok(true),
@@ -168,7 +172,7 @@ impl IdRangeAllocator {
     }
 }
 
-/// Releases every claim of one data directory. None of its tasks may remain.
+/// Releases all uid ranges that the launcher of one data directory has reserved. None of its tasks may remain.
 pub(crate) fn release_claims(claims: &Path, data: &Path) -> io::Result<()> {
     let owner = data.to_string_lossy();
     for block in 0..BLOCK_COUNT {
@@ -210,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn two_launchers_never_share_a_range() {
+    fn two_launchers_never_share_a_uid_range() {
         let dir = tempfile::tempdir().expect("temporary directory");
         let (a, b) = (dir.path().join("a"), dir.path().join("b"));
         fs::create_dir(&a).expect("a");
@@ -227,7 +231,7 @@ mod tests {
     }
 
     #[test]
-    fn freed_range_is_reused_last() {
+    fn freed_uid_range_is_reused_last() {
         let dir = tempfile::tempdir().expect("temporary directory");
         let mut ranges = open(&dir.path().join("claims"), dir.path(), &[]);
         let first = ranges.allocate().expect("range");
@@ -238,7 +242,7 @@ mod tests {
     }
 
     #[test]
-    fn after_a_restart_ranges_in_use_stay_taken() {
+    fn uid_ranges_in_use_stay_allocated_after_launcher_restart() {
         let dir = tempfile::tempdir().expect("temporary directory");
         let claims = dir.path().join("claims");
         let used = open(&claims, dir.path(), &[]).allocate().expect("range");
@@ -247,7 +251,7 @@ mod tests {
     }
 
     #[test]
-    fn claims_of_deleted_data_directory_are_reclaimed() {
+    fn uid_ranges_claimed_by_a_deleted_data_directory_are_reclaimed() {
         let dir = tempfile::tempdir().expect("temporary directory");
         let (claims, gone) = (dir.path().join("claims"), dir.path().join("gone"));
         let mut old = IdRangeAllocator::open(&claims, &gone, &[], Vec::new()).expect("open");
@@ -259,7 +263,7 @@ mod tests {
     }
 
     #[test]
-    fn release_removes_only_own_claims() {
+    fn launcher_releases_only_its_own_uid_range_claims() {
         let dir = tempfile::tempdir().expect("temporary directory");
         let (a, b) = (dir.path().join("a"), dir.path().join("b"));
         fs::create_dir(&a).expect("a");

@@ -20,8 +20,8 @@ use std::time::Duration;
 const MAX_CONCURRENT_JOBS: usize = 2;
 /// Maximum number of queued layer jobs. A worker requests the layers of a few images at a time.
 const MAX_QUEUED_LAYER_JOBS: usize = 512;
-/// Maximum duration of a job. A job that runs longer is stuck, because the byte and CPU time limits stop it
-/// much earlier. A removal that times out keeps its progress.
+/// Maximum duration of a job that unpacks, verifies or removes a layer or volume. A job that runs longer is stuck,
+/// because the byte and CPU time limits stop it much earlier. A removal that times out keeps its progress.
 const JOB_TIMEOUT: Duration = Duration::from_secs(900);
 /// The delay before retrying a job that could not start.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
@@ -40,7 +40,7 @@ impl JobTarget {
     }
 }
 
-/// A requested job and the requests that wait for it.
+/// A queued operation on a layer or volume, and the launcher requests that wait for its result.
 #[derive(Debug)]
 pub(crate) struct JobRequest {
     pub target: JobTarget,
@@ -58,7 +58,7 @@ struct RunningJob {
     deadline: Duration,
 }
 
-/// The queued and running jobs of this launcher.
+/// The queued and running jobs that unpack, verify or remove layers and volumes.
 #[derive(Debug, Default)]
 pub(crate) struct JobQueue {
     waiting: VecDeque<JobRequest>,
@@ -177,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn postponed_job_does_not_block_the_queue() {
+    fn postponed_unpacker_job_does_not_block_the_job_queue() {
         let mut jobs = JobQueue::default();
         for name in ["stuck", "next"] {
             jobs.submit(removal(name)).expect("the queue is not full");

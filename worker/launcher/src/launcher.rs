@@ -189,7 +189,7 @@ fn open_server(options: &Options, data: &Path, id_map_mode: IdMapMode) -> Result
     Ok(server)
 }
 
-/// Adopts the proxy of an earlier launcher, or kills it if this launcher cannot connect to it.
+/// Takes over the running proxy of an earlier launcher, or kills that proxy if this launcher cannot connect to it.
 fn adopt_proxy(server: &mut Server, state: &Path) -> io::Result<()> {
     let detached = server.children[ChildKind::Proxy as usize].detached.as_ref();
     let Some((kind, connection, process)) = detached.and_then(DetachedProxy::adopt) else {

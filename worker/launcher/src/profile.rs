@@ -25,7 +25,8 @@ const STATUS_FIELDS: [&str; 11] = [
 ];
 const NAMESPACES: [&str; 7] = ["cgroup", "ipc", "mnt", "net", "pid", "user", "uts"];
 
-/// Reads the profile of a process.
+/// Reads the effective sandbox settings of a task's process from the kernel: credentials, namespaces, mounts and
+/// limits.
 pub(crate) fn read(pid: u32, groups: &CgroupSet, layers: &[DiffId]) -> io::Result<Profile> {
     let file = |name: &str| fs::read_to_string(format!("/proc/{pid}/{name}"));
     let namespace = |kind: &&str| {

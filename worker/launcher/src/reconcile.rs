@@ -73,7 +73,7 @@ mod tests {
     use bulkhead_launcher_protocol::message::TaskId;
 
     #[test]
-    fn only_the_same_process_of_the_same_boot_is_adopted() {
+    fn task_is_adopted_only_if_its_supervisor_is_the_same_process_in_the_same_boot() {
         let supervisor = ProcessId {
             pid: 10,
             started: 100,

@@ -17,8 +17,8 @@ use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::os::unix::process::CommandExt;
 use std::process::Command;
 
-/// The launcher binary and the seccomp filters of its roles, as sealed memfds that not even root can modify.
-/// Supervisors run within reach of hostile tasks (CVE-2019-5736).
+/// The launcher binary and the seccomp filters of the helper processes that it runs as, as sealed memfds that not even
+/// root can modify. Supervisors run within reach of hostile tasks (CVE-2019-5736).
 #[derive(Debug)]
 pub(crate) struct RoleSpawner {
     binary: OwnedFd,
@@ -32,7 +32,8 @@ pub(crate) struct RoleSpawner {
     pub exec_filters: OwnedFd,
 }
 
-/// A failure to prepare the binary or the filters of the roles.
+/// A failure to prepare the sealed copy of the launcher binary, or the seccomp filters, for the launcher's helper
+/// processes.
 #[derive(Debug, thiserror::Error)]
 pub enum SpawnerError {
     #[error(transparent)]
@@ -42,7 +43,7 @@ pub enum SpawnerError {
 }
 
 impl RoleSpawner {
-    /// Copies the binary into memory and compiles the filters.
+    /// Copies the launcher binary into sealed memory and compiles the seccomp filters.
     pub(crate) fn new() -> Result<RoleSpawner, SpawnerError> {
         let filters = |name, calls: &str| sealed_memfd(name, &SeccompFilters::from_list(calls)?.to_bytes());
         let sealed_binary = fs::read("/proc/self/exe").and_then(|bytes| sealed_memfd("bulkhead", &bytes));
@@ -62,8 +63,8 @@ impl RoleSpawner {
         command
     }
 
-    /// Starts the role `name` and sends it `request` with `descriptors` attached. `label` appears in process
-    /// listings.
+    /// Starts the helper process `name`, such as a supervisor, and sends it `request` with `descriptors` attached.
+    /// `label` appears in process listings.
     pub(crate) fn spawn<'a>(
         &self,
         name: &str,

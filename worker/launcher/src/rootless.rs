@@ -22,7 +22,7 @@ use std::process::Command;
 
 const APPARMOR_RESTRICTION: &str = "/proc/sys/kernel/apparmor_restrict_unprivileged_userns";
 
-/// The source of the tasks' host ids.
+/// The way in which uids and gids in tasks are mapped to the host, which depends on whether the launcher runs as root.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum IdMapMode {
     /// The launcher is root on the host, and each task has its own id range.
@@ -90,7 +90,8 @@ fn use_capabilities() -> Result<(), HostError> {
     rustix::thread::set_thread_groups(&[]).context("could not drop the user's supplementary groups")
 }
 
-/// Ubuntu 24.04 lets a non-root user create a user namespace, and then AppArmor denies every capability in it.
+/// Adds a hint about AppArmor to `error` where it applies. Ubuntu 24.04 lets a non-root user create a user namespace,
+/// and then AppArmor denies every capability in it.
 fn add_apparmor_hint(error: HostError, setting: &str) -> RootlessError {
     if setting.trim() == "1" {
         RootlessError::AppArmor(error)
@@ -206,7 +207,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn subordinate_range_is_found_by_name_or_uid() {
+    fn subordinate_uid_range_is_found_by_user_name_or_uid() {
         let text =
             "# made by useradd\nann:100000:65536\n1001:200000:65536\nbob:300000:1000\nbob:400000:131072\n";
         for (name, uid, wanted) in [
@@ -224,7 +225,7 @@ mod tests {
     }
 
     #[test]
-    fn id_map_ranges_do_not_overlap() {
+    fn rootless_uid_map_ranges_do_not_overlap() {
         let [root, _, one, image, first, count, worker, last, _] = id_map(1000, 100_000, 0x6fff_ff00);
         assert!(root + one <= worker && worker < image);
         assert_eq!(last, first + count);

@@ -160,7 +160,7 @@ mod tests {
     }
 
     #[test]
-    fn symlink_is_replaced_and_never_followed() {
+    fn file_creation_replaces_a_symlink_and_never_follows_it() {
         let directory = tempfile::tempdir().expect("a temporary directory");
         let at = |name: &str| directory.path().join(name);
         fs::write(at("precious"), "mine").expect("written");

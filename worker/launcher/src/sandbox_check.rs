@@ -22,7 +22,7 @@ use std::os::fd::OwnedFd;
 use std::path::Path;
 use std::time::Duration;
 
-/// The name of the check's directory and cgroup. No task id contains a dot.
+/// The name of the startup sandbox check's directory and cgroup. No task id contains a dot.
 const NAME: &str = "sandbox.check";
 /// Maximum duration of the sandbox check. It normally takes milliseconds; the limit only keeps
 /// a hung kernel call from blocking the launcher.

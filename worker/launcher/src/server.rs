@@ -55,7 +55,7 @@ pub(crate) use handover::HandoverDeadlines;
 use shutdown::Phase;
 use starts::PendingStart;
 
-/// The result of handling a request. `Ok(None)` means that the reply is deferred or was already sent.
+/// The result of handling a request to the launcher. `Ok(None)` means that the reply is deferred or was already sent.
 type HandlerResult = Result<Option<Reply>, LauncherError>;
 
 /// The launcher's in-memory state of a task.
@@ -66,7 +66,7 @@ pub(crate) struct Task {
     control: Option<Connection>,
     /// The requests that wait for the supervisor's responses, in order. The first is the start request.
     requesters: VecDeque<Requester>,
-    /// The replies to send once the task is fully removed. The task is being removed while this is not empty.
+    /// The replies to send once the task is fully removed. A non-empty list means that the removal is in progress.
     replies_after_removal: Vec<(Requester, Result<Reply, LauncherError>)>,
     /// Whether the launcher has sent SIGTERM to the supervisor.
     sigterm_sent: bool,
@@ -160,7 +160,8 @@ impl Server {
         &mut self.children[kind as usize]
     }
 
-    /// Returns whether a child should be running. The proxy runs once the worker requests it.
+    /// Returns whether a child process of the launcher should be running. The proxy runs only after the worker has
+    /// requested it.
     fn should_run(&self, kind: ChildKind) -> bool {
         match kind {
             ChildKind::Worker => true,
@@ -340,7 +341,7 @@ fn is_permitted(kind: ChildKind, request: &Request) -> bool {
     }
 }
 
-/// Returns the record of an exit that was not observed.
+/// Returns the exit status for a task whose exit was not observed, for example because its supervisor died.
 pub(crate) fn lost_exit_record(message: &str) -> ExitRecord {
     ExitRecord {
         cause: ExitCause::Lost,
@@ -372,7 +373,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn proxy_may_send_only_socket_requests() {
+    fn proxy_may_send_only_socket_requests_to_the_launcher() {
         let task = TaskId::try_from("a".to_owned()).expect("an id");
         let diff_id = DiffId::try_from(format!("sha256:{}", "0".repeat(64))).expect("a digest");
         let sockets = Request::Sockets {

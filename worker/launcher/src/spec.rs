@@ -272,7 +272,7 @@ mod tests {
     }
 
     #[test]
-    fn typical_spec_is_valid() {
+    fn typical_task_spec_is_valid() {
         let mut spec = spec();
         spec.workdir = "/srv/app".into();
         spec.tmpfs = vec![Tmpfs {
@@ -288,7 +288,7 @@ mod tests {
     }
 
     #[test]
-    fn invalid_and_malicious_specs_are_rejected() {
+    fn invalid_and_malicious_task_specs_are_rejected() {
         let tmpfs = |path: &str| {
             vec![Tmpfs {
                 path: path.into(),

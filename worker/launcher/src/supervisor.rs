@@ -79,11 +79,12 @@ struct Supervisor {
 struct OomMonitor {
     events: Option<File>,
     alarm: Option<OwnedFd>,
-    /// Whether a notification arrived before the kernel had counted a kill.
+    /// Whether the OOM kill counter must be read again, because an OOM notification arrived before the kernel had
+    /// counted the kill.
     recheck: bool,
 }
 
-/// Runs a supervisor: receives one assignment from `channel` and supervises the task until it exits.
+/// Runs a supervisor: receives the task to run from `channel` and supervises the task until it exits.
 pub(crate) fn run(channel: Connection) -> io::Result<()> {
     let Some((assignment, descriptors)) = channel.wait::<Assignment>()? else {
         return Ok(());

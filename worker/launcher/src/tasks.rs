@@ -97,8 +97,8 @@ impl TaskRecord {
         Some(supervisor)
     }
 
-    /// Returns whether the record is from the current boot. After a reboot, the same pid and start time
-    /// belong to an unrelated process.
+    /// Returns whether the task was started in the current boot. After a reboot, the same pid and start time belong to
+    /// an unrelated process.
     fn is_of_this_boot(&self) -> bool {
         boot_id().is_ok_and(|now| now == self.boot_id)
     }

@@ -42,7 +42,7 @@ const MAX_CPU_SECONDS: u64 = 300;
 /// The address space limit. It covers the largest zstd window, buffers and names.
 const MAX_MEMORY_BYTES: u64 = 1 << 30;
 
-/// An operation on a layer's directory.
+/// An operation on a layer's directory, performed by a confined helper process.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Job {
     /// Extracts an archive into the directory.
@@ -53,7 +53,7 @@ pub enum Job {
     Remove,
 }
 
-/// The result of a successful job.
+/// The result of successfully unpacking, verifying or removing a layer.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JobSummary {
     /// The tree digest; empty after a removal.
@@ -66,7 +66,7 @@ pub struct JobSummary {
     pub masks: bool,
 }
 
-/// The result of a job.
+/// The result of unpacking, verifying or removing a layer: a summary or an error.
 pub type JobResult = Result<JobSummary, LauncherError>;
 
 /// Receives and runs one job. The attached descriptors are the layer's directory, the seccomp filters and,

@@ -140,7 +140,8 @@ fn exec_failure_is_explained_and_cleaned_up() {
     );
 }
 
-/// A task without volumes or `exec` needs only these capabilities. chaos/compose adds two for those features.
+/// A task without volumes or `exec` needs a launcher with only three capabilities. chaos/compose adds two for those
+/// features.
 #[test]
 fn three_capabilities_are_enough_for_the_launcher() {
     if !is_root() {

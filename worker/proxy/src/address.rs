@@ -10,10 +10,11 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr, SocketAddrV4};
 
 /// Address of the DNS server.
 pub const DNS_SERVER: Ipv4Addr = Ipv4Addr::new(10, 64, 0, 1);
-/// First address of the task range and of the service range.
+/// The first virtual IP address for tasks, and the first for services.
 const FIRST_TASK_ADDRESS: u32 = u32::from_be_bytes([10, 64, 0, 2]);
 const FIRST_SERVICE_ADDRESS: u32 = u32::from_be_bytes([10, 72, 0, 1]);
-/// Number of addresses in each range, excluding a few reserved ones at both ends.
+/// Number of addresses in the virtual IP range for tasks, and in that for services, excluding a few reserved ones at
+/// both ends.
 const RANGE_SIZE: u32 = (1 << 19) - 8;
 
 /// Returns a task's address, which upstreams see as the source address. Two tasks may share an address.
@@ -21,8 +22,8 @@ pub fn of_task(task: TaskId) -> Ipv4Addr {
     Ipv4Addr::from_bits(FIRST_TASK_ADDRESS + hash_offset(task.as_bytes()))
 }
 
-/// Returns the address for a name that a task resolves. A name almost always has the same address everywhere,
-/// and addresses are unique within one task.
+/// Returns the virtual IP address for a name that a task resolves. A name almost always has the same address
+/// everywhere, and addresses are unique within one task.
 pub(crate) fn of_name(name: &str, is_taken: impl Fn(Ipv4Addr) -> bool) -> Ipv4Addr {
     let first = hash_offset(name.as_bytes());
     let mut all = (first..RANGE_SIZE)
@@ -32,7 +33,7 @@ pub(crate) fn of_name(name: &str, is_taken: impl Fn(Ipv4Addr) -> bool) -> Ipv4Ad
         .expect("a task has far fewer names than there are addresses")
 }
 
-/// Assigns addresses to the names that a task can resolve from its start.
+/// Assigns virtual IP addresses to the names that a task can resolve from its start.
 pub(crate) fn of_names<'a>(names: impl Iterator<Item = &'a str>) -> BTreeMap<String, Ipv4Addr> {
     let mut taken = BTreeSet::new();
     let names: BTreeSet<&str> = names.collect();
@@ -82,7 +83,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn service_addresses_are_unique_and_stable() {
+    fn virtual_ip_addresses_of_services_are_unique_and_stable() {
         let names: Vec<String> = (0..5_000).map(|n| format!("s{n}")).collect();
         let all = of_names(names.iter().map(String::as_str));
         let different: BTreeSet<_> = all.values().collect();

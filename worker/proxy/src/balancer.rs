@@ -18,14 +18,16 @@ pub(crate) struct Backend {
 struct Replica {
     backend: Backend,
     open: usize,
-    /// The value of the pick counter when the replica was last picked or last failed.
+    /// The value of the balancer's counter of picks when this backend was last picked or last failed. It breaks ties
+    /// round-robin.
     last_picked: u64,
-    /// Other replicas are preferred until the pick counter reaches this value.
+    /// After a failed connection, other backends are preferred until the balancer's counter of picks reaches this
+    /// value.
     penalized_until: u64,
 }
 
-/// Number of picks for which a failed replica is avoided. Its node may be unreachable, and each attempt takes
-/// seconds.
+/// Number of load balancing decisions for which a service replica is avoided after a failed connection. Its node may be
+/// unreachable, and each attempt takes seconds.
 const FAILURE_PENALTY_PICKS: u64 = 16;
 
 /// A load balancer that counts the open connections of each replica.
@@ -36,7 +38,7 @@ pub(crate) struct Balancer {
 }
 
 impl Balancer {
-    /// Replaces the set of replicas. Those that remain keep their counts.
+    /// Replaces the balancer's backends. Those that remain keep their counts of open connections.
     pub(crate) fn set(&mut self, backends: &[Backend]) {
         self.replicas
             .retain(|replica| backends.contains(&replica.backend));
@@ -52,7 +54,7 @@ impl Balancer {
         }
     }
 
-    /// Returns the number of replicas.
+    /// Returns the number of backends (service replicas) in the balancer.
     pub(crate) fn len(&self) -> usize {
         self.replicas.len()
     }
@@ -121,7 +123,7 @@ mod tests {
     }
 
     #[test]
-    fn local_replica_wins_ties() {
+    fn balancer_prefers_replica_on_this_node_when_loads_are_equal() {
         let remote = Backend {
             node_address: Some(([192, 0, 2, 1], 7_444).into()),
             ..backend(1)
@@ -135,7 +137,7 @@ mod tests {
     }
 
     #[test]
-    fn tried_replica_is_picked_last() {
+    fn balancer_picks_an_already_tried_replica_last() {
         let mut balancer = Balancer::default();
         balancer.set(&[backend(1), backend(2)]);
         let busy = balancer.acquire(&[]).expect("one");
@@ -147,7 +149,7 @@ mod tests {
     }
 
     #[test]
-    fn failed_replica_is_avoided_temporarily() {
+    fn balancer_temporarily_avoids_replica_after_failed_connection() {
         let mut balancer = Balancer::default();
         balancer.set(&[backend(1), backend(2)]);
         let lost = balancer.acquire(&[]).expect("one");
@@ -165,7 +167,7 @@ mod tests {
     }
 
     #[test]
-    fn remaining_replica_keeps_its_count() {
+    fn replica_keeps_its_connection_count_when_the_backend_list_changes() {
         let mut balancer = Balancer::default();
         balancer.set(&[backend(1)]);
         balancer.acquire(&[]);
@@ -179,7 +181,7 @@ mod tests {
     proptest! {
         /// If no connection closes, the loads of any two replicas differ by at most one.
         #[test]
-        fn load_is_even(replicas in 1..6u8, connections in 0..50usize) {
+        fn balancer_spreads_connections_evenly_across_replicas(replicas in 1..6u8, connections in 0..50usize) {
             let mut balancer = Balancer::default();
             balancer.set(&(0..replicas).map(backend).collect::<Vec<_>>());
             for _ in 0..connections {

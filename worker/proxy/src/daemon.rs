@@ -130,9 +130,10 @@ async fn run_proxy(runtime: LauncherClient, forward_proxy: ForwardProxy) -> Resu
 /// State of the proxy's main loop, which applies the worker's configuration to the mesh and the published
 /// ports.
 struct ProxyState {
-    /// Cancelled when the worker has sent the first configuration.
+    /// Cancelled as a signal that the worker has sent the first configuration.
     configured: CancellationToken,
-    /// Cancelled when the proxy has its predecessor's sockets, and may open ports.
+    /// Cancelled as a signal that this proxy may open ports, once it has the listening sockets of the proxy that it
+    /// replaces.
     started: CancellationToken,
     is_publishing: bool,
     member: Membership,
@@ -215,7 +216,8 @@ impl ProxyState {
         Ok(Ok(()))
     }
 
-    /// Opens the ports of the last configuration while no worker runs. A takeover can complete during that time.
+    /// Opens the ports of the last configuration while no worker runs. The handover of sockets from an outdated proxy
+    /// can complete during that time.
     async fn keep_ports_open(&mut self) -> Infallible {
         self.started.cancelled().await;
         self.is_publishing = true;
@@ -259,8 +261,8 @@ async fn notify_worker(worker: &mut WorkerChannel, message: From) -> io::Result<
     worker.send(&FromProxy { number, message }).await
 }
 
-/// Removes the mesh port from `wanted`, and returns an error for it if it was present. Otherwise whichever
-/// listener bound first would block the other.
+/// Removes the port reserved for mesh tunnels from `wanted`, and returns an error for it if it was present. Otherwise
+/// whichever listener bound first would block the other.
 fn take_reserved<T>(wanted: &mut BTreeMap<BindAddress, T>, mesh_port: u32) -> Option<(HostPort, String)> {
     let port = HostPort::new(u16::try_from(mesh_port).ok()?, false);
     let reason = "this node uses it for mesh connections from other nodes; publish another port, or start the worker \
@@ -275,7 +277,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn mesh_port_is_not_published() {
+    fn port_reserved_for_the_mesh_cannot_be_published_by_a_service() {
         let bind = |port, udp| BindAddress {
             port: HostPort::new(port, udp),
             ip: None,

@@ -42,7 +42,8 @@ const MAX_PAGES: usize = 1_000;
 const NO_MANAGER: &str = "no manager is responding; try again later";
 const UNEXPECTED_RESPONSE: &str = "unexpected response from the worker";
 
-/// A complete list or the cluster status, or an error message.
+/// The result of fetching cluster state for the discovery API: a complete list or the cluster status, or an error
+/// message.
 type FetchResult = Result<Arc<Payload>, String>;
 
 /// Cache of cluster state, shared by all tasks on this node that may use the discovery API.
@@ -111,7 +112,7 @@ impl DiscoveryCache {
     }
 }
 
-/// The cluster as seen by one task.
+/// The cluster state that the discovery API serves to one task.
 struct TaskClusterView<'a> {
     routes: &'a TaskRoutes,
     task: &'a Arc<LocalTask>,
@@ -119,8 +120,8 @@ struct TaskClusterView<'a> {
 }
 
 impl TaskClusterView<'_> {
-    /// Returns a fresh result. If the client disconnects, the request continues and holds its permit until it
-    /// completes.
+    /// Returns the requested cluster state, from the short-lived cache or from a manager. If the client disconnects,
+    /// the request continues and holds its permit until it completes.
     async fn fetch(&self, kind: Kind) -> Result<Arc<Payload>, ApiError> {
         let task = self.task.clone();
         let permit = self.permit.clone();

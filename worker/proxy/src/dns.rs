@@ -92,7 +92,7 @@ mod tests {
     }
 
     #[test]
-    fn known_names_resolve_and_others_are_nxdomain() {
+    fn dns_resolves_known_names_and_returns_nxdomain_for_others() {
         let (code, found, _) = query("API.", Rtype::A);
         assert_eq!((code, &*found.join(" ")), (Rcode::NOERROR, "10.72.0.9"));
         for (kind, number) in [(Rtype::A, 24), (Rtype::AAAA, 13)] {
@@ -107,7 +107,7 @@ mod tests {
     }
 
     #[test]
-    fn invalid_query_gets_no_response() {
+    fn invalid_dns_query_gets_no_response() {
         let no_names = |_: &str| Vec::new();
         assert_eq!(handle_query(b"", true, no_names), None);
         assert_eq!(handle_query(&[0xff; 512], true, no_names), None);

@@ -28,12 +28,14 @@ use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-/// Maximum time a new proxy waits for certificates before it takes over without them.
+/// Maximum time a new proxy waits for its tasks' certificates before it takes over the old proxy's listening sockets
+/// without them.
 const CERTIFICATE_TIMEOUT: Duration = Duration::from_secs(30);
 const CERTIFICATE_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Maximum time either proxy waits for the other while the sockets are transferred.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(10);
-/// Time for which an inherited socket stays open if the new proxy's configuration does not use it.
+/// Time for which a listening socket inherited from the replaced proxy stays open if the new proxy's configuration does
+/// not use it.
 const CLAIM_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time for which a replaced proxy serves its open connections. It receives no policy changes during this time.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(30);
@@ -43,15 +45,16 @@ const MAX_INHERITED_SOCKETS: usize = 2 << 16;
 /// The proxy's listening sockets on the host, and the connections that it accepted from any listener.
 #[derive(Default)]
 pub(crate) struct Listeners {
-    /// The predecessor's sockets that are not in use yet, by address and by whether they are UDP sockets.
+    /// The listening sockets inherited from the replaced proxy that are not in use yet, by address and by whether they
+    /// are UDP sockets.
     inherited: Mutex<BTreeMap<(SocketAddr, bool), OwnedFd>>,
     open: Mutex<Vec<Weak<OwnedFd>>>,
-    /// Cancelled when a successor has taken over.
+    /// Cancelled when a new proxy has taken over the listening sockets, so that this proxy stops accepting connections.
     pub(crate) draining: CancellationToken,
     pub(crate) connections: TaskTracker,
 }
 
-/// Keeps a listening socket open, and available to a successor.
+/// A shared handle that keeps a listening socket open, so that it can be handed to a new proxy during an upgrade.
 pub(crate) type Registration = Arc<OwnedFd>;
 
 impl Listeners {
@@ -75,7 +78,7 @@ impl Listeners {
         Ok((socket, registration))
     }
 
-    /// Closes the inherited sockets that nothing has claimed after [`CLAIM_TIMEOUT`].
+    /// Closes the listening sockets inherited from the replaced proxy that are still unused after [`CLAIM_TIMEOUT`].
     pub(crate) async fn close_unclaimed(&self) {
         sleep(CLAIM_TIMEOUT).await;
         lock(&self.inherited).clear();
@@ -93,7 +96,8 @@ impl Listeners {
         registration
     }
 
-    /// Requests the predecessor's sockets. It sends one per message, and then closes the connection.
+    /// Requests the listening sockets of the proxy that this one replaces. That proxy sends one per message, and then
+    /// closes the connection.
     async fn inherit(&self, predecessor: &AsyncFd<Connection>) -> io::Result<()> {
         predecessor
             .async_io(Interest::WRITABLE, |connection| connection.send(&(), &[]))
@@ -115,7 +119,7 @@ impl Listeners {
         Ok(())
     }
 
-    /// Sends the open sockets to a successor, and stops accepting connections.
+    /// Sends the listening sockets to the new proxy that replaces this one, and stops accepting connections.
     pub(crate) async fn hand_over(&self, successor: AsyncFd<Connection>) {
         let sockets: Vec<_> = lock(&self.open).iter().filter_map(Weak::upgrade).collect();
         let transfer = async {

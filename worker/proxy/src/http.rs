@@ -50,7 +50,7 @@ type ProxyResponse = Response<UnsyncBoxBody<Bytes, io::Error>>;
 enum ForwardError {
     #[error("the connection to the application failed")]
     Broken(#[from] io::Error),
-    /// An HTTP/2 client is told to retry on another connection.
+    /// The request is refused, which tells an HTTP/2 client to retry on another connection.
     #[error("the application accepts no more requests on this connection")]
     RefusedStream(#[source] h2::Error),
 }
@@ -343,7 +343,7 @@ struct UpstreamConnection {
     _driver: AbortOnDropHandle<()>,
     /// Canceled when the application closes the connection.
     closed: CancellationToken,
-    /// Set while a request asks for an upgrade, in which case the connection outlives its HTTP phase.
+    /// Set while a request asks for an upgrade, in which case the connection stays open after the HTTP exchange.
     upgrading: Arc<AtomicBool>,
 }
 
@@ -423,7 +423,8 @@ impl UpstreamConnection {
     }
 }
 
-/// Completes when a request is no longer allowed. The request counts as open while this future exists.
+/// A future that completes when the policy no longer allows an HTTP request. The request counts as open while this
+/// future exists.
 type Revocation = BoxFuture<'static, ()>;
 
 /// A response body that fails as soon as its request is no longer allowed.

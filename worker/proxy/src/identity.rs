@@ -17,8 +17,8 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// Time for which a replaced issuer stays trusted. Other nodes learn of a new issuer slightly later, and present
-/// certificates from the previous one until then.
+/// Time for which a replaced issuing CA of task certificates stays trusted. Other nodes learn of a new issuer slightly
+/// later, and present certificates from the previous one until then.
 const PREVIOUS_ISSUER_GRACE: Duration = Duration::from_secs(60);
 
 /// The reason why the proxy could not obtain certificates.
@@ -69,7 +69,8 @@ pub(crate) struct Identities {
     pub(crate) tasks: TaskCertResolver,
     worker: WorkerClient,
     proxy_requests: RequestLock,
-    /// A separate lock, so that Workload API requests cannot delay the proxy's own certificate requests.
+    /// Serializes certificate requests for the Workload API. It is a separate lock, so that they cannot delay the
+    /// proxy's own certificate requests.
     workload_api_requests: RequestLock,
     inner: Mutex<Inner>,
 }
@@ -97,7 +98,7 @@ impl Identities {
         lock(&self.inner).verifier.clone()
     }
 
-    /// Marks every certificate for renewal, because the managers have a new issuer.
+    /// Marks every certificate for renewal, because the managers have a new issuing CA.
     pub(crate) fn schedule_renewal(&self) {
         let now = Instant::now();
         lock(&self.inner)
@@ -218,7 +219,7 @@ impl Identities {
             .collect()
     }
 
-    /// Trusts the given issuers, and keeps trusting the previous ones for a grace period.
+    /// Trusts the given issuing CAs, and keeps trusting the previous ones for a grace period.
     fn trust(&self, current: Vec<Vec<u8>>) -> Result<(), WorkloadError> {
         let now = Instant::now();
         let mut inner = lock(&self.inner);

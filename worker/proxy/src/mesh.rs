@@ -56,7 +56,8 @@ pub(crate) struct Mesh {
     /// The current routing table.
     pub(crate) table: watch::Sender<Arc<RoutingTable>>,
     pub(crate) discovery: DiscoveryCache,
-    /// The key ring generation, which changes when the managers have a new issuer.
+    /// The generation number of the managers' key ring. It changes when they have a new issuing CA for task
+    /// certificates.
     pub(crate) key_ring: watch::Sender<u32>,
     balancers: Mutex<BTreeMap<String, Arc<Mutex<Balancer>>>>,
     pub(crate) pool: tunnel::TunnelPool,
@@ -120,7 +121,8 @@ impl Mesh {
         self.stats.retain(|task| table.local_tasks.contains_key(&task));
     }
 
-    /// Returns the balancer for a target: over all replicas of the service, or over one specific task.
+    /// Returns the load balancer for a destination. It chooses among all replicas of the service, or has only one
+    /// specific task.
     pub(crate) fn balancer(&self, target: &Target<'_>) -> Arc<Mutex<Balancer>> {
         let Some(only) = target.backend else {
             return self.service_balancer(target.service);
@@ -330,7 +332,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn wake_time_is_earliest_event_but_rate_limited() {
+    fn mesh_loop_wakes_at_the_earliest_timed_event_but_is_rate_limited() {
         let now = Instant::now();
         let in_time = |time| Some(now + time);
         assert_eq!(

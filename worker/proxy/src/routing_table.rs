@@ -70,7 +70,7 @@ pub(crate) fn parse_endpoints(endpoints: &[TaskEndpoint]) -> impl Iterator<Item 
     })
 }
 
-/// The routes of a running local task that has a network.
+/// The routing and access settings of a task that runs on this node with a mesh network.
 #[derive(Debug, Clone, PartialEq)]
 pub struct TaskRoutes {
     /// The name of the task's service.
@@ -197,7 +197,7 @@ impl TaskRoutes {
             .find_map(|(name, address)| (*address == at).then_some(name))
     }
 
-    /// Returns the upstream that the task resolves by this name.
+    /// Returns the upstream (a service that the task connects to) that the task resolves by this name.
     pub(crate) fn upstream_named(&self, name: &str) -> Option<&Upstream> {
         self.upstreams
             .iter()
@@ -237,7 +237,7 @@ impl TaskRoutes {
             .collect()
     }
 
-    /// Returns the upstream's service if that service allows connections from this task.
+    /// Returns the routes of the service that `upstream` names, if that service allows connections from this task.
     fn allowed_upstream<'a>(&self, upstream: &Upstream, services: &'a Services) -> Option<&'a ServiceRoutes> {
         let peer = services.get(&upstream.service)?;
         peer.allowed_sources.contains(&self.service).then_some(peer)
@@ -540,7 +540,7 @@ mod tests {
     }
 
     #[test]
-    fn connection_needs_both_upstream_and_allow_rule() {
+    fn connection_needs_upstream_on_source_service_and_allow_rule_on_destination() {
         let table = table();
         let web = &table.local_tasks[&task(1)];
         let peer = |name: &str, port| {

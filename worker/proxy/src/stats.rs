@@ -15,7 +15,7 @@ use tokio::time::Instant;
 /// Maximum number of distinct request patterns per source and port. Otherwise an application with arbitrary
 /// paths would fill the table.
 const MAX_REQUEST_PATTERNS: usize = 64;
-/// The pattern under which further requests are counted.
+/// The placeholder pattern under which requests are counted once the limit on distinct patterns is reached.
 const OVERFLOW_PATTERN: &str = "…";
 
 /// An edge in the service graph: the key under which traffic is counted.
@@ -41,7 +41,7 @@ impl Edge {
         }
     }
 
-    /// Returns this edge restricted to one request pattern.
+    /// Returns a copy of this traffic counter key for one HTTP method and path pattern.
     pub(crate) fn with_request(&self, request: String) -> Self {
         Self {
             request,
@@ -178,7 +178,7 @@ impl TrafficCounters {
         }
     }
 
-    /// Drops the kernel counters of removed tasks. Their edges are kept.
+    /// Drops the kernel's denial counters of removed tasks. The per-service traffic statistics are kept.
     pub(crate) fn retain(&self, exists: impl Fn(TaskId) -> bool) {
         lock(&self.denied_by_kernel).retain(|task, _| exists(*task));
     }
@@ -254,7 +254,7 @@ mod tests {
     }
 
     #[test]
-    fn request_patterns_per_source_are_bounded() {
+    fn traffic_stats_limit_the_number_of_request_patterns_per_source() {
         let counters = TrafficCounters::default();
         for n in 0..10 * MAX_REQUEST_PATTERNS {
             let path = format!("/x{}", "y".repeat(n));
@@ -269,7 +269,7 @@ mod tests {
     }
 
     #[test]
-    fn kernel_denials_are_counted_once() {
+    fn connections_denied_by_the_kernel_are_counted_only_once() {
         let counters = TrafficCounters::default();
         let task_routes = TaskRoutes::new("web", &ServiceSpec::default(), &Default::default());
         let denial = |count| DeniedTraffic {

@@ -65,7 +65,8 @@ const ENTRY_PORT_HEADER: &str = "entry";
 /// Header that marks a stream of length-prefixed datagrams.
 const DATAGRAMS_HEADER: &str = "datagrams";
 
-/// A tunnel and the certificate with which it was established.
+/// A shared slot for one mTLS tunnel to a task on another node, with the certificate that established the tunnel. It is
+/// `None` while there is no tunnel.
 type TunnelSlot = Arc<tokio::sync::Mutex<Option<(Arc<workload::Svid>, SendRequest<Bytes>)>>>;
 
 /// The tunnel to one task, and the time at which its last stream was opened.

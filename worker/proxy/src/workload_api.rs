@@ -232,7 +232,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn svid_names_the_service() {
+    async fn workload_api_certificate_names_the_service_of_the_task() {
         let mut client = client(TaskId::from_bytes([1; 16]), true).await;
         let responses = client
             .fetch_x509svid(with_header(X509svidRequest {}))
@@ -269,7 +269,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn request_without_header_or_permission_is_rejected() {
+    async fn workload_api_rejects_request_without_security_header_or_permission() {
         let mut client = client(TaskId::from_bytes([1; 16]), false).await;
         let rejection = client
             .fetch_x509svid(X509svidRequest {})

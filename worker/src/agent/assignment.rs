@@ -21,8 +21,8 @@ pub struct Assignment {
     pub slot: u32,
     /// The fencing epoch with which the task is started.
     pub fence: u64,
-    /// The desired state. From [`DesiredState::Shutdown`] on, the task is stopped, and its record and log are
-    /// kept for as long as it is assigned to this node.
+    /// The desired state. At [`DesiredState::Shutdown`] or any later state, the task is stopped, and its record and log
+    /// are kept for as long as it is assigned to this node.
     pub desired: DesiredState,
     /// The earliest start time, in milliseconds since the Unix epoch.
     pub start_after_ms: i64,

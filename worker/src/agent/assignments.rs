@@ -11,11 +11,11 @@ use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use zeroize::Zeroizing;
 
-/// A position in the cluster's history. The node remembers the newest one, because a manager that lags behind
-/// it, or one from before a restore, would restart tasks that have moved elsewhere.
+/// A position in the cluster's history: an epoch and a Raft commit index. The node remembers the newest one, because a
+/// manager that lags behind it, or one from before a restore, would restart tasks that have moved elsewhere.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct ClusterPosition {
-    /// The cluster's epoch; raised by restore and recover.
+    /// The cluster's epoch, a counter that increases when the cluster is restored or recovered.
     pub epoch: u64,
     /// The commit index within the epoch.
     pub index: u64,
@@ -40,7 +40,7 @@ pub enum AssignmentError {
         /// The received sequence number.
         got: u64,
     },
-    /// An incremental update arrived before the full set.
+    /// An incremental update arrived before the full set of assignments.
     #[error("the session's first assignments are not complete")]
     NotComplete,
     /// The update is invalid. A correct manager never sends this.
@@ -61,9 +61,10 @@ pub struct Assignments {
     pub(super) services: Services,
     /// The content of `services`, in the managers' wire format.
     pub(super) wire_services: wire::UpstreamServices,
-    /// The newest position seen. It is persisted and sent in the first message of the next session.
+    /// The newest cluster epoch and commit index received from a manager. It is persisted and sent in the first message
+    /// of the next session.
     pub(super) seen: ClusterPosition,
-    /// Whether a full set has arrived since the worker started. Until then, no task may be stopped as
+    /// Whether the full set of assignments has arrived since the worker started. Until then, no task may be stopped as
     /// unknown.
     pub(super) has_full_set: bool,
     sequence: Option<u64>,
@@ -75,7 +76,8 @@ pub struct Assignments {
 const MAX_UPDATE_BYTES: usize = 16 * limits::MAX_MESSAGE_BYTES;
 
 impl Assignments {
-    /// Creates an empty set with the position that was seen before a restart.
+    /// Creates an empty set of assignments. `seen` is the newest cluster epoch and commit index received before the
+    /// worker restarted.
     pub fn new(seen: ClusterPosition) -> Self {
         Assignments {
             seen,
@@ -83,7 +85,8 @@ impl Assignments {
         }
     }
 
-    /// Starts a new session with a manager at position `got`.
+    /// Starts a new session with a manager whose cluster epoch and commit index are `got`. Fails if the manager is
+    /// behind what this node has already seen.
     pub fn start_session(&mut self, got: ClusterPosition) -> Result<(), AssignmentError> {
         self.advance(got)?;
         self.sequence = None;
@@ -191,8 +194,8 @@ impl Assignments {
         Ok(())
     }
 
-    /// Drops the images and secrets that no assigned task needs, without waiting for the managers' equivalent
-    /// `forget` list.
+    /// Drops the images and secrets that no assigned task needs, without waiting for the managers to list them in an
+    /// update's `forget` field.
     fn drop_unused(&mut self) {
         let images = self.tasks().flat_map(|task| [Some(task.image), task.files]);
         let images: BTreeSet<_> = images.flatten().collect();
@@ -205,7 +208,7 @@ impl Assignments {
     }
 }
 
-/// Merges two parts of one update.
+/// Merges two parts of an assignment update that was split across messages.
 fn merge_parts(mut first: wire::Assignments, next: wire::Assignments) -> wire::Assignments {
     let wire::Assignments {
         put,
@@ -324,7 +327,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn multipart_update_is_applied_with_its_last_part() {
+    fn multipart_assignment_update_is_applied_when_its_last_part_arrives() {
         let mut assignments = with_one_task();
         assignments
             .start_session(ClusterPosition { epoch: 1, index: 7 })
@@ -345,7 +348,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn stale_manager_is_rejected() {
+    fn manager_that_is_behind_the_last_seen_assignments_is_rejected() {
         let mut assignments = with_one_task();
         let seen = assignments.seen;
         for got in [
@@ -365,7 +368,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn updates_are_applied_in_order_and_atomically() {
+    fn assignment_updates_are_applied_in_order_and_atomically() {
         let mut assignments = with_one_task();
         let mut update = wire::Assignments {
             sequence: 3,
@@ -388,7 +391,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn session_must_start_with_full_set() {
+    fn manager_session_must_start_with_the_full_set_of_assignments() {
         let mut assignments = with_one_task();
         assignments
             .start_session(ClusterPosition { epoch: 1, index: 9 })
@@ -420,7 +423,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn dropped_volume_is_marked_for_deletion() {
+    fn volume_that_the_managers_removed_is_marked_for_deletion() {
         let mut assignments = with_one_task();
         let volume = VolumeId::from_bytes([8; 16]);
         let update = wire::Assignments {
@@ -434,7 +437,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn malformed_update_is_rejected() {
+    fn malformed_assignment_update_is_rejected() {
         let cases: [fn(&mut wire::Assignments); 5] = [
             |update| update.put[0].task.as_mut().expect("task").desired = 77,
             |update| update.put[0].task.as_mut().expect("task").id = vec![1; 15],

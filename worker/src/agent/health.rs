@@ -99,7 +99,7 @@ pub struct Health {
 }
 
 impl Health {
-    /// Returns the state of a task that had passed a check before the worker restarted.
+    /// Returns the health state of a task that had passed a health check before the worker restarted.
     pub fn passed_before() -> Health {
         Health {
             passed: true,
@@ -165,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn service_overrides_only_the_fields_it_sets() {
+    fn service_health_check_overrides_only_the_image_fields_that_it_sets() {
         let image = health_check(|health| {
             health.command = vec!["/ok".into()];
             health.interval_ms = 5_000;

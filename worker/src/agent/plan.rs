@@ -86,7 +86,7 @@ impl AgentState {
     }
 }
 
-/// The result of one planning pass.
+/// The actions and events that result from one comparison of the node's assignments with its actual tasks.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Plan {
     /// Actions to perform, in any order.
@@ -133,8 +133,8 @@ pub fn plan(agent_state: &AgentState) -> Plan {
     plan
 }
 
-/// Returns the assignment of a launched task. A task with a different fencing epoch is a stale copy and has
-/// none.
+/// Returns the assignment of a task that the launcher has. A task with a different fencing epoch is a stale copy and
+/// has none.
 fn find_assignment<'a>(assignments: &'a Assignments, status: &TaskStatus) -> Option<&'a Assignment> {
     let assignment = assignments.task_by_launcher_id(&status.task);
     assignment.filter(|assignment| assignment.fence == status.epoch)

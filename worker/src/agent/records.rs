@@ -15,7 +15,8 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 use std::{fs, io};
 
-/// Name of the file with the latest epoch and index. It cannot collide with a task ID.
+/// Name of the file with the latest cluster epoch and commit index. The name cannot collide with the files that are
+/// named after task IDs.
 const SEEN_FILE: &str = "seen";
 const DATABASE_DIRECTORY: &str = "statuses";
 /// Size of the database's cache. A node's records take a few kilobytes.
@@ -26,10 +27,11 @@ const OPEN_RETRY_DELAY: Duration = Duration::from_millis(20);
 /// Task records on disk.
 #[derive(Debug)]
 pub struct TaskRecords {
-    /// Holds the database, the epoch, and a start marker for each task, named by its ID.
+    /// The directory that holds the status database, the file with the cluster epoch, and one start marker file per
+    /// task, named by the task's ID.
     directory: PathBuf,
     statuses: sled::Db,
-    /// The highest epoch and index received from a manager.
+    /// The highest cluster epoch and commit index received from a manager.
     pub(crate) seen: ClusterPosition,
 }
 
@@ -100,7 +102,7 @@ impl TaskRecords {
         }
     }
 
-    /// Stores the highest epoch and index received from a manager. A new epoch is synced.
+    /// Stores the highest cluster epoch and commit index received from a manager. A new epoch is synced to disk.
     pub fn set_seen(&mut self, seen: ClusterPosition) -> io::Result<()> {
         let before = std::mem::replace(&mut self.seen, seen);
         let (path, content) = (self.directory.join(SEEN_FILE), serde_json::to_vec(&seen)?);
@@ -143,7 +145,7 @@ mod tests {
     use crate::agent::task_state::assigned;
 
     #[test]
-    fn records_survive_restart() {
+    fn stored_task_statuses_survive_worker_restart() {
         let directory = tempfile::tempdir().expect("directory");
         let (one, two) = (TaskId::from_bytes([1; 16]), TaskId::from_bytes([2; 16]));
         let seen = ClusterPosition { epoch: 2, index: 9 };
@@ -164,7 +166,7 @@ mod tests {
     }
 
     #[test]
-    fn start_marker_survives_the_loss_of_the_database() {
+    fn task_start_marker_survives_the_loss_of_the_status_database() {
         let directory = tempfile::tempdir().expect("directory");
         let task = TaskId::from_bytes([1; 16]);
         let status = |state: State| Observed {
@@ -183,7 +185,7 @@ mod tests {
     }
 
     #[test]
-    fn corrupt_records_are_skipped() {
+    fn corrupt_task_records_are_skipped_on_load() {
         let directory = tempfile::tempdir().expect("directory");
         let records = TaskRecords::open(directory.path()).expect("open");
         records.statuses.insert([1; 16], b"{}").expect("inserted");

@@ -55,14 +55,14 @@ impl Reporter {
         self.sent = self.sent.split_off(&sequence.saturating_add(1));
     }
 
-    /// Requeues unacknowledged reports for a new session, because they may never have arrived.
+    /// Requeues unacknowledged task status reports for a new session, because they may never have arrived.
     pub fn restart(&mut self) {
         for (task, status) in std::mem::take(&mut self.sent).into_values().flatten() {
             self.enqueue(task, status);
         }
     }
 
-    /// Returns whether all reports have been committed.
+    /// Returns whether the managers have committed all task status reports.
     pub(super) fn is_idle(&self) -> bool {
         self.pending.is_empty() && self.sent.is_empty()
     }
@@ -101,7 +101,7 @@ mod tests {
     }
 
     #[test]
-    fn burst_of_changes_is_coalesced() {
+    fn burst_of_task_status_changes_is_coalesced_into_one_report() {
         let mut reporter = Reporter::default();
         for state in STATES {
             reporter.enqueue(task(1), observed(state));
@@ -118,7 +118,7 @@ mod tests {
     }
 
     #[test]
-    fn new_session_resends_only_latest_status() {
+    fn new_manager_session_resends_only_the_latest_task_status() {
         let mut reporter = Reporter::default();
         reporter.enqueue(task(1), observed(State::Starting));
         reporter.enqueue(task(2), observed(State::Starting));
@@ -135,7 +135,7 @@ mod tests {
     }
 
     #[test]
-    fn unacknowledged_batches_are_limited() {
+    fn number_of_unacknowledged_status_batches_is_limited() {
         let mut reporter = Reporter::default();
         for n in 0..4 {
             reporter.enqueue(task(n), observed(State::Running));
@@ -173,7 +173,7 @@ mod tests {
     proptest! {
         /// The manager eventually has the highest state of each task, regardless of which batches are lost.
         #[test]
-        fn latest_state_survives_lost_batches(steps in prop::collection::vec(any_step(), 0..60)) {
+        fn manager_gets_latest_task_state_despite_lost_batches(steps in prop::collection::vec(any_step(), 0..60)) {
             let mut reporter = Reporter::default();
             let mut truth: BTreeMap<u8, i32> = BTreeMap::new();
             let mut manager: BTreeMap<Vec<u8>, i32> = BTreeMap::new();

@@ -40,25 +40,25 @@ use zeroize::Zeroizing;
 
 /// Delay before an action is retried after a transient failure.
 const RETRY_DELAY: Duration = Duration::from_secs(2);
-/// Maximum time between passes, so that the agent recovers from a lost event.
+/// Maximum time between reconciliation passes, so that the agent recovers from a lost event.
 const RESYNC_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Fetches blobs from a manager.
 pub trait BlobFetcher: Send + Sync + 'static {
-    /// Writes the layer's blob to `ingest` and returns it without finishing it.
+    /// Writes the layer's blob to `ingest` and returns `ingest`, which the caller must still finish.
     fn fetch(&self, layer: Layer, ingest: Ingest) -> impl Future<Output = io::Result<Ingest>> + Send;
 }
 
 /// A message from the manager session to the agent.
 #[derive(Debug)]
 pub enum AgentInput {
-    /// A session started with a manager at this epoch and index.
+    /// A session started with a manager at this cluster epoch and commit index.
     Welcome(ClusterPosition),
     /// An assignment update.
     Assignments(Box<wire::Assignments>),
     /// The complete set of ports that are published on every worker.
     Published(wire::Published),
-    /// Reports up to this sequence are committed.
+    /// The managers have committed all task status batches up to this sequence number.
     Acknowledged(u64),
 }
 
@@ -69,7 +69,7 @@ pub type AgentOutput = Result<Up, AssignmentError>;
 /// The node state that is sent in the first message of a session.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct AgentSummary {
-    /// The highest epoch and index received from a manager.
+    /// The highest cluster epoch and commit index received from a manager.
     pub seen: ClusterPosition,
     /// Tasks that this node has a record of.
     pub tasks: Vec<TaskId>,
@@ -81,9 +81,11 @@ pub struct AgentSummary {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum ShutdownAnnouncement {
     Unsent,
-    /// A session has started with the shutdown flag set in the node's description.
+    /// The managers have been told of the host's shutdown, in the node description of a new session, but may not have
+    /// committed it yet.
     Sent,
-    /// The session with the shutdown flag has received assignments, which a manager sends only after it has committed the description.
+    /// The managers have committed the notice of the host's shutdown. The worker knows this because the session that
+    /// carried the notice has received assignments.
     Committed,
 }
 
@@ -449,7 +451,8 @@ impl<F: BlobFetcher, N: Fn() -> i64> Agent<F, N> {
         task.is_ok_and(|task| tasks.any(|local_task| local_task.task_id == task.as_bytes()))
     }
 
-    /// Spawns an action. A start is persisted first, so that a crash in between cannot start a task twice.
+    /// Runs an action in the background. Before a task is started, that fact is persisted, so that a crash in between
+    /// cannot start a task twice.
     fn spawn_action(&mut self, action: Action) -> io::Result<()> {
         let (runtime, blobs) = (self.runtime.clone(), self.blobs.clone());
         let operation = match action.clone() {

@@ -379,7 +379,7 @@ mod tests {
     }
 
     #[test]
-    fn argv_combines_service_and_image_commands() {
+    fn task_argv_combines_service_command_with_image_entrypoint_and_command() {
         let cases = [
             ("", "", "/entry -e", "cmd", Some("/entry -e cmd")),
             ("", "a b", "/entry", "cmd", Some("/entry a b")),
@@ -437,7 +437,7 @@ mod tests {
     }
 
     #[test]
-    fn absent_limits_are_the_defaults() {
+    fn unset_resource_limits_get_default_values() {
         let service = wire::ServiceSpec {
             command: words("/x"),
             tmpfs: vec![wire::TmpfsMount {
@@ -476,7 +476,7 @@ mod tests {
     }
 
     #[test]
-    fn default_sandbox_depends_on_user() {
+    fn default_sandbox_mode_depends_on_whether_the_task_runs_as_root() {
         use bulkhead_proto::wire::Sandbox::{Baseline, Restricted, Unspecified};
         let cases = [
             ("", "", Unspecified, None, (Sandbox::Baseline, true)),

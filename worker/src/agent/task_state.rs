@@ -38,7 +38,7 @@ pub enum Event {
     },
     /// The task was shut down before it started.
     Canceled,
-    /// The task was running, but the launcher no longer has it.
+    /// The task was running, but the launcher no longer lists it.
     Vanished,
 }
 
@@ -137,7 +137,7 @@ mod tests {
     }
 
     #[test]
-    fn exit_cause_determines_terminal_state() {
+    fn exit_cause_determines_the_terminal_state_of_a_task() {
         let cases = [
             (ExitCause::Code(0), false, false, State::Complete),
             (ExitCause::Code(0), true, false, State::Failed),
@@ -172,7 +172,7 @@ mod tests {
     }
 
     #[test]
-    fn terminal_status_keeps_exit_details() {
+    fn final_task_status_keeps_exit_details() {
         let running = apply_event(&assigned(1), &Event::Running { pid: 42 }, 2).expect("runs");
         let event = Event::Exited {
             exit: exit(ExitCause::Signal(9), true),
@@ -208,7 +208,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn state_is_monotonic_and_terminal_state_is_final(events in proptest::collection::vec(any_event(), 0..12)) {
+        fn task_state_only_advances_until_it_is_terminal(events in proptest::collection::vec(any_event(), 0..12)) {
             let mut status = assigned(0);
             for event in events {
                 if let Some(next) = apply_event(&status, &event, 5) {

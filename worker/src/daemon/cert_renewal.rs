@@ -1,6 +1,6 @@
-//! Certificate renewal. Stores the managers' addresses and the cluster's roots, and renews the node's
-//! certificate long before it expires. If the certificate expired, or its root was rotated out while the node
-//! was offline, the node re-enrolls with its key.
+//! Certificate renewal. Stores the managers' addresses and the cluster's root CAs, and renews the node's certificate
+//! long before it expires. If the certificate expired, or its root CA was rotated out while the node was offline, the
+//! node re-enrolls with its key.
 
 use crate::daemon::key_store::{KeyStore, KeyStoreError};
 use crate::daemon::member::Member;
@@ -21,17 +21,17 @@ use tokio::time::{sleep, timeout};
 
 /// A node that has had no session for this long tries to re-enroll, in case its certificate is the cause.
 const REENROLL_AFTER: Duration = Duration::from_secs(5);
-/// Delay after a manager has accepted or denied a re-enrollment. If none could decide, the next attempt
-/// follows after [`REENROLL_AFTER`].
+/// Delay after a manager has accepted or denied a re-enrollment. If no manager could decide, the next attempt follows
+/// after [`REENROLL_AFTER`].
 const REENROLL_RETRY_DELAY: Duration = Duration::from_secs(15);
 /// Maximum time between checks of the wall clock, which may have been changed.
 const CLOCK_CHECK_INTERVAL: Duration = Duration::from_secs(600);
-/// Timeout of one renewal attempt.
+/// Timeout of one certificate renewal attempt.
 const RENEWAL_TIMEOUT: Duration = Duration::from_secs(15);
-/// Delay between attempts. It is short because a root rotation waits for this node.
+/// Delay between certificate renewal attempts. It is short because a root CA rotation waits for this node.
 const RETRY_DELAY: Duration = Duration::from_secs(2);
 
-/// Returns the next step that this node must take in a root rotation, given the managers' latest update.
+/// Returns the next step that this node must take in a root CA rotation, given the managers' latest update.
 pub(crate) fn next_rotation_step(identity: &Identity, announced: &Managers) -> Option<RotationAction> {
     let announced = AnnouncedRoots {
         roots: &announced.roots,
@@ -41,13 +41,14 @@ pub(crate) fn next_rotation_step(identity: &Identity, announced: &Managers) -> O
     root_rotation::next_action(&identity.current(), &announced)
 }
 
-/// Runs root updates, renewal and re-enrollment for the lifetime of the worker.
+/// Keeps the trusted root CAs up to date, renews the node's certificate, and re-enrolls when needed, for the lifetime
+/// of the worker.
 pub(crate) async fn run(member: Arc<Member>) {
     let following = persist_updates(&member.key_store, member.managers.subscribe());
     tokio::join!(following, renew(&member), reenroll_when_disconnected(&member));
 }
 
-/// Persists each update of the managers' addresses and roots.
+/// Persists each update of the managers' addresses and trusted root CAs.
 async fn persist_updates(key_store: &KeyStore, mut updates: watch::Receiver<Managers>) {
     loop {
         let now = updates.borrow_and_update().clone();
@@ -73,7 +74,8 @@ async fn renew(member: &Member) {
     }
 }
 
-/// Waits until most of the certificate's lifetime has passed, or the signing root is no longer its issuer.
+/// Waits until most of the certificate's lifetime has passed, or the cluster signs with a different root CA than the
+/// one that issued it.
 async fn wait_until_due(member: &Member) {
     // Jitter spreads renewals. Without entropy they merely coincide.
     let jitter = random(&*member.node.entropy).map_or(0, u64::from_le_bytes);
@@ -99,7 +101,7 @@ async fn wait_until_due(member: &Member) {
     }
 }
 
-/// The reason why one renewal attempt failed.
+/// The reason why one certificate renewal attempt failed.
 #[derive(Debug, thiserror::Error)]
 enum RenewalAttemptError {
     #[error(transparent)]
@@ -108,7 +110,7 @@ enum RenewalAttemptError {
     Store(#[from] KeyStoreError),
 }
 
-/// Makes one renewal attempt. All attempts reuse the same new key.
+/// Makes one certificate renewal attempt. All attempts reuse the same new key.
 async fn try_renew(renewal: &mut Option<Renewal>, member: &Member) -> Result<(), RenewalAttemptError> {
     let renewal = match renewal {
         Some(in_progress) => in_progress,
@@ -218,9 +220,9 @@ mod tests {
         }
     }
 
-    /// A full disk or a temporarily unwritable directory must not stall a rotation until its deadline.
+    /// A full disk or a temporarily unwritable directory must not stall a root CA rotation until its deadline.
     #[tokio::test]
-    async fn failed_write_of_roots_is_retried() {
+    async fn failed_write_of_trusted_root_cas_is_retried() {
         let directory = tempfile::tempdir().expect("a directory");
         let (there, gone) = (directory.path().join("there"), directory.path().join("gone"));
         std::fs::create_dir(&there).expect("a directory");

@@ -72,7 +72,7 @@ mod tests {
     }
 
     #[test]
-    fn only_data_directory_is_required() {
+    fn data_directory_is_the_only_required_worker_flag() {
         let config = parse("bulkhead-worker --data /d").expect("valid");
         assert_eq!(config.socket(), PathBuf::from("/d/worker.sock"));
         assert!(config.publish_address.is_unspecified() && config.join.is_empty());

@@ -1,5 +1,5 @@
-//! The worker's key file. Renewal writes new credentials to it, and the session writes the managers'
-//! addresses and the trusted roots.
+//! The worker's key file. Renewal writes new credentials to it, and the session writes the managers' addresses and the
+//! trusted root CAs.
 
 use crate::daemon::cert_renewal::next_rotation_step;
 use bulkhead_identity::enrollment::join::Enrolled;
@@ -75,7 +75,7 @@ impl KeyStore {
         lock(&self.file).managers.clone()
     }
 
-    /// Stores the managers' addresses and adopts the cluster's trusted roots. The certificate is unchanged.
+    /// Stores the managers' addresses and adopts the cluster's trusted root CAs. The certificate is unchanged.
     pub(crate) fn update_managers(&self, update: &Managers) -> Result<(), KeyStoreError> {
         let file = &mut *lock(&self.file);
         let managers = match &update.managers[..] {

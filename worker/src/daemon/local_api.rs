@@ -216,8 +216,8 @@ fn local_status(node_phase: &NodePhase) -> wire::LocalStatus {
     }
 }
 
-/// Logs the enrollment's progress updates and forwards them to the client, if any. A step that is waiting
-/// also becomes the worker's status.
+/// Logs the enrollment's progress updates and forwards them to the client, if any. While a step is waiting, its
+/// description is also shown as the worker's status.
 pub(crate) async fn forward_progress(
     mut from: mpsc::Receiver<wire::JoinProgress>,
     to: Option<ProgressSender>,

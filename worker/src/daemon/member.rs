@@ -45,8 +45,8 @@ pub(crate) struct Member {
     pub(crate) key_store: KeyStore,
     /// The current session, if any.
     pub(crate) connected: watch::Sender<Option<ManagerConnection>>,
-    /// The latest information from the managers: their addresses, the trusted roots and the key ring
-    /// generation.
+    /// The latest information from the managers: their addresses, the trusted root CAs and the generation number of
+    /// their key ring.
     pub(crate) managers: watch::Sender<wire::Managers>,
 }
 
@@ -215,7 +215,8 @@ async fn report_first_session(member: Arc<Member>, steps: ProgressSender) {
     }
 }
 
-/// Tells the managers that this worker exits and leaves its tasks running, so that they wait longer for it.
+/// Tells the managers that this worker exits and leaves its tasks running, so that the managers wait longer for the
+/// node to reconnect.
 pub(super) async fn announce_restart(member: &Member) {
     let connection = member.connected.borrow().clone();
     let Some(connection) = connection else {

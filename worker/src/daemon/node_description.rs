@@ -75,7 +75,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn missing_features_are_reported() {
+    fn node_description_reports_missing_host_features() {
         let facts = HostInfo {
             kernel: "6.1.0".into(),
             landlock_abi: 0,

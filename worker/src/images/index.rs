@@ -100,7 +100,7 @@ mod tests {
     }
 
     #[test]
-    fn grace_period_continues_after_reload_unless_blob_was_used_again() {
+    fn blob_deletion_grace_period_continues_after_index_reload_unless_blob_was_used_again() {
         let database = temporary_database();
         let (idle, reused) = (Digest::of(b"idle"), Digest::of(b"reused"));
         let (stored, none) = (BTreeSet::from([idle, reused]), BTreeSet::new());
@@ -113,7 +113,7 @@ mod tests {
     }
 
     #[test]
-    fn corrupt_and_future_entries_restart_the_grace_period() {
+    fn corrupt_or_future_index_entries_restart_the_blob_deletion_grace_period() {
         let database = temporary_database();
         let (truncated, future) = (Digest::of(b"truncated"), Digest::of(b"future"));
         let tree = database.open_tree("blobs").expect("tree");

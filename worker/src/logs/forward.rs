@@ -25,12 +25,12 @@ use tokio::time::{sleep, timeout};
 
 /// Poll interval for logs that had no new lines.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// Number of bytes to read before sending.
+/// Number of bytes of task logs to read before they are sent to the log sink.
 const BATCH_BYTES: usize = 512 << 10;
-/// Maximum number of lines and bytes in one delivery.
+/// Maximum number of lines and bytes in one delivery to the log sink.
 const MAX_CHUNK_LINES: usize = 4_096;
 const MAX_CHUNK_BYTES: usize = 256 << 10;
-/// Backoff after a failed delivery.
+/// Backoff after a failed delivery to the log sink.
 const RETRY_BACKOFF: BackoffPolicy = BackoffPolicy {
     initial: Duration::from_millis(500),
     max: Duration::from_secs(30),
@@ -124,7 +124,7 @@ mod tests {
     use bulkhead_proto::wire::LogLine;
 
     #[test]
-    fn batch_is_split_without_losing_entries() {
+    fn log_batch_is_split_without_losing_entries() {
         let source = Arc::new(LogSource {
             task: TaskId::from_bytes([1; 16]),
             service: "web".into(),

@@ -55,7 +55,7 @@ async fn read_log_with(directory: &Path, request: LogRequest, meanwhile: impl Fn
 }
 
 #[tokio::test]
-async fn lines_are_assembled_per_stream() {
+async fn log_lines_are_assembled_separately_for_stdout_and_stderr() {
     let directory = tempfile::tempdir().expect("directory");
     let mut log = writer(directory.path());
     log.append(Stream::Output, 1_000_000, b"one\ntw");
@@ -78,7 +78,7 @@ async fn lines_are_assembled_per_stream() {
 }
 
 #[tokio::test]
-async fn tail_and_since_filter_lines() {
+async fn tail_and_since_options_filter_log_lines() {
     let directory = tempfile::tempdir().expect("directory");
     let mut log = writer(directory.path());
     for n in 1..=9u64 {
@@ -106,7 +106,7 @@ async fn tail_and_since_filter_lines() {
 }
 
 #[tokio::test]
-async fn follow_crosses_rotation_and_stops_at_task_exit() {
+async fn following_a_log_continues_across_rotation_and_stops_at_task_exit() {
     let directory = tempfile::tempdir().expect("directory");
     let mut log = writer(directory.path());
     log.append(Stream::Output, 1, b"first\n");
@@ -132,7 +132,7 @@ async fn follow_crosses_rotation_and_stops_at_task_exit() {
 }
 
 #[test]
-fn overwritten_files_are_reported_as_gap() {
+fn log_files_overwritten_before_reading_are_reported_as_a_gap() {
     let directory = tempfile::tempdir().expect("directory");
     let mut log = writer(directory.path());
     log.append(Stream::Output, 1, b"first\n");
@@ -159,7 +159,7 @@ fn overwritten_files_are_reported_as_gap() {
 }
 
 #[test]
-fn line_is_split_only_above_size_limit() {
+fn log_line_is_split_only_above_the_size_limit() {
     let mut lines = LineBuffer::default();
     let record = vec![b'x'; MAX_RECORD_BYTES];
     for _ in 0..limits::MAX_LOG_LINE_BYTES / MAX_RECORD_BYTES {
@@ -186,7 +186,7 @@ fn invalid_log_file_is_rejected() {
 }
 
 #[test]
-fn batches_fit_a_message_and_keep_all_lines() {
+fn log_batches_fit_in_one_message_and_keep_all_lines() {
     let line = |n: usize| LogLine {
         task_id: Vec::new(),
         at: 0,

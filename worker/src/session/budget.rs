@@ -39,7 +39,7 @@ impl LogRateLimiter {
         }
     }
 
-    /// Charges `bytes` and returns the time until they may be sent.
+    /// Counts `bytes` against the rate limit and returns the time until they may be sent.
     fn reserve(&self, bytes: u64, now: Duration) -> Duration {
         let mut bucket = lock(&self.bucket);
         let wait = bucket.wait_time(now);
@@ -61,7 +61,7 @@ mod tests {
     }
 
     #[test]
-    fn idle_period_allows_one_burst_then_rate_applies() {
+    fn log_rate_limiter_allows_one_burst_after_idle_period() {
         let quarter = u64::from(BYTES_PER_SECOND) / 4;
         assert_eq!(waits(&[quarter; 5]), [0, 0, 250, 500, 750]);
         assert_eq!(waits(&[4 * quarter, 1]), [0, 750]);

@@ -16,9 +16,9 @@ const MAX_CONCURRENT_DOWNLOADS: usize = 4;
 const READ_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum time to wait for a session. The agent then gets an error and reports it in the task's status.
 const SESSION_TIMEOUT: Duration = Duration::from_secs(30);
-/// Maximum number of consecutive attempts without progress.
+/// Maximum number of consecutive blob download attempts that receive no data.
 const MAX_STALLED_ATTEMPTS: usize = 3;
-/// Delay between attempts.
+/// Delay between attempts to download a blob.
 const RETRY_DELAY: Duration = Duration::from_millis(250);
 
 /// Downloads blobs over the current session's connection, and resumes interrupted transfers.

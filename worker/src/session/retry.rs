@@ -6,8 +6,8 @@ use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 use std::time::Duration;
 
-/// Backoff between two rounds, before jitter. A worker whose manager died reconnects to another long before it is
-/// marked down.
+/// Backoff after every manager has been tried without success, before jitter. A worker whose manager died reconnects to
+/// another long before it is marked down.
 const RECONNECT_BACKOFF: BackoffPolicy = BackoffPolicy {
     initial: Duration::from_millis(150),
     max: limits::MAX_WORKER_RETRY_DELAY,
@@ -48,8 +48,9 @@ impl ReconnectPolicy {
 
     /// Returns the time allowed from dialing a manager to its first message.
     ///
-    /// In the first round, the limit is 24% of the node timeout. A silent session closes after 60% of the node timeout, so
-    /// the worker can skip one unreachable manager and reach another before the node is marked down.
+    /// In the first round of attempts over all managers, the limit is 24% of the node timeout. A silent session closes
+    /// after 60% of the node timeout, so the worker can skip one unreachable manager and reach another before the node
+    /// is marked down.
     pub(super) fn open_timeout(&self, managers: usize, node_timeout: Duration) -> Duration {
         let first_round = node_timeout * 24 / 100;
         if self.failures < managers {
@@ -59,8 +60,8 @@ impl ReconnectPolicy {
         }
     }
 
-    /// Returns the delay after a session closed or failed to open. The delay grows only between rounds, so a
-    /// manager that recovers is found in the next round, however many others are down.
+    /// Returns the delay after a session closed or failed to open. The delay grows only after a round in which every
+    /// manager was tried, so a manager that recovers is found in the next round, however many others are down.
     pub(super) fn next_delay(&mut self, was_connected: bool, managers: usize) -> Duration {
         self.failures = if was_connected { 0 } else { self.failures + 1 };
         let managers = managers.max(1);
@@ -81,7 +82,7 @@ mod tests {
     use bulkhead_proto::timeouts::Timeouts;
 
     #[test]
-    fn every_manager_is_tried() {
+    fn reconnecting_worker_tries_every_manager() {
         let managers: Vec<String> = ["a", "b", "c"].map(String::from).into();
         let mut retry = ReconnectPolicy::new(7);
         let mut tried: Vec<_> = (0..3).filter_map(|_| retry.next(&managers)).collect();
@@ -91,7 +92,7 @@ mod tests {
     }
 
     #[test]
-    fn repeat_last_retries_same_manager() {
+    fn reconnect_policy_can_retry_the_last_manager() {
         let managers: Vec<String> = ["a", "b", "c"].map(String::from).into();
         for seed in 0..9 {
             let mut retry = ReconnectPolicy::new(seed);
@@ -118,13 +119,13 @@ mod tests {
     }
 
     #[test]
-    fn first_attempt_with_default_timeouts_allows_a_slow_handshake() {
+    fn first_connection_to_a_manager_allows_a_slow_handshake_with_default_timeouts() {
         let allowed = ReconnectPolicy::new(1).open_timeout(3, Timeouts::DEFAULT.node);
         assert!(allowed >= Duration::from_secs(3), "{allowed:?}");
     }
 
     #[test]
-    fn backoff_grows_per_round_and_resets_after_session() {
+    fn reconnect_backoff_grows_per_round_of_managers_and_resets_after_a_session() {
         for seed in 0..50 {
             let mut retry = ReconnectPolicy::new(seed);
             let first: Vec<_> = (0..2).map(|_| retry.next_delay(false, 3)).collect();

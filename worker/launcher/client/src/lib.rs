@@ -29,9 +29,10 @@ use zeroize::Zeroizing;
 
 /// Maximum number of in-flight requests, which the launcher handles concurrently. Further requests wait.
 const MAX_IN_FLIGHT: usize = 64;
-/// Capacity of the event queue. Excess events are dropped, because `List` returns the same information.
+/// Capacity of the queue of launcher events. Excess events are dropped, because `List` returns the same information.
 const EVENT_QUEUE_CAPACITY: usize = 1024;
-/// Maximum number of pages per list. At 200 tasks per page, this is far more than a node can run.
+/// Maximum number of pages that the client reads for one list request. At 200 tasks per page, this is far more than a
+/// node can run.
 const MAX_PAGES: usize = 100;
 
 /// A failed request to the launcher.
@@ -40,7 +41,7 @@ pub enum RuntimeError {
     /// The launcher returned an error.
     #[error(transparent)]
     Rejected(#[from] LauncherError),
-    /// The launcher has disconnected. The worker is its child and exits too.
+    /// The launcher has closed the connection. The worker, which is a child of the launcher, then exits too.
     #[error("the launcher has closed its socket")]
     Closed,
     /// The response does not match the request, which indicates a version mismatch.
@@ -125,7 +126,8 @@ pub fn launcher_task_id(task: bulkhead_proto::TaskId) -> TaskId {
 }
 
 impl LauncherClient {
-    /// Returns whether requests are waiting for the next launcher. That happens only in a proxy that outlives its launcher.
+    /// Returns whether no launcher is connected, so that requests wait. This happens only in the proxy, which keeps
+    /// running while the launcher restarts.
     pub fn is_disconnected(&self) -> bool {
         self.disconnected.load(Ordering::Relaxed)
     }
@@ -185,13 +187,12 @@ impl LauncherClient {
         }
     }
 
-    /// Sends a request whose response carries no data.
+    /// Sends a request to the launcher and waits for a response that carries no data.
     pub async fn execute(&self, request: Request) -> Result<(), RuntimeError> {
         self.execute_with_fds(request, vec![]).await
     }
 
-    /// Like [`Self::execute`], with file descriptors. The layer record in the response to an unpack is
-    /// ignored.
+    /// Sends a request with attached file descriptors to the launcher, and discards any data in the response.
     pub async fn execute_with_fds(
         &self,
         request: Request,
@@ -244,7 +245,7 @@ impl LauncherClient {
         }
     }
 
-    /// Returns a socket between the worker and the proxy, once the other process has requested one too.
+    /// Asks the launcher for a socket that connects the worker and the proxy. Waits until both processes have asked.
     pub async fn connect_peer(&self) -> Result<OwnedFd, RuntimeError> {
         match self.call(Request::ConnectWorkerAndProxy, vec![]).await? {
             (Reply::Sockets, mut sockets) if sockets.len() == 1 => Ok(sockets.remove(0)),
@@ -252,7 +253,8 @@ impl LauncherClient {
         }
     }
 
-    /// Sends [`Request::Predecessor`] or [`Request::Successor`], and returns the connection to that proxy if there is one.
+    /// Returns a connection to the proxy that this one replaces ([`Request::Predecessor`]) or to its replacement
+    /// ([`Request::Successor`]), or `None` if there is no such proxy.
     pub async fn handover_socket(&self, request: Request) -> Result<Option<Connection>, RuntimeError> {
         match self.call(request, vec![]).await? {
             (Reply::Sockets, mut sockets) => {
@@ -311,8 +313,8 @@ impl LauncherClient {
     }
 }
 
-/// Drives the connection. Returns `Ok` when the launcher disconnects or every handle is dropped; in-flight
-/// requests then fail with [`RuntimeError::Closed`].
+/// Sends requests to the launcher and dispatches its responses and events. Returns `Ok` when the launcher disconnects
+/// or every handle is dropped; in-flight requests then fail with [`RuntimeError::Closed`].
 async fn drive(
     socket: AsyncFd<Connection>,
     mut calls: mpsc::Receiver<LauncherCall>,

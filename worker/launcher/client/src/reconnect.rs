@@ -41,7 +41,7 @@ impl Launcher {
     }
 }
 
-/// Serves one launcher after the other, and publishes the connected one in `current`.
+/// Accepts a connection from each new launcher process in turn, and publishes the connected launcher in `current`.
 async fn accept_launchers(
     listener: &AsyncFd<Connection>,
     current: &watch::Sender<Option<LauncherClient>>,
@@ -71,7 +71,8 @@ async fn accept_launchers(
     }
 }
 
-/// Sends a request to each launcher in turn, until one responds or the caller stops waiting.
+/// Sends a request to the connected launcher, and again after each launcher restart, until a response arrives or the
+/// caller stops waiting.
 async fn forward(mut call: LauncherCall, mut current: watch::Receiver<Option<LauncherClient>>) {
     let response = async {
         loop {

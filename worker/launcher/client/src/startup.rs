@@ -11,11 +11,11 @@ use std::process::ExitCode;
 use tokio::runtime::Runtime;
 use tracing_subscriber::EnvFilter;
 
-/// Number of runtime threads. The worker uses one for streams and the agent and one for blobs; the proxy
-/// keeps forwarding while it computes a handshake.
+/// Number of async runtime threads. With two, the worker can process image blobs alongside its other work, and the
+/// proxy can forward traffic while it computes a TLS handshake.
 const RUNTIME_THREADS: usize = 2;
 
-/// The reason why a daemon could not start.
+/// The reason why the worker or the proxy could not start.
 #[derive(Debug, thiserror::Error)]
 enum StartupError {
     #[error(transparent)]

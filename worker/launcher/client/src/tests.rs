@@ -46,7 +46,7 @@ fn spec(argument: &str) -> TaskSpec {
 }
 
 #[tokio::test]
-async fn out_of_order_responses_match_their_requests() {
+async fn out_of_order_launcher_responses_match_their_requests() {
     let (runtime, far, _events, _driver) = connected();
     let (first, second, ()) = tokio::join!(
         runtime.execute(Request::Remove { task: task("a") }),
@@ -70,7 +70,7 @@ async fn out_of_order_responses_match_their_requests() {
 }
 
 #[tokio::test]
-async fn secrets_are_sent_over_a_separate_socket() {
+async fn task_secrets_are_sent_to_the_launcher_over_a_separate_socket() {
     let (runtime, far, _events, _driver) = connected();
     let status = TaskStatus {
         task: task("web"),
@@ -99,7 +99,7 @@ async fn secrets_are_sent_over_a_separate_socket() {
 }
 
 #[tokio::test]
-async fn rejected_start_returns_error_despite_unsent_secrets() {
+async fn rejected_task_start_returns_launcher_error_despite_unsent_secrets() {
     let (runtime, far, _events, _driver) = connected();
     let secrets = [Zeroizing::new(vec![0; 4 << 20])];
     let (started, ()) = tokio::join!(runtime.start(spec("/web"), &secrets), async {
@@ -117,7 +117,7 @@ async fn rejected_start_returns_error_despite_unsent_secrets() {
 }
 
 #[tokio::test]
-async fn oversized_request_does_not_affect_others() {
+async fn oversized_launcher_request_does_not_affect_other_requests() {
     let (runtime, far, _events, _driver) = connected();
     let error = runtime
         .start(spec(&"x".repeat(200 << 10)), &[])
@@ -134,7 +134,7 @@ async fn oversized_request_does_not_affect_others() {
 }
 
 #[tokio::test]
-async fn list_reads_all_pages() {
+async fn launcher_client_reads_all_pages_of_the_task_list() {
     let (runtime, far, _events, _driver) = connected();
     let status = |name: &str| TaskStatus {
         task: task(name),
@@ -179,7 +179,7 @@ async fn list_reads_all_pages() {
 }
 
 #[tokio::test]
-async fn mismatched_response_is_an_error() {
+async fn launcher_response_of_the_wrong_type_is_an_error() {
     let (runtime, far, _events, _driver) = connected();
     let (socket, ()) = tokio::join!(runtime.sockets(task("a"), 1, false), async {
         let (envelope, _) = far.next().await;
@@ -189,7 +189,7 @@ async fn mismatched_response_is_an_error() {
 }
 
 #[tokio::test]
-async fn events_are_delivered_and_disconnect_fails_pending_requests() {
+async fn launcher_events_are_delivered_and_disconnect_fails_pending_requests() {
     let (runtime, far, mut events, driver) = connected();
     let exit = ExitRecord {
         cause: ExitCause::Code(0),

@@ -72,7 +72,8 @@ impl Connection {
         Ok(Connection(socket))
     }
 
-    /// Returns whether this is a listening socket, as the channel of a proxy that outlives its launcher is.
+    /// Returns whether this is a listening socket. A proxy that outlives its launcher gets a listening socket instead
+    /// of a connected one, so that the next launcher can connect.
     pub fn is_listener(&self) -> bool {
         rustix::net::sockopt::socket_acceptconn(&self.0).unwrap_or(false)
     }
@@ -175,7 +176,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn descriptors_travel_with_their_message() {
+    fn file_descriptors_arrive_with_the_message_they_were_attached_to() {
         let (a, b) = Connection::pair().expect("pair");
         let (reader, writer) = std::io::pipe().expect("pipe");
         a.send(&"take this", &[writer.as_fd()]).expect("send");

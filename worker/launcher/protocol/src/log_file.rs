@@ -19,7 +19,7 @@ pub const HEADER_BYTES: usize = 16;
 pub const MAX_RECORD_BYTES: usize = 32 * 1024;
 const RECORD_HEADER_BYTES: usize = 16;
 
-/// The type of a record: an output stream or a marker. The discriminants are the on-disk values.
+/// The type of a record in a task's log file: an output stream or a marker. The discriminants are the on-disk values.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
 pub enum Stream {
@@ -27,15 +27,15 @@ pub enum Stream {
     Output = 1,
     /// The task's standard error.
     Error = 2,
-    /// Output that could not be written. The content is the number of lost bytes, in decimal.
+    /// A marker for task output that could not be written. The content is the number of lost bytes, in decimal.
     Lost = 3,
-    /// The end of this file. The log continues in the file with the next number.
+    /// A marker for the end of this log file. The log continues in the file with the next sequence number.
     Continued = 4,
-    /// The end of this file and of the task.
+    /// A marker for the end of the whole log, written when the task has exited.
     End = 5,
 }
 
-/// One chunk of output. It may hold part of a line or several lines.
+/// A record in a task's log file: one chunk of output. It may hold part of a line or several lines.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Record {
     /// The type of the record.
@@ -47,7 +47,7 @@ pub struct Record {
 }
 
 impl Record {
-    /// Encodes a record: time (8 bytes), length (4), stream (1), three zero bytes, content.
+    /// Encodes a log record: time (8 bytes), length (4), stream (1), three zero bytes, content.
     fn encode(stream: Stream, time_ns: u64, content: &[u8]) -> Vec<u8> {
         let length = u32::try_from(content.len()).expect("a record is short");
         let mut bytes = Vec::with_capacity(RECORD_HEADER_BYTES + content.len());
@@ -70,7 +70,7 @@ pub fn file_number(header: &[u8; HEADER_BYTES]) -> Result<u64, CorruptLogError> 
     Ok(u64::from_le_bytes(number.try_into().expect("eight bytes")))
 }
 
-/// An incremental decoder for the records of one file.
+/// An incremental decoder for the records of one task log file.
 #[derive(Debug, Default)]
 pub struct Decoder {
     buffer: Vec<u8>,
@@ -220,7 +220,7 @@ mod tests {
     }
 
     #[test]
-    fn output_round_trips() {
+    fn task_output_round_trips_through_log_file() {
         let dir = tempfile::tempdir().expect("temporary directory");
         let mut log =
             LogWriter::create(File::open(dir.path()).expect("directory").into(), 1 << 20).expect("log");
@@ -244,7 +244,7 @@ mod tests {
     }
 
     #[test]
-    fn both_files_stay_within_their_bound() {
+    fn current_and_previous_log_files_stay_within_the_size_limit() {
         let dir = tempfile::tempdir().expect("temporary directory");
         let total = 1 << 20;
         let mut log =
@@ -261,7 +261,7 @@ mod tests {
     }
 
     #[test]
-    fn corrupt_header_or_length_is_rejected() {
+    fn log_file_with_corrupt_header_or_record_length_is_rejected() {
         let mut decoder = Decoder::default();
         assert_eq!(decoder.push(&[0; 16]), Err(CorruptLogError));
         let mut decoder = Decoder::default();

@@ -48,7 +48,7 @@ pub const MAX_ALLOWLIST_PATH_BYTES: usize = 255;
 /// Maximum number of tasks in one `List` reply. Use `after` to request the next page.
 pub const LIST_PAGE_SIZE: usize = 200;
 
-/// The message used everywhere for a full disk.
+/// The error message for every operation that fails because the node's disk is full.
 pub const DISK_FULL: &str = "the disk of this node is full: free up space in the file system of its data directory, and the node will \
  recover automatically";
 
@@ -68,7 +68,7 @@ pub struct Envelope {
     pub request: Request,
 }
 
-/// A request to the launcher.
+/// A request from the worker or the proxy to the launcher.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub enum Request {
@@ -155,11 +155,13 @@ pub enum Request {
     /// Connects a new proxy to the outdated proxy that it replaces. Reply: [`Reply::Sockets`] with one message socket, or with none if
     /// there is no such proxy.
     Predecessor,
-    /// Waits until a new proxy replaces the requesting one. Reply: [`Reply::Sockets`] with the other end of that proxy's socket.
+    /// Sent by a running proxy to wait until a new proxy replaces it. Reply: [`Reply::Sockets`] with a socket that is
+    /// connected to the new proxy.
     Successor,
     /// Stops the proxy, if it is running, because this node is not in a cluster. Reply: [`Reply::Done`].
     EndProxy,
-    /// After [`Event::HostShutdown`]: the managers have committed the final state of every task. Reply: [`Reply::Done`].
+    /// Tells the launcher, during a host shutdown ([`Event::HostShutdown`]), that the managers have committed the final
+    /// state of every task. Reply: [`Reply::Done`].
     ShutdownReported,
     /// Opens the task's one or two log files read-only, older first ([`crate::log_file`]). Reply:
     /// [`Reply::Logs`] with one descriptor per file.
@@ -257,7 +259,7 @@ pub enum Event {
 /// The way to stop a task.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum TaskSignal {
-    /// SIGTERM, then SIGKILL when the task's grace period is over.
+    /// Sends the task's stop signal (SIGTERM by default), then SIGKILL when the task's grace period is over.
     Term,
     /// SIGKILL to all of the task's processes, immediately.
     Kill,

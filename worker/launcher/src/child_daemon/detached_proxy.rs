@@ -25,13 +25,14 @@ use std::process::Command;
 use std::time::Duration;
 
 const RECORD_FILE: &str = "proxy";
-/// The record of a proxy that is being replaced.
+/// The name of the file that identifies the outdated proxy process while a new proxy replaces it.
 const PREVIOUS_RECORD_FILE: &str = "proxy.previous";
 const SOCKET_FILE: &str = "proxy.sock";
 /// Maximum time a killed proxy may take to exit.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Starts and adopts the detached proxy of one data directory.
+/// Starts a proxy that keeps running when the launcher exits, or reconnects to one that an earlier launcher started for
+/// the same data directory.
 #[derive(Debug)]
 pub(crate) struct DetachedProxy {
     /// The launcher's state directory.
@@ -80,7 +81,8 @@ impl DetachedProxy {
         Ok((Connection::connect(&socket)?, process))
     }
 
-    /// Connects to the proxy of an earlier launcher. It becomes the previous proxy if it runs with another binary or other settings.
+    /// Connects to the proxy of an earlier launcher. If its binary or settings are outdated, it is returned as the
+    /// previous proxy, which a new proxy will replace.
     pub(crate) fn adopt(&self) -> Option<(ChildKind, Connection, Process)> {
         let record = read_record(&self.state.join(RECORD_FILE))?;
         let kind = if record.fingerprint == self.fingerprint() {
@@ -93,7 +95,8 @@ impl DetachedProxy {
         Some((kind, Connection::connect(&socket_path(&state)).ok()?, process))
     }
 
-    /// Returns a value that changes with the binary or the settings. It is a hash because `HTTPS_PROXY` can contain a password.
+    /// Returns a fingerprint of the proxy's binary and settings, to detect an outdated proxy. It is a hash because
+    /// `HTTPS_PROXY` can contain a password.
     fn fingerprint(&self) -> String {
         let metadata = fs::metadata(&self.binary).ok();
         let binary = metadata.map(|file| {
@@ -140,7 +143,7 @@ fn running_process(record_file: &Path) -> Option<Process> {
     read_record(record_file)?.process.open()
 }
 
-/// Returns the record, unless it is from an earlier boot.
+/// Reads the file that identifies a running proxy. Returns `None` if the file was written before the last boot.
 fn read_record(file: &Path) -> Option<ProxyRecord> {
     let record: ProxyRecord = serde_json::from_slice(&fs::read(file).ok()?).ok()?;
     (record.boot_id == boot_id().ok()?).then_some(record)

@@ -87,7 +87,7 @@ pub(crate) fn remove_contents(directory: BorrowedFd<'_>) -> io::Result<()> {
     })
 }
 
-/// Removes the entries of a directory until it is empty. `remove_subdirectory` must remove each subdirectory
+/// Removes the entries of a directory until the directory is empty. `remove_subdirectory` must remove each subdirectory
 /// or move it elsewhere.
 fn drain(
     directory: BorrowedFd<'_>,

@@ -86,7 +86,8 @@ enum EntryContent {
     Directory(Vec<(PathBuf, Metadata)>),
     Link(PathBuf),
     File(File),
-    /// A socket, pipe or device. Applications recreate these, and archives cannot represent them well.
+    /// A socket, pipe or device, which is not archived. Applications recreate these, and archives cannot represent them
+    /// well.
     Special,
 }
 
@@ -183,7 +184,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn archive_round_trips_and_truncation_is_detected() {
+    fn tar_archive_round_trips_and_truncation_is_detected() {
         let directory = tempfile::tempdir().expect("a temporary directory");
         let (from, to) = (directory.path().join("from"), directory.path().join("to"));
         fs::create_dir_all(from.join("sub")).expect("create the source");

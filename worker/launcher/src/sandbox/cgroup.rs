@@ -25,7 +25,8 @@ use settings::settings;
 /// The path, relative to the task's root, at which applications look for their cgroup limits.
 const CGROUP_MOUNT_PATH: &str = "sys/fs/cgroup";
 
-/// The child of a delegated v2 cgroup that contains the processes that belong to no task.
+/// The name of the leaf cgroup for processes that belong to no task. In cgroup v2, a cgroup that enables controllers
+/// for its children cannot hold processes itself.
 const LEAF: &str = "launcher";
 
 /// The cgroup version of a hierarchy.
@@ -45,7 +46,8 @@ struct Cgroup {
     directory: PathBuf,
 }
 
-/// The same cgroup in every hierarchy: either a task's, or the parent of all task cgroups of a launcher.
+/// A set of corresponding cgroups, one per mounted hierarchy. The set belongs either to one task, or is the parent of
+/// all task cgroups of a launcher.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct CgroupSet(Vec<Cgroup>);
 
@@ -317,8 +319,8 @@ fn ensure_dir(directory: &Path) -> io::Result<()> {
     }
 }
 
-/// Creates a cgroup. A new v1 cpuset has no CPUs or memory nodes and accepts no process, so it gets those of
-/// its parent.
+/// Creates a cgroup. A new v1 cpuset has no CPUs or memory nodes and accepts no process, so the new cgroup gets those
+/// of its parent.
 fn create_cgroup(directory: &Path, controllers: &[String]) -> io::Result<()> {
     ensure_dir(directory)?;
     if controllers.iter().any(|name| name == "cpuset") {
@@ -364,7 +366,7 @@ mod tests {
 
     /// Simulates a v2 tree with plain directories, so that the test runs on any host.
     #[test]
-    fn unified_tree_is_delegated_and_limited() {
+    fn cgroup_v2_tree_is_delegated_and_has_resource_limits() {
         let tree = tempfile::tempdir().expect("directory");
         let own_cgroup = tree.path().join("bulkhead.service");
         fs::create_dir(&own_cgroup).expect("create the cgroup");
@@ -400,7 +402,7 @@ mod tests {
     }
 
     #[test]
-    fn supervisors_use_a_leaf_only_where_v2_controllers_are_enabled() {
+    fn supervisors_use_a_leaf_cgroup_only_where_v2_controllers_are_enabled() {
         let tree = tempfile::tempdir().expect("directory");
         let unit = tree.path().join("bulkhead-tasks.service");
         fs::create_dir(&unit).expect("cgroup");
@@ -421,7 +423,7 @@ mod tests {
     }
 
     #[test]
-    fn counters_are_read_by_their_whole_name() {
+    fn cgroup_counter_is_matched_by_its_whole_name() {
         let text = "oom_kill_disable 0\nunder_oom 0\noom_kill 3\n";
         assert_eq!(counter(text, "oom_kill "), 3);
         assert_eq!(counter(text, "oom_group_kill "), 0);

@@ -181,7 +181,7 @@ fn writable_paths(spec: &TaskSpec) -> Vec<&str> {
     paths
 }
 
-/// Builds the error that explains why none of the candidates could be executed.
+/// Builds the error that explains why none of the candidate paths of the task's command could be executed.
 fn exec_error(error: nix::errno::Errno, spec: &TaskSpec, candidates: &[CString]) -> LauncherError {
     let error = io::Error::from(error);
     let executable = &spec.argv[0];

@@ -24,7 +24,7 @@ use zeroize::Zeroizing;
 /// The tool that creates file systems. It is part of e2fsprogs, which distributions install by default.
 const MKE2FS: &str = "mke2fs";
 const SEARCH_PATH: [&str; 4] = ["/usr/sbin", "/sbin", "/usr/bin", "/bin"];
-/// The name of the encrypted directory.
+/// The name of the encrypted directory that holds a volume's content, in the volume's own file system.
 pub(crate) const CONTENT_DIR: &str = "content";
 /// The key length for AES-256-XTS.
 pub(crate) const KEY_BYTES: usize = 64;
@@ -91,7 +91,8 @@ fn find_mke2fs() -> Option<PathBuf> {
     candidates.into_iter().find(|path| path.exists())
 }
 
-/// Creates a file system of `bytes` bytes in `file`. The image id range owns its content directory.
+/// Creates a file system of `bytes` bytes in `file`. Its content directory belongs to the host uid range reserved for
+/// image files.
 pub(crate) fn create(file: &Path, bytes: u64) -> io::Result<()> {
     let mut command = mke2fs_command()?;
     let disk = create_file(CWD, file, 0o600)?;

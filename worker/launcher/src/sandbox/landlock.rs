@@ -16,13 +16,13 @@ const TARGET_ABI: ABI = ABI::V6;
 /// The processes that a command may signal, and whose abstract sockets it may connect to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum IpcScope {
-    /// Only its own descendants.
+    /// The command may signal, and connect to the abstract sockets of, only its own descendants.
     Descendants,
-    /// Every process in its task, because exec is commonly used to make the main process reload its
-    /// configuration. Only the namespaces limit it.
+    /// The command may signal every process in its task, because exec is commonly used to make the main process reload
+    /// its configuration. Only the namespaces limit it.
     Task,
-    /// Like `Task` for signals, but abstract sockets stay restricted, because the task shares them with the
-    /// host.
+    /// The command may signal every process in its task, but abstract sockets stay restricted, because the task shares
+    /// them with the host.
     TaskInHostNetwork,
 }
 

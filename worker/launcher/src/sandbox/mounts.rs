@@ -70,7 +70,7 @@ const MASKED_PROC_FILES: [&str; 13] = [
     "timer_list",
     "timer_stats",
 ];
-/// procfs directories that are masked with an empty directory, for the same reason.
+/// procfs directories that are masked with an empty directory, because they leak information about the host.
 const MASKED_PROC_DIRS: [&str; 3] = ["acpi", "asound", "scsi"];
 /// The default size of `/dev/shm`, which also counts toward the task's memory limit.
 const SHM_BYTES: u64 = 64 << 20;
@@ -122,10 +122,10 @@ struct PendingMount {
 
 #[derive(Debug, Clone, Copy)]
 enum MountKind {
-    /// A mount of the sandbox itself. Its mount point comes from the skeleton, regardless of what the image
-    /// has there.
+    /// A mount that every sandbox has. Its mount point comes from a generated layer above the image, regardless of what
+    /// the image has there.
     Internal,
-    /// `/run/secrets`, whose mount point also comes from the skeleton.
+    /// The `/run/secrets` mount. Its mount point comes from a generated layer above the image.
     Secrets,
     /// A bind mount of a host directory or file, with the mode of its [`MountPoint`].
     Host(u32),
@@ -436,8 +436,8 @@ pub(crate) fn unshare_mounts() -> Result<(), LauncherError> {
         .step("make the mounts private")
 }
 
-/// Changes from a volume's directory to its content: `root`, or the content of the volume's own file system,
-/// which is mounted there first.
+/// Changes the current directory from a volume's directory to its content: the subdirectory `root`, or the content of
+/// the volume's own file system, which is mounted there first.
 pub(crate) fn enter_volume(disk: Option<&EncryptedDisk>) -> Result<(), LauncherError> {
     let Some(disk) = disk else {
         return rustix::process::chdir("root").step("enter the volume");
@@ -448,7 +448,7 @@ pub(crate) fn enter_volume(disk: Option<&EncryptedDisk>) -> Result<(), LauncherE
     rustix::process::chdir(format!("{}/{CONTENT_DIR}", disk.directory)).step("enter the volume")
 }
 
-/// Masks a path in procfs, if it exists, with an empty read-only file or directory from the stage.
+/// Masks a path in procfs, if it exists, with an empty read-only file or directory from the staging tmpfs.
 fn mask_proc_path(proc: &OwnedFd, name: &str, cover: &str) -> io::Result<()> {
     match open_below(proc, name) {
         Err(Errno::NOENT) => Ok(()),

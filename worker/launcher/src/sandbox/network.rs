@@ -20,7 +20,8 @@ use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::os::fd::{AsFd, OwnedFd};
 
-/// The listener's address: a loopback address and port that no application uses.
+/// The address of the listener that receives a task's outbound connections: a loopback address and port that no
+/// application uses.
 const LISTENER_ADDRESS: (Ipv4Addr, u16) = (Ipv4Addr::new(127, 0, 0, 2), 1);
 /// The listen backlog, which holds connections while the proxy restarts.
 const LISTEN_BACKLOG: i32 = 1_024;

@@ -130,7 +130,8 @@ const fn rule(call: libc::c_long, argument: u32, check: ArgumentCondition) -> Ar
     }
 }
 
-/// Both compiled filters. Each instruction is a `struct sock_filter`.
+/// The two compiled seccomp filters: the allowlist of system calls, and the rules on their arguments. Each instruction
+/// is a `struct sock_filter`.
 #[derive(Debug, PartialEq)]
 pub(crate) struct SeccompFilters {
     arguments: Vec<u64>,
@@ -154,8 +155,8 @@ impl SeccompFilters {
         })
     }
 
-    /// Installs the filters on the current thread, which needs no_new_privs. The list is loaded last, because
-    /// it may forbid loading further filters.
+    /// Installs the filters on the current thread, which needs no_new_privs. The system call allowlist is loaded last,
+    /// because it may forbid loading further filters.
     pub(crate) fn load(&self) -> io::Result<()> {
         sys::load_filter(&self.arguments)?;
         sys::load_filter(&self.list)
@@ -322,7 +323,7 @@ mod tests {
     }
 
     #[test]
-    fn arguments_are_compared_as_the_kernel_reads_them() {
+    fn seccomp_filter_compares_only_the_low_32_bits_of_arguments() {
         let program = compile_arguments(ARGUMENT_RULES);
         let check = |call, arguments, expected| {
             assert_eq!(
@@ -356,7 +357,7 @@ mod tests {
     }
 
     #[test]
-    fn filters_round_trip_through_bytes() {
+    fn seccomp_filters_round_trip_through_bytes() {
         let filters = SeccompFilters::for_tasks().expect("compiles");
         let bytes = filters.to_bytes();
         assert_eq!(SeccompFilters::from_bytes(&bytes), Some(filters));
@@ -365,7 +366,7 @@ mod tests {
     }
 
     #[test]
-    fn allowlist_names_only_existing_system_calls() {
+    fn seccomp_allowlist_names_only_existing_system_calls() {
         // A typo would silently deny a call. libseccomp also knows the names of other architectures.
         for name in ALLOWED.iter().flat_map(|list| list.split_whitespace()) {
             assert!(ScmpSyscall::from_name(name).is_ok(), "{name}");

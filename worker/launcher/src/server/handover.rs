@@ -8,13 +8,15 @@ use bulkhead_launcher_protocol::message::{LauncherError, Reply};
 use rustix::process::Signal;
 use std::time::Duration;
 
-/// Maximum time the previous proxy may run once the worker has a configuration, which that proxy will never receive.
-/// The proxies' own timeouts add up to less.
+/// Maximum time an outdated proxy may keep running after the worker has a new configuration, which only the replacement
+/// proxy receives. It exceeds the sum of the proxies' own handover timeouts.
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(90);
-/// Maximum time a new proxy waits for a previous one that hangs, or that is already draining.
+/// Maximum time a new proxy waits for a response from the outdated proxy that it replaces, which may hang or already be
+/// draining.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The times at which the previous proxy is killed.
+/// The deadlines after which the launcher kills an outdated proxy that has not finished handing over to its
+/// replacement.
 #[derive(Debug, Default)]
 pub(crate) struct HandoverDeadlines {
     overall: Option<Duration>,
@@ -28,14 +30,15 @@ impl HandoverDeadlines {
 }
 
 impl Server {
-    /// Sets the deadline of the whole handover, unless it is already set. Called when the worker requests a proxy.
+    /// Sets the deadline for replacing an outdated proxy, unless it is already set. Called when the worker requests a
+    /// proxy.
     pub(super) fn begin_handover(&mut self) {
         self.handover
             .overall
             .get_or_insert(clock::monotonic() + HANDOVER_TIMEOUT);
     }
 
-    /// Records the `Predecessor` request of the current proxy.
+    /// Records the new proxy's request for a connection to the outdated proxy that it replaces.
     pub(super) fn request_predecessor(&mut self, requester: Requester) {
         if requester.kind == ChildKind::Proxy {
             self.child(ChildKind::Proxy).handover = Some(requester);
@@ -45,14 +48,16 @@ impl Server {
         }
     }
 
-    /// Records the `Successor` request of the previous proxy. The current proxy repeats its request to the next launcher.
+    /// Records the outdated proxy's request for a connection to its replacement. If the requester is the current proxy,
+    /// it repeats the request to the next launcher.
     pub(super) fn request_successor(&mut self, requester: Requester) {
         if requester.kind == ChildKind::PreviousProxy {
             self.child(ChildKind::PreviousProxy).handover = Some(requester);
         }
     }
 
-    /// Enforces the deadlines. Responds to `Predecessor` and `Successor` once both have arrived, or if there is no previous proxy.
+    /// Enforces the deadlines for replacing an outdated proxy. Responds to `Predecessor` and `Successor` once both have
+    /// arrived, or if there is no previous proxy.
     pub(super) fn advance_handover(&mut self) {
         if self
             .handover

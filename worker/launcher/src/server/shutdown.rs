@@ -19,9 +19,9 @@ const REPORT_TIMEOUT: Duration = Duration::from_secs(10);
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Phase {
     Serving,
-    /// The host is shutting down, and tasks still run.
+    /// The phase of a host shutdown in which the launcher waits for its tasks to stop.
     StoppingTasks,
-    /// The worker reports the stopped tasks.
+    /// The phase of a host shutdown in which the worker reports the stopped tasks to the managers.
     Reporting {
         deadline: Duration,
     },
@@ -49,7 +49,7 @@ impl Server {
         }
     }
 
-    /// Does the work of `phase`, and returns the phase to continue with.
+    /// Does the work of the launcher's shutdown phase `phase`, and returns the phase to continue with.
     pub(super) fn advance(&mut self, phase: Phase) -> Phase {
         let now = clock::monotonic();
         let worker_exited = self.child(ChildKind::Worker).due_at().is_some();

@@ -4,7 +4,7 @@
 use super::*;
 use crate::sandbox::mounts::WritableLayer;
 
-/// A start that waits for its layers to be verified.
+/// A request to start a task, which waits for the task's image layers to be verified.
 #[derive(Debug)]
 pub(crate) struct PendingStart {
     pub(super) requester: Requester,

@@ -173,7 +173,7 @@ fn discard(path: &Path) {
     }
 }
 
-/// Creates a directory with the subdirectories `names`, which the image id range owns.
+/// Creates a directory with the subdirectories `names`, which belong to the host uid range reserved for image files.
 pub(crate) fn create_image_owned_dirs(path: &Path, names: &[&str], mode: u32) -> io::Result<()> {
     let directory = safe_fs::create_shared_dir(path, IMAGE_RANGE.base())?;
     let owner = FsIdGuard::become_id(IMAGE_RANGE.base());

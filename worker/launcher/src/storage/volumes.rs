@@ -83,7 +83,7 @@ impl VolumeStore {
         (bytes > 0).then(|| disk::mount(&file)).transpose()
     }
 
-    /// Removes the remains of a volume whose `root` is empty.
+    /// Removes what remains of a volume's directory after its content, in the subdirectory `root`, has been deleted.
     pub(crate) fn remove_emptied(&self, name: &str) -> io::Result<()> {
         let path = self.path(name);
         safe_fs::ignore_not_found(fs::remove_file(path.join(DISK_FILE)))?;

@@ -7,9 +7,9 @@ use bulkhead_launcher_protocol::message::{AllowedPath, ExitRecord, LauncherError
 use serde::{Deserialize, Serialize};
 use std::path::PathBuf;
 
-/// A task and the launcher's decisions about it. The attached descriptors are: the launcher's state
-/// directory, the task's directory, the task's seccomp filters, the supervisor's filters, the stream of
-/// secrets if any, and the file systems of size-limited volumes.
+/// The launcher's first message to a supervisor: the task to run, and the resources chosen for it. The attached
+/// descriptors are: the launcher's state directory, the task's directory, the task's seccomp filters, the supervisor's
+/// filters, the stream of secrets if any, and the file systems of size-limited volumes.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Assignment {
     /// The validated spec from the worker.

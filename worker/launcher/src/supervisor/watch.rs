@@ -311,7 +311,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn oom_exit_message_names_the_flag() {
+    fn oom_exit_message_names_the_memory_limit_flag() {
         let message = build_exit_record(ExitCause::Lost, true, 0, &Limits::default()).message;
         assert!(
             message.contains("256 MiB") && message.contains("--limit-memory"),
@@ -320,7 +320,7 @@ mod tests {
     }
 
     #[test]
-    fn pids_limit_exit_message_names_the_flag() {
+    fn pids_limit_exit_message_names_the_flag_that_raises_the_limit() {
         let message = build_exit_record(ExitCause::Lost, false, 3, &Limits::default()).message;
         assert!(
             message.contains("512 processes") && message.contains("--limit-pids"),

@@ -145,7 +145,7 @@ impl Body for EndlessBody {
 }
 
 #[tokio::test]
-async fn client_closing_during_protocol_detection_is_disconnected() {
+async fn client_that_closes_during_http_detection_is_disconnected() {
     for audit in [false, true] {
         let mut fixture = Fixture::new(spawn_echo_server().await, audit).await;
         fixture.send("P").await;
@@ -156,7 +156,7 @@ async fn client_closing_during_protocol_detection_is_disconnected() {
 }
 
 #[tokio::test]
-async fn each_request_of_a_connection_is_authorized() {
+async fn each_http_request_on_a_connection_is_authorized() {
     let mut fixture = Fixture::new(spawn_echo_server().await, false).await;
     fixture
         .send("GET /user?page=2 HTTP/1.1\r\nhost: api\r\n\r\n")
@@ -190,7 +190,7 @@ async fn each_request_of_a_connection_is_authorized() {
 }
 
 #[tokio::test]
-async fn ambiguous_request_is_rejected() {
+async fn ambiguous_http_request_is_rejected() {
     let application = spawn_echo_server().await;
     for (line, header) in [
         ("GET /public/../user/7", ""),
@@ -381,7 +381,7 @@ async fn audit_mode_allows_and_counts_all_traffic() {
 }
 
 #[tokio::test]
-async fn unrestricted_traffic_is_not_inspected() {
+async fn traffic_that_the_policy_fully_allows_is_not_inspected_as_http() {
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
     let server = TcpStream::connect(listener.local_addr().expect("an address"))
         .await
@@ -421,7 +421,7 @@ async fn unrestricted_traffic_is_not_inspected() {
 }
 
 #[tokio::test]
-async fn multiple_upgrade_headers_are_stripped() {
+async fn multiple_http_upgrade_headers_are_stripped() {
     let mut fixture = Fixture::new(spawn_echo_server().await, false).await;
     let upgrades = "connection: upgrade\r\nupgrade: websocket\r\nupgrade: h2c\r\n";
     fixture

@@ -28,12 +28,12 @@ pub(crate) struct Authorizer {
     pub(crate) destination: TaskId,
     /// The port as written in permissions, for example `tcp/80`.
     pub(crate) port_resource: String,
-    /// The key under which the traffic is counted.
+    /// The key under which the traffic is counted in the statistics: its source and destination.
     pub(crate) edge: Edge,
 }
 
 impl Authorizer {
-    /// Returns the source's current access level.
+    /// Returns the access that the destination's current inbound policy grants to the source.
     pub(crate) fn access(&self) -> Access {
         self.access_in(&self.table.borrow())
     }

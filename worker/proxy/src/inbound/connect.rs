@@ -24,7 +24,8 @@ const READ_SIZES: std::ops::RangeInclusive<usize> = 4 << 10..=128 << 10;
 /// Source address for a client whose address must be hidden. It is never assigned to a task. The task's own
 /// address is unsuitable, because applications may trust it.
 const ANONYMOUS_SOURCE: Ipv4Addr = Ipv4Addr::new(10, 71, 255, 254);
-/// The replacement for [`ANONYMOUS_SOURCE`] in a network namespace that has only a loopback interface.
+/// The source address for a client whose address must be hidden, used instead of [`ANONYMOUS_SOURCE`] if the task's
+/// network namespace has only a loopback interface.
 const ANONYMOUS_LOOPBACK_SOURCE: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 2);
 
 /// The origin of a connection into a task.
@@ -379,7 +380,7 @@ mod tests {
 
     /// Applications may trust loopback addresses, so only the health check may connect from one.
     #[test]
-    fn clients_never_appear_as_localhost() {
+    fn proxied_clients_never_appear_to_the_application_as_localhost() {
         let task_address = Ipv4Addr::new(10, 64, 0, 3);
         let candidates = |client| candidate_addresses(task_address, client);
         let port = 80;
@@ -410,7 +411,7 @@ mod tests {
 
     /// The transfer is larger than what one poll of the runtime can move.
     #[tokio::test]
-    async fn large_transfer_spans_multiple_polls() {
+    async fn relay_completes_a_transfer_larger_than_one_runtime_poll() {
         const BYTES: usize = 64 << 20;
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
         let connected = TcpStream::connect(listener.local_addr().expect("an address"));

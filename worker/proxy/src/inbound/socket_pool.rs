@@ -10,10 +10,11 @@ use std::io;
 use std::os::fd::OwnedFd;
 use std::sync::{Arc, Mutex};
 
-/// Number of sockets per refill. It doubles each time, because a request costs as much as a connection. Each
-/// socket uses a descriptor and a few KiB of kernel memory.
+/// Range of the number of sockets that one refill of a task's socket pool requests. The number doubles each time,
+/// because a request to the launcher costs as much as a connection. Each socket uses a descriptor and a few KiB of
+/// kernel memory.
 const REFILL_SIZES: std::ops::RangeInclusive<u32> = 8..=MAX_SOCKETS;
-/// A refill starts when fewer sockets than this are left.
+/// A task's pool of pre-created sockets is refilled when fewer sockets than this are left.
 const LOW_WATERMARK: usize = 4;
 
 /// Unconnected sockets by task. Clones share the pool.

@@ -115,7 +115,7 @@ async fn send_request(port: u16, request: &str) -> String {
 }
 
 #[tokio::test]
-async fn requests_reach_each_replica_with_half_close() {
+async fn published_port_reaches_each_replica_and_forwards_tcp_half_close() {
     let (one, two, port) = (replica("one").await.0, replica("two").await.0, free_port().await);
     let mut proxy = proxy();
     let wanted = [(tcp(port), vec![backend(1, one), backend(2, two)])].into();
@@ -140,7 +140,7 @@ async fn unreachable_replica_is_skipped() {
 }
 
 #[tokio::test]
-async fn connection_is_closed_without_replicas() {
+async fn published_port_closes_connection_if_service_has_no_replicas() {
     let port = free_port().await;
     let mut proxy = proxy();
     proxy.publish(&[(tcp(port), vec![])].into()).await;
@@ -150,7 +150,7 @@ async fn connection_is_closed_without_replicas() {
 }
 
 #[tokio::test]
-async fn port_in_use_is_reported_and_retried() {
+async fn published_port_that_is_in_use_is_reported_and_bind_is_retried() {
     let other = TcpListener::bind((ANY, 0)).await.expect("another process");
     let port = other.local_addr().expect("address").port();
     let mut proxy = proxy();
@@ -243,7 +243,7 @@ fn local_task(n: u8, ports: &[PublishedPort], stops: bool) -> ProxyTask {
 }
 
 #[test]
-fn replicas_of_a_service_share_its_port() {
+fn replicas_of_a_service_share_its_published_port() {
     let proxy_config = ProxyConfig {
         tasks: vec![
             local_task(1, &[port(8080, 80)], false),
@@ -261,7 +261,7 @@ fn replicas_of_a_service_share_its_port() {
 }
 
 #[test]
-fn backends_include_remote_tasks_and_exclude_stopping_ones() {
+fn ingress_backends_include_remote_tasks_and_exclude_stopping_ones() {
     let service = |name: &str, host, tasks: &[u8]| PublishedService {
         name: name.into(),
         ports: vec![port(host, 80)],

@@ -24,7 +24,7 @@ const MAX_LEARNED_NAMES: usize = 4_096;
 /// Connect timeout per address. A name may resolve to several addresses.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The egress names that one task has resolved, in addition to those in its service's spec.
+/// The external host names that one task has resolved, in addition to those in its service's spec.
 #[derive(Debug, Default)]
 pub(super) struct EgressResolver(Mutex<LearnedNames>);
 
@@ -186,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    fn virtual_address_maps_back_to_allowed_host() {
+    fn virtual_address_maps_back_to_its_allowed_egress_host() {
         let (known, web) = (
             EgressResolver::default(),
             routes_with_egress(&["a.org:443", "*.b.org:80", "10.1.2.0/24:5432"]),
@@ -210,7 +210,7 @@ mod tests {
     }
 
     #[test]
-    fn egress_any_excludes_services_and_internal_addresses() {
+    fn egress_rule_for_any_host_excludes_services_and_internal_addresses() {
         let (known, web) = (EgressResolver::default(), routes_with_egress(&["any"]));
         let api = known.address(&web, "api").expect("a service");
         assert_eq!(known.allowed_host(&web, SocketAddrV4::new(api, 80)), None);
@@ -228,7 +228,7 @@ mod tests {
     }
 
     #[test]
-    fn oldest_learned_names_are_evicted() {
+    fn egress_resolver_evicts_the_oldest_resolved_names() {
         let (known, web) = (EgressResolver::default(), routes_with_egress(&["*.a.org:80"]));
         let first = known.address(&web, "n0.a.org").expect("known");
         for n in 1..=MAX_LEARNED_NAMES {

@@ -13,7 +13,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
-/// Maximum size of the proxy's response header, in bytes.
+/// Maximum size of the forward proxy's response header, in bytes.
 const MAX_RESPONSE_HEAD_BYTES: usize = 8 << 10;
 const DEFAULT_PORT: u16 = 80;
 /// Maximum time to establish a tunnel through the proxy.
@@ -198,7 +198,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn server_first_protocol_works_through_proxy() {
+    async fn protocol_in_which_server_sends_first_works_through_forward_proxy() {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
         let address = listener.local_addr().expect("an address");
         let proxy = tokio::spawn(async move {

@@ -17,9 +17,10 @@ use std::time::Duration;
 use tokio::net::TcpStream;
 use tokio::time::{Instant, sleep, timeout};
 
-/// Number of attempts per connection: one per replica, clamped to this range.
+/// Number of attempts to find a service replica that accepts a connection: one per replica, clamped to this range.
 const ATTEMPTS: std::ops::RangeInclusive<usize> = 3..=16;
-/// Timeout of one attempt. The replica's node may be unreachable while others are available.
+/// Timeout of one attempt to connect to a service replica. The replica's node may be unreachable while others are
+/// available.
 pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Delay between attempts after an error that may be transient.
 const RETRY_DELAY: Duration = Duration::from_millis(200);

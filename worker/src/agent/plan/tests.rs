@@ -68,7 +68,7 @@ fn exited() -> TaskState {
 }
 
 #[test]
-fn task_is_fetched_unpacked_and_started() {
+fn task_image_is_fetched_and_unpacked_and_then_the_task_is_started() {
     let mut agent_state = AgentState::with(&[(1, Wanted::Running), (2, Wanted::Running)]);
     let first = agent_state.plan();
     let [Action::Fetch(layer)] = first.actions[..] else {
@@ -101,7 +101,7 @@ fn no_task_starts_while_the_host_shuts_down() {
 }
 
 #[test]
-fn running_task_is_adopted() {
+fn assigned_task_that_is_already_running_is_adopted() {
     let agent_state = AgentState::with(&[(1, Wanted::Running)])
         .ready()
         .launched(1, 1, TaskState::Running);
@@ -116,7 +116,7 @@ fn running_task_is_adopted() {
 }
 
 #[test]
-fn orphans_are_removed_before_any_task_starts() {
+fn orphaned_tasks_are_removed_before_any_task_starts() {
     let agent_state = AgentState::with(&[(1, Wanted::Running)]).ready();
     let running = agent_state.launched(8, 1, TaskState::Running);
     assert_eq!(running.plan().actions, [Action::Kill(launch(8))]);
@@ -142,7 +142,7 @@ fn no_task_is_killed_before_first_assignments() {
 }
 
 #[test]
-fn stop_is_requested_once_and_exit_is_not_a_failure() {
+fn task_stop_is_requested_once_and_the_resulting_exit_is_not_a_failure() {
     let mut agent_state = AgentState::with(&[(1, Wanted::Shutdown)])
         .ready()
         .with_observed(1, State::Running)
@@ -194,7 +194,7 @@ fn task_that_may_have_run_is_never_started_again() {
 }
 
 #[test]
-fn start_waits_for_desired_state_delay_and_secrets() {
+fn task_start_waits_for_desired_state_restart_delay_and_secrets() {
     let ready = AgentState::with(&[(1, Wanted::Ready)]).ready();
     assert_eq!(ready.plan().actions, []);
 
@@ -250,7 +250,7 @@ proptest! {
     /// Applying the plan repeatedly converges: only assigned tasks remain, and no task starts while an orphan
     /// exists.
     #[test]
-    fn repeated_planning_converges(
+    fn repeated_planning_converges_to_only_the_assigned_tasks(
         wanted in prop::collection::btree_map(1..6u8, any_desired_state(), 0..5),
         launched in prop::collection::btree_map(1..6u8, any_launched(), 0..5),
     ) {

@@ -190,7 +190,7 @@ async fn assigned_task_runs_and_shuts_down() {
 }
 
 #[tokio::test]
-async fn new_epoch_resends_task_statuses() {
+async fn new_cluster_epoch_makes_the_agent_resend_task_statuses() {
     run_scenario(false, async |inputs, mut outputs| {
         let send = async |input| inputs.send(input).await.expect("the agent runs");
         send(AgentInput::Welcome(ClusterPosition { epoch: 1, index: 1 })).await;
@@ -206,7 +206,7 @@ async fn new_epoch_resends_task_statuses() {
 }
 
 #[tokio::test]
-async fn malicious_layer_rejects_task_with_reason() {
+async fn task_with_malicious_image_layer_is_rejected_with_a_reason() {
     run_scenario(true, async |inputs, mut outputs| {
         inputs
             .send(AgentInput::Assignments(Box::new(update(
@@ -222,7 +222,7 @@ async fn malicious_layer_rejects_task_with_reason() {
 }
 
 #[tokio::test]
-async fn stale_manager_closes_session() {
+async fn agent_closes_the_session_with_a_manager_that_is_behind() {
     run_scenario(false, async |inputs, mut outputs| {
         for index in [9, 8] {
             inputs

@@ -13,7 +13,7 @@ pub(super) struct Checkpoints {
     until: BTreeMap<TaskId, i64>,
 }
 
-/// The checkpoint of a log that was forwarded completely.
+/// The sentinel timestamp that marks a task's log as completely forwarded.
 const COMPLETE: i64 = i64::MAX;
 
 impl Checkpoints {
@@ -63,7 +63,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn checkpoints_survive_restart_until_task_is_removed() {
+    fn log_forwarding_checkpoints_survive_restart_until_task_is_removed() {
         let directory = tempfile::tempdir().expect("a directory");
         let file = directory.path().join("sent-logs");
         let [one, two] = [1, 2].map(|n| TaskId::from_bytes([n; 16]));

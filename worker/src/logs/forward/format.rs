@@ -144,7 +144,7 @@ mod tests {
     }
 
     #[test]
-    fn otlp_has_one_resource_per_task() {
+    fn otlp_log_export_has_one_resource_per_task() {
         let entries = [entry(1, false, "a"), entry(1, false, "b"), entry(2, true, "c\"")];
         let request = otlp("n1", &entries);
         let records = |at: usize| request["resourceLogs"][at]["scopeLogs"][0]["logRecords"].clone();

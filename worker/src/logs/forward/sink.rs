@@ -270,7 +270,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn slow_sink_is_tolerated_and_stalled_sink_times_out() {
+    async fn slow_log_sink_is_tolerated_and_stalled_log_sink_times_out() {
         let (near, mut far) = tokio::io::duplex(100);
         let log_sink = "syslog+tcp://127.0.0.1:1".parse().expect("a valid sink URL");
         let mut sender = SinkClient::new(log_sink, TrustAnchor::public());
@@ -290,7 +290,7 @@ mod tests {
     }
 
     #[test]
-    fn only_transient_statuses_are_retried() {
+    fn log_delivery_is_retried_only_for_transient_http_statuses() {
         let codes = [400, 404, 408, 413, 429, 500, 501, 502, 503, 504];
         let again = { codes.into_iter() }.filter(|code| {
             let code = StatusCode::from_u16(*code).expect("a status");
@@ -300,7 +300,7 @@ mod tests {
     }
 
     #[test]
-    fn sink_url_is_parsed_and_plaintext_requires_loopback() {
+    fn log_sink_url_is_parsed_and_plaintext_requires_loopback() {
         let kind = |text: &str| {
             text.parse::<LogSink>()
                 .map(|sink| (sink.kind, sink.address, sink.use_tls))

@@ -204,7 +204,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn noisy_task_does_not_starve_others() {
+    async fn noisy_task_does_not_starve_log_forwarding_of_other_tasks() {
         let directory = tempfile::tempdir().expect("a directory");
         let sent = Checkpoints::open(directory.path().join("sent"));
         let (mut loud, mut quiet) = (write(directory.path(), 1), write(directory.path(), 2));
@@ -228,7 +228,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn removed_task_log_is_flushed_to_the_end() {
+    async fn log_of_removed_task_is_forwarded_to_its_end() {
         let directory = tempfile::tempdir().expect("a directory");
         let mut sent = Checkpoints::open(directory.path().join("sent"));
         let mut log = write(directory.path(), 1);

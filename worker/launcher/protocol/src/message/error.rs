@@ -32,7 +32,7 @@ impl LauncherError {
     }
 }
 
-/// The kinds of error that a worker may handle differently.
+/// The kinds of error that the launcher returns, which let the worker decide how to react.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum LauncherErrorCode {
     /// The request violates a limit or rule and will always be rejected.
@@ -53,7 +53,7 @@ pub enum LauncherErrorCode {
     Unsupported,
     /// The layer is malformed or hostile; no retry will help.
     HostileLayer,
-    /// The content does not match its digest.
+    /// The layer's content does not match its digest.
     DigestMismatch,
     /// The binary cannot be executed: it is missing, is not executable, or has the wrong format.
     NotExecutable,

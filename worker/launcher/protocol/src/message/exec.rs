@@ -30,7 +30,7 @@ pub enum CopyOperation {
         /// The destination path.
         path: String,
     },
-    /// Extracts stdin into the root directory, preserving owners.
+    /// Extracts the tar archive on stdin into the root directory, preserving owners.
     All,
 }
 

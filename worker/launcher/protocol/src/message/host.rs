@@ -43,7 +43,7 @@ pub struct HostInfo {
     pub memory_bytes: u64,
     /// Total CPU in millicores.
     pub cpu_millis: u64,
-    /// The fallback for each missing feature, for `node inspect`.
+    /// A description of the fallback in use for each kernel or host feature that is missing. `node inspect` shows them.
     pub fallbacks: Vec<String>,
     /// The lowest port that the worker can publish.
     pub first_port: u16,

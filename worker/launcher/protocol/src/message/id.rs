@@ -76,7 +76,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ids_cannot_be_paths_or_options() {
+    fn task_and_volume_ids_cannot_look_like_paths_or_command_line_options() {
         let valid = |text: &str| TaskId::try_from(text.to_owned()).is_ok();
         assert!(valid("web-1") && valid("0199a") && valid("A_b"));
         for bad in ["", "-x", ".", "..", "a/b", "a b", "a\n", "é", &"a".repeat(65)] {
@@ -85,7 +85,7 @@ mod tests {
     }
 
     #[test]
-    fn diff_ids_are_sha256_in_lower_case() {
+    fn layer_diff_id_must_be_a_lowercase_sha256_digest() {
         let valid = |text: String| DiffId::try_from(text).is_ok();
         assert!(valid(format!("sha256:{}", "0a".repeat(32))));
         for bad in [

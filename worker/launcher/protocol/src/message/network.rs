@@ -20,9 +20,9 @@ pub struct Network {
     pub names: Vec<(String, Ipv4Addr)>,
     /// The destinations, in the cluster or external, that are reachable when the task starts.
     pub open: Vec<Destination>,
-    /// Whether the task needs the mesh to start, for example because it has upstreams. If so, the start fails
-    /// on a kernel without BPF. Otherwise the task then gets only a loopback interface, and sees loopback
-    /// addresses instead of its clients' addresses.
+    /// Whether the task needs the mesh to start, for example because it has upstreams. On a kernel without BPF, such a
+    /// task fails to start. Any other task starts there with only a loopback interface, and sees loopback addresses
+    /// instead of its clients' addresses.
     pub required: bool,
     /// Whether the task gets the Workload API socket at [`WORKLOAD_API_PATH`].
     pub workload_api: bool,

@@ -9,7 +9,8 @@ use serde::{Deserialize, Serialize};
 pub struct TaskSpec {
     /// The task's id.
     pub task: TaskId,
-    /// Fencing epoch of this start; repeated in status and events.
+    /// The fencing epoch of the task's assignment, which tells this run from a stale copy. The launcher repeats the
+    /// epoch in the task's status and events.
     pub epoch: u64,
     /// Unpacked layers, base first, as in the image's configuration.
     pub layers: Vec<DiffId>,
@@ -84,7 +85,7 @@ pub struct Ulimit {
 /// The privileges of a task inside its sandbox. In both modes the task has no privileges on the host.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Sandbox {
-    /// No capabilities, regardless of the user.
+    /// The task has no Linux capabilities, even if it runs as root.
     #[default]
     Restricted,
     /// Root has the capabilities that image entrypoint scripts typically need for the task's own files and
@@ -103,8 +104,8 @@ pub struct Tmpfs {
 }
 
 impl TaskSpec {
-    /// Returns whether the start request carries a stream socket. The stream holds the keys of size-limited
-    /// volumes, in order, followed by the values of the secrets.
+    /// Returns whether the request to start this task carries a stream socket. The stream holds the keys of
+    /// size-limited volumes, in order, followed by the values of the secrets.
     pub fn has_secret_stream(&self) -> bool {
         !self.secrets.is_empty() || self.volumes.iter().any(|volume| volume.bytes > 0)
     }
@@ -190,7 +191,7 @@ impl Default for Limits {
 pub struct SecretFile {
     /// The name, which is also the file name in `/run/secrets`.
     pub name: String,
-    /// The length of the secret's value in the stream.
+    /// The length in bytes of the secret's value, which is sent separately over a stream socket.
     pub size: u32,
     /// The absolute path of the file, if it is not in `/run/secrets`.
     pub path: String,

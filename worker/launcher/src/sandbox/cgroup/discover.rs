@@ -5,7 +5,8 @@ use std::path::{Path, PathBuf};
 
 /// The controllers that enforce limits.
 pub(crate) const LIMIT_CONTROLLERS: [&str; 3] = ["memory", "pids", "cpu"];
-/// Version 1 controllers that enforce no limit here. The JVM ignores all limits if one of them is missing.
+/// cgroup v1 controllers that tasks get although they enforce no limit, because the JVM ignores all cgroup limits if
+/// one of them is missing.
 const AUXILIARY_CONTROLLERS: [&str; 2] = ["cpuset", "cpuacct"];
 
 /// A mounted cgroup hierarchy, and the launcher's cgroup in it.
@@ -106,7 +107,7 @@ mod tests {
     }
 
     #[test]
-    fn hybrid_host_uses_v1_for_limits_and_v2_for_killing() {
+    fn hybrid_host_uses_cgroup_v1_for_limits_and_v2_for_killing() {
         let found = discover(HYBRID, HYBRID_MOUNTS, |_| "hugetlb".into());
         assert_eq!(
             summarize(&found),
@@ -138,7 +139,7 @@ mod tests {
     }
 
     #[test]
-    fn unified_host_uses_only_v2() {
+    fn host_with_unified_hierarchy_uses_only_cgroup_v2() {
         let mounts = "30 20 0:26 / /sys/fs/cgroup rw - cgroup2 cgroup2 rw,nsdelegate\n";
         let found = discover("0::/system.slice/bulkhead.service\n", mounts, |_| {
             "cpuset cpu io memory pids\n".into()

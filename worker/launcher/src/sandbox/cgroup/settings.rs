@@ -76,7 +76,7 @@ mod tests {
     }
 
     #[test]
-    fn limits_translate_to_v1_and_v2() {
+    fn resource_limits_translate_to_cgroup_v1_and_v2_settings() {
         let limits = Limits {
             cpu_millis: Some(1_500),
             cpu_weight: 200,

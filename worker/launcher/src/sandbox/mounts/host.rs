@@ -238,7 +238,7 @@ mod tests {
     }
 
     #[test]
-    fn device_requires_explicit_allowlist_entry() {
+    fn host_device_requires_explicit_allowlist_entry() {
         let found = |allowed_paths: &[AllowedPath], source: &str, read_only| {
             let wanted = BindMount {
                 source: source.to_owned(),

@@ -2,7 +2,7 @@
 
 use super::*;
 
-/// The default file modes: in `/run/secrets`, and elsewhere.
+/// The default file modes of secrets and configs: first for files in `/run/secrets`, then for files elsewhere.
 const DEFAULT_MODES: (u32, u32) = (0o400, 0o444);
 
 /// Creates a file system that is owned by `owner` and large enough for all secrets and configs.

@@ -46,8 +46,8 @@ pub(super) fn create_dirs(path: impl AsRef<Path>) -> io::Result<()> {
     fs::DirBuilder::new().recursive(true).mode(0o755).create(path)
 }
 
-/// Pivots from the host's tree into the stage, a small tmpfs. The stage contains a full procfs mount, without
-/// which the kernel does not let the task mount its own.
+/// Pivots from the host's tree into the stage, a small tmpfs in which the task's root is assembled. The stage contains
+/// a full procfs mount, without which the kernel does not let the task mount its own.
 pub(super) fn enter_stage(base: u32) -> Result<(), LauncherError> {
     let stage = tmpfs(base, 8 << 20, "0755", NOSUID_NODEV).step("create the staging root")?;
     attach(&stage, "stage").step("enter the staging root")?;

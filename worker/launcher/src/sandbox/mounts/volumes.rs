@@ -10,10 +10,10 @@ use crate::safe_fs::tree;
 use rustix::fs::{FlockOperation, Stat, fchmod, flock};
 use std::time::Duration;
 
-/// The mode of a volume's directory that no task has used yet, and of a directory that exists only as a
+/// A sentinel file mode that marks a volume's directory that no task has used yet, or a directory that exists only as a
 /// volume's mount point. No application gives its data directory a mode that denies all access.
 pub(crate) const UNINITIALIZED_MODE: u32 = 0o1000;
-/// Maximum time a replica waits for another one that is initializing the same volume.
+/// Maximum time a task waits for another task that is initializing the same volume.
 const INIT_LOCK_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Attaches a volume at `path`. A new volume is initialized with the image's content, owner and mode at that

@@ -56,7 +56,8 @@ impl WritableLayer {
     }
 }
 
-/// Attaches the layer's mount to the stage and creates the directories that the overlay needs. The caller acts as their owner.
+/// Attaches the writable layer's mount to the staging tmpfs and creates the directories that the overlay needs. The
+/// caller acts as their owner.
 pub(super) fn attach_to_stage(mount: &OwnedFd) -> io::Result<()> {
     attach(mount, "u")?;
     // A new volume has a mode that denies all access.

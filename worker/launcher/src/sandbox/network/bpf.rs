@@ -27,9 +27,10 @@ const BPF_MAP_TYPE_SOCKMAP: u32 = 15;
 const BPF_F_MMAPABLE: u32 = 1 << 10;
 const AF_INET: u32 = 2;
 const IPPROTO_TCP: u32 = 6;
-/// The return value that refuses the traffic.
+/// The BPF program's return value that refuses the traffic.
 const SK_DROP: u32 = 0;
-/// The return value that delivers the traffic to the assigned socket, or else continues the normal lookup.
+/// The BPF program's return value that delivers the traffic to the assigned socket, or else continues the normal
+/// lookup.
 const SK_PASS: u32 = 1;
 
 /// Field offsets in the program's context, the kernel's `struct bpf_sk_lookup`. "Local" is the destination.
@@ -49,9 +50,9 @@ pub(super) const TCP_SOCKET_KEY: u32 = 0;
 /// The key of the UDP socket in the socket map.
 pub(super) const UDP_SOCKET_KEY: u32 = 1;
 
-/// The size of the bitmap of allowed destinations, with one bit per hash of (address, port). Collisions are
-/// harmless: the proxy authorizes every connection, and the bitmap only makes a denied one fail as
-/// "connection refused".
+/// The size in bits of the bitmap of allowed destinations, with one bit per hash of (address, port). Collisions are
+/// harmless: the proxy authorizes every connection, and the bitmap only makes a denied one fail as "connection
+/// refused".
 const BITMAP_BITS: usize = 1 << 16;
 const BITMAP_BYTES: usize = BITMAP_BITS / 8;
 /// The factors of the multiplicative hash `((port * first) ^ address) * second`. Its high bits are used.
@@ -62,9 +63,10 @@ const HASH_FACTORS: [u32; 2] = [0x9e37_79b1, 0x85eb_ca6b];
 pub(super) const DENIED_TABLE_OFFSET: usize = BITMAP_BYTES;
 const DENIED_SLOTS: usize = 64;
 const SLOT_BYTES: usize = 16;
-/// The position of the protocol in the port field of a slot.
+/// The bit offset of the IP protocol number within the port field of an entry in the table of denied traffic.
 const PROTOCOL_SHIFT: u32 = 16;
-/// The size of the policy map's value.
+/// The size in bytes of the BPF map value that holds the bitmap of allowed destinations and the table of denied
+/// traffic.
 pub(super) const POLICY_MAP_BYTES: usize = DENIED_TABLE_OFFSET + DENIED_SLOTS * SLOT_BYTES;
 
 /// The register that holds the pointer to the context.
@@ -89,20 +91,21 @@ enum Label {
     Drop,
 }
 
-/// The part of a destination that an entry in the bitmap specifies. A wildcard is hashed as zero.
+/// The parts of a destination (address, port) that an entry in the bitmap of allowed destinations matches. A wildcard
+/// is hashed as zero.
 #[derive(Clone, Copy)]
 enum Match {
     Exact,
     Wildcard,
 }
 
-/// Creates the socket map, which holds two sockets.
+/// Creates the BPF map that holds the proxy's TCP listener and UDP socket.
 pub(super) fn create_socket_map() -> io::Result<OwnedFd> {
     let (value_bytes, entries) = (8, 2);
     sys::bpf_map(BPF_MAP_TYPE_SOCKMAP, value_bytes, entries, 0)
 }
 
-/// Creates the policy map, which initially allows nothing.
+/// Creates the BPF map that holds a task's allowed destinations and denial counters. It initially allows nothing.
 pub(super) fn create_policy_map() -> io::Result<OwnedFd> {
     let value_bytes = u32::try_from(POLICY_MAP_BYTES).expect("the map is small");
     sys::bpf_map(BPF_MAP_TYPE_ARRAY, value_bytes, 1, BPF_F_MMAPABLE)
@@ -305,7 +308,7 @@ fn bit_index(destination: &Destination) -> usize {
     (hash >> (u32::BITS - BITMAP_BITS.ilog2())) as usize
 }
 
-/// Returns the used slots of the table of denied traffic.
+/// Parses the BPF program's table of denied traffic, and returns the entries that are in use.
 pub(super) fn parse_denied_table(slots: &[u8]) -> Vec<DeniedTraffic> {
     let parse_slot = |slot: &[u8]| {
         let (&address, rest) = slot.split_first_chunk::<4>()?;
@@ -358,7 +361,7 @@ mod tests {
         9500000000000000";
 
     #[test]
-    fn program_matches_its_golden_encoding() {
+    fn bpf_socket_lookup_program_matches_its_golden_encoding() {
         // Assembling only embeds the descriptor numbers, so the standard streams can stand in for the maps.
         let (socket_map, policy_map) = (io::stdin(), io::stdout());
         let program = assemble_program(
