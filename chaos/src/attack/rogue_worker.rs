@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use bulkhead_harness::client::new_id;
+use bulkhead_harness::client::{new_id, retry_unavailable};
 use bulkhead_identity::Key;
 use bulkhead_identity::enrollment::join_token::JoinToken;
 use bulkhead_proto::limits;
@@ -111,7 +111,8 @@ impl Session {
 
     /// Announces a restart of this worker, which makes the manager write the node object to the store.
     pub(super) async fn announce_restart(&mut self) -> Result<(), Rejection> {
-        self.client.announce_restart(AnnounceRestartRequest {}).await?;
+        let announce = async || self.client.announce_restart(AnnounceRestartRequest {}).await;
+        retry_unavailable(STEP_TIMEOUT, announce).await?;
         Ok(())
     }
 
