@@ -198,7 +198,7 @@ if command -v openssl >/dev/null; then
     say "All network traffic uses TLS 1.3"
     printf '\n$ openssl s_client -alpn h2 -connect %s\n' "$subnet.1:7443"
     # openssl exits with an error, because it has no root certificate to verify the chain against.
-    seen=$(openssl s_client -alpn h2 -connect "$subnet.1:7443" </dev/null 2>/dev/null || true)
+    seen=$(openssl s_client -alpn h2 -connect "$subnet.1:7443" </dev/null 2>/dev/null | tr -d '\0' || true)
     grep -E 'New, TLS|^subject=' <<<"$seen" || fail "the TLS handshake failed"
     if openssl s_client -alpn h2 -connect "$subnet.1:7443" -tls1_2 </dev/null >/dev/null 2>&1; then fail "TLS 1.2 was accepted"; fi
     echo "TLS 1.2: rejected"
