@@ -98,7 +98,7 @@ impl SignerError {
     }
 }
 
-/// How soon an external signer will be needed to sign certificates.
+/// The urgency with which the cluster needs its external signer to sign certificates.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Urgency {
     /// The signer is needed at the next regular renewal.

@@ -9,7 +9,7 @@ use cronexpr::{Crontab, FallbackTimezoneOption, MakeTimestamp, ParseOptions};
 
 use super::task;
 
-/// How late a scheduled run may still start in a slot that has no task yet, as in a new or scaled-up service.
+/// Maximum delay of a scheduled run in a slot that has no task yet, as in a new or scaled-up service.
 const START_WINDOW_MS: i64 = 60_000;
 /// Windows in which to search backward for the latest run: a minute, an hour, a day, a month, and four years
 /// for February 29.
