@@ -12,7 +12,7 @@ use crate::client::connection::Connection;
 use crate::client::context::{Contexts, DEFAULT, name as context_name};
 use crate::client::daemon::Daemon;
 use crate::error::{CliError, CliResultExt as _, Code};
-use crate::output::{self, Filters, Format, Listing, Progress, ProgressKind, Style};
+use crate::output::{self, FilterArgs, Format, Listing, Progress, ProgressKind, Style};
 
 /// Flags that every command accepts, at any position.
 #[derive(Debug, Clone, Default, Args)]
@@ -68,7 +68,8 @@ pub(crate) struct App<'a> {
     pub(crate) out: &'a mut dyn Write,
     /// The stream for progress and errors.
     pub(crate) err: &'a mut dyn Write,
-    /// The exit code of a command that ran in a task. The CLI exits with the same code.
+    /// The exit code of the remote command that was run inside a task's container. The CLI exits with the
+    /// same code.
     pub(crate) remote_exit_code: Option<u8>,
     /// Whether the list is printed repeatedly (`--watch`).
     pub(crate) is_watching: bool,
@@ -87,7 +88,7 @@ impl<'a> App<'a> {
         }
     }
 
-    /// Returns the name for a context that the command creates.
+    /// Returns the name to use if this command creates a CLI context.
     pub(crate) fn new_context_name(&self) -> String {
         self.global.context.as_deref().unwrap_or(DEFAULT).to_owned()
     }
@@ -173,7 +174,7 @@ impl<'a> App<'a> {
     }
 
     /// Prints a list.
-    pub(crate) fn list(&mut self, listing: Listing, filters: &Filters) -> Result<(), CliError> {
+    pub(crate) fn list(&mut self, listing: Listing, filters: &FilterArgs) -> Result<(), CliError> {
         let text = output::listing(listing, filters, self.global.style())?;
         self.is_watching = filters.watch;
         if self.is_watching && self.environment.stdout_terminal {
@@ -183,8 +184,9 @@ impl<'a> App<'a> {
         self.print(&text)
     }
 
-    /// Returns whether a list will be printed as a plain table, so that only the data in its columns is needed.
-    pub(crate) fn prints_table(&self, filters: &Filters) -> bool {
+    /// Returns whether a list will be printed as a plain table. If so, the caller only needs to fetch the
+    /// data for the table's columns.
+    pub(crate) fn prints_table(&self, filters: &FilterArgs) -> bool {
         let is_table = matches!(self.global.format, None | Some(Format::Table));
         (is_table || self.global.quiet) && filters.is_empty()
     }

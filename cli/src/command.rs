@@ -69,11 +69,11 @@ enum RootCommand {
     #[command(subcommand)]
     Task(task::TaskCommand),
     /// List running tasks; same as 'task ls'
-    Ps(task::Ls),
+    Ps(task::ListTasksArgs),
     /// Run a command in a running task's container
-    Exec(exec::Exec),
+    Exec(exec::ExecArgs),
     /// Copy files between this machine and a running task
-    Cp(copy::Cp),
+    Cp(copy::CopyArgs),
     /// Manage secrets
     #[command(subcommand)]
     Secret(secret::SecretCommand),
@@ -99,7 +99,7 @@ enum RootCommand {
     #[command(subcommand)]
     Context(contexts::ContextCommand),
     /// Run a development cluster on this machine
-    Dev(dev::Dev),
+    Dev(dev::DevArgs),
     /// Serve another API, such as Docker's, for existing tools
     #[command(subcommand)]
     Api(docker::ApiCommand),
@@ -107,12 +107,12 @@ enum RootCommand {
     #[command(subcommand)]
     Object(object::ObjectCommand),
     /// Print cluster events
-    Events(events::Events),
+    Events(events::EventsArgs),
     /// Show and verify the audit log of changes to identities, secrets and keys
     Audit(audit::AuditOptions),
     /// Check whether the daemon at --socket is ready
     #[command(hide = true)]
-    Health(health::Health),
+    Health(health::HealthArgs),
     /// Print the version
     Version,
     /// Print a shell completion script, which also completes the names of cluster objects
@@ -159,8 +159,8 @@ fn runtime() -> Result<tokio::runtime::Runtime, CliError> {
     built.or_cli_error(Code::Internal, "runtime", "check the limit on open files")
 }
 
-/// Runs a command. Most commands either succeed or fail; only those with other outcomes return their own exit
-/// code.
+/// Runs a CLI command and returns its exit code. Most commands only succeed or fail. A few commands have more
+/// outcomes and choose their own exit code.
 async fn dispatch(subcommand: RootCommand, app: &mut App<'_>) -> Result<Exit, CliError> {
     match subcommand {
         RootCommand::Init(options) => Box::pin(host::setup::init(options, app)).await?,

@@ -82,7 +82,8 @@ impl From<ComposeError> for CliError {
     }
 }
 
-/// Converts any error into a [`CliError`] that has the error as its reason.
+/// An extension trait for `Result` that converts any error into a [`CliError`]. The original error's message
+/// becomes the reason.
 pub(crate) trait CliResultExt<T>: Sized {
     /// Maps the error to a [`CliError`] with this code, location and hint.
     fn or_cli_error(self, code: Code, subject: impl Display, help: &str) -> Result<T, CliError>;

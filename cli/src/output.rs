@@ -54,7 +54,7 @@ pub(crate) fn format(text: &str) -> Result<Format, String> {
 
 /// Flags that select the rows of a list.
 #[derive(Debug, Clone, Default, Args)]
-pub(crate) struct Filters {
+pub(crate) struct FilterArgs {
     /// Show only rows with this value; if repeated, all filters must match
     #[arg(long = "filter", value_name = "KEY=VALUE", value_parser = filter)]
     filters: Vec<(String, String)>,
@@ -63,7 +63,7 @@ pub(crate) struct Filters {
     pub(crate) watch: bool,
 }
 
-impl Filters {
+impl FilterArgs {
     /// Whether all rows are shown.
     pub(crate) fn is_empty(&self) -> bool {
         self.filters.is_empty()
@@ -98,7 +98,7 @@ pub(crate) struct Listing {
 }
 
 /// Filters, sorts and formats a list.
-pub(crate) fn listing(listing: Listing, filters: &Filters, style: Style) -> Result<String, CliError> {
+pub(crate) fn listing(listing: Listing, filters: &FilterArgs, style: Style) -> Result<String, CliError> {
     for (key, _) in &filters.filters {
         if key != "label" && !listing.keys.contains(&key.as_str()) {
             let reason = format!("unknown filter key '{key}'");
@@ -274,9 +274,9 @@ mod tests {
 
     fn render(filters: &[&str], style: Style) -> Result<String, Code> {
         let filters = filters.iter().map(|f| filter(f).expect("a pair")).collect();
-        let filters = Filters {
+        let filters = FilterArgs {
             filters,
-            ..Filters::default()
+            ..FilterArgs::default()
         };
         listing(nodes(), &filters, style).map_err(|e| e.code())
     }

@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use crate::app::App;
 use crate::client::connection::{Connection, removal};
 use crate::error::{CliError, Code};
-use crate::output::{Filters, Listing, Row, text};
+use crate::output::{FilterArgs, Listing, Row, text};
 
 /// An object kind that the CLI can print. `list_item` holds the details that managers add to an object in a list.
 pub(crate) trait Printable: Stored {
@@ -33,7 +33,7 @@ pub(crate) trait Printable: Stored {
 
 /// Command-line arguments that select objects of one kind.
 #[derive(Debug, Args)]
-pub(crate) struct Selectors<T: Stored> {
+pub(crate) struct SelectorArgs<T: Stored> {
     /// Names or IDs; the first 12 characters of an ID are enough
     #[arg(required = true, value_name = &*T::ABOUT.noun.to_uppercase().leak())]
     pub(crate) selectors: Vec<String>,
@@ -72,7 +72,7 @@ pub(crate) fn with_common_fields(
 }
 
 /// Prints all objects of a kind.
-pub(crate) async fn ls<T: Printable>(app: &mut App<'_>, filters: &Filters) -> Result<(), CliError> {
+pub(crate) async fn ls<T: Printable>(app: &mut App<'_>, filters: &FilterArgs) -> Result<(), CliError> {
     let all = app.connect()?.list(ListRequest::of(T::KIND)).await?;
     list::<T>(app, &all, filters)
 }
@@ -81,7 +81,7 @@ pub(crate) async fn ls<T: Printable>(app: &mut App<'_>, filters: &Filters) -> Re
 pub(crate) fn list<T: Printable>(
     app: &mut App<'_>,
     all: &[ListItem],
-    filters: &Filters,
+    filters: &FilterArgs,
 ) -> Result<(), CliError> {
     // Skip building the full JSON, which can be large, if only a table is printed.
     let is_table = app.prints_table(filters);
@@ -135,7 +135,7 @@ pub(crate) async fn rm(
     what: KindInfo,
     selectors: &[String],
     force: bool,
-    print_as: Identify,
+    print_as: RemovalOutput,
 ) -> Result<(), CliError> {
     let mut connection = app.connect()?;
     for selector in selectors {
@@ -149,22 +149,22 @@ pub(crate) async fn rm(
         let subject = format!("{} {selector}", what.noun);
         connection.remove(&subject, request).await?;
         match print_as {
-            Identify::ById => app.print_id(object.id())?,
-            Identify::ByName => app.print(&format!("{}\n", object.name().unwrap_or_default()))?,
+            RemovalOutput::ById => app.print_id(object.id())?,
+            RemovalOutput::ByName => app.print(&format!("{}\n", object.name().unwrap_or_default()))?,
         }
     }
     Ok(())
 }
 
-/// The way to identify a removed object in the output.
+/// Whether an `rm` command prints the ID or the name of each removed object.
 #[derive(Clone, Copy)]
-pub(crate) enum Identify {
+pub(crate) enum RemovalOutput {
     ById,
     ByName,
 }
 
-/// Removes unused objects after a confirmation prompt. `also` is appended to the prompt to name further
-/// losses.
+/// Removes unused objects after a confirmation prompt. `also` is appended to the prompt and names anything
+/// else that will be deleted, such as a volume's data.
 pub(crate) async fn prune<T: Stored>(
     app: &mut App<'_>,
     connection: &mut Connection,

@@ -66,7 +66,7 @@ impl ComposeError {
                 "put large files into the image, or into a volume with 'bulkhead volume import'"
             }
             Self::HiddenByMount { .. } => {
-                "mount it at another path, and configure the application to read it there"
+                "mount the file at another path, and configure the application to read it there"
             }
         }
     }

@@ -18,11 +18,11 @@ use crate::value::mount::SLOT;
 use crate::value::quantity::nonzero;
 
 /// Names of secrets and configs, by their ids.
-pub type Names = BTreeMap<Vec<u8>, String>;
+pub type NamesById = BTreeMap<Vec<u8>, String>;
 
 /// Returns the stack file for these services, and a list of the settings that it cannot express.
-pub fn document(stack: &str, services: &[ServiceSpec], names: &Names) -> (Value, Vec<String>) {
-    let mut export = Export {
+pub fn document(stack: &str, services: &[ServiceSpec], names: &NamesById) -> (Value, Vec<String>) {
+    let mut export = StackExporter {
         prefix: format!("{stack}_"),
         names,
         document: json!({ "services": {} }),
@@ -59,13 +59,13 @@ fn unexportable_settings(spec: &ServiceSpec) -> impl Iterator<Item = &'static st
     all.into_iter().flatten()
 }
 
-struct Export<'a> {
+struct StackExporter<'a> {
     prefix: String,
-    names: &'a Names,
+    names: &'a NamesById,
     document: Value,
 }
 
-impl Export<'_> {
+impl StackExporter<'_> {
     /// Returns a name without the stack's prefix.
     fn short(&self, name: &str) -> String {
         name.strip_prefix(&self.prefix).unwrap_or(name).to_owned()
@@ -268,7 +268,7 @@ configs: {conf: {external: true}}
             services
         };
         let before = read(text);
-        let (document, omitted) = document("shop", &before, &Names::new());
+        let (document, omitted) = document("shop", &before, &NamesById::new());
         assert_eq!(omitted, [""; 0]);
         let exported = yaml(&document);
         for (after, before) in read(&exported).iter().zip(&before) {

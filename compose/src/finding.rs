@@ -95,7 +95,7 @@ kinds! {
     BindMount = "bind-mount", Denied;
     /// A network file system, which root would have to mount.
     NetworkFileSystem = "network-file-system", Denied;
-    /// A constraint that no worker meets.
+    /// A placement constraint that selects only managers, so that no worker satisfies it.
     ManagerOnly = "manager-only", Warned;
     /// A password that anyone who can inspect the service can read.
     PasswordInEnvironment = "password-in-environment", Warned;
@@ -103,7 +103,8 @@ kinds! {
     Latest = "latest", Warned;
     /// A port that is reachable only from the task's own node.
     LoopbackPort = "loopback-port", Warned;
-    /// A writable mount of local files, which gives each task a temporary copy.
+    /// A writable mount of files that are uploaded with the stack. Each task writes to its own temporary
+    /// copy.
     WritableCopy = "writable-copy", Warned;
     /// A service in a profile that is not enabled.
     Profile = "profile", Warned;
@@ -114,7 +115,7 @@ kinds! {
 }
 
 impl Kind {
-    /// Returns the resource type of an `Undefined*` kind: "volume", "secret" and so on.
+    /// Returns the resource type that an `Undefined*` finding refers to, such as "volume" or "secret".
     pub(crate) fn noun(self) -> &'static str {
         self.name().trim_start_matches("undefined-")
     }
@@ -180,7 +181,8 @@ impl Finding {
 pub(crate) struct Findings(Vec<Finding>);
 
 impl Findings {
-    /// Adds a finding, unless it is a duplicate or its severity has reached the limit.
+    /// Adds a finding. Skips it if it is a duplicate, or if the maximum number of findings of its severity
+    /// has been reached.
     pub(crate) fn add(
         &mut self,
         kind: Kind,

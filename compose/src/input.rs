@@ -10,7 +10,7 @@ const MAX_FILE_BYTES: usize = 1 << 20;
 /// Reads a text file. The error is the reason for the failure.
 pub(crate) fn read_text(path: &Path) -> Result<String, String> {
     let content = read_limited(path, MAX_FILE_BYTES).map_err(|error| error.to_string())?;
-    String::from_utf8(content).map_err(|_| "it is not UTF-8".to_owned())
+    String::from_utf8(content).map_err(|_| "the file is not UTF-8".to_owned())
 }
 
 /// Reads a file, or stdin if the path is `-`. A file of more than `limit` bytes is an error and is never truncated.

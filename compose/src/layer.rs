@@ -13,12 +13,12 @@ use crate::model::{Application, Resource, Service};
 use crate::syntax::variables::Variables;
 use crate::value::file::owned_by_root;
 
-/// Maximum total size of one service's files.
+/// Maximum total size of the local files that are uploaded with one service.
 const MAX_TOTAL_BYTES: usize = 64 << 20;
 const MAX_ENTRIES: usize = 10_000;
 
 /// The entries of the layer, by path without the leading '/'. An entry without content is a directory.
-type Entries = BTreeMap<String, (Option<Vec<u8>>, FileOwner)>;
+type LayerEntries = BTreeMap<String, (Option<Vec<u8>>, FileOwner)>;
 
 /// Builds the tar layer with a service's files, or returns `None` if it has none. Paths are relative to the
 /// stack file's directory.
@@ -28,7 +28,7 @@ pub fn build_layer(
     service: &Service,
     variables: &Variables,
 ) -> Result<Option<Vec<u8>>, ComposeError> {
-    let mut entries = Entries::new();
+    let mut entries = LayerEntries::new();
     let unreadable = |target: &str, reason: String| ComposeError::UnreadableFile {
         service: service.name.clone(),
         target: target.to_owned(),
@@ -79,7 +79,7 @@ pub fn build_layer(
 }
 
 /// Writes the entries as a reproducible tar archive, which contains no timestamps.
-fn write_tar(entries: &Entries) -> std::io::Result<Vec<u8>> {
+fn write_tar(entries: &LayerEntries) -> std::io::Result<Vec<u8>> {
     let mut archive = tar::Builder::new(Vec::new());
     for (path, (content, owner)) in entries {
         let mut header = tar::Header::new_gnu();
@@ -107,12 +107,12 @@ pub fn config_content(directory: &Path, config: &Resource, variables: &Variables
             let value = variables.get(name).map(Vec::from);
             value.ok_or_else(|| format!("the variable {name} has no value"))
         }
-        _ => Err("its content is not specified: write file: PATH".to_owned()),
+        _ => Err("the config's content is not specified: write file: PATH".to_owned()),
     }
 }
 
 /// Adds a file, or a directory recursively.
-fn add_local_path(path: &Path, target: &str, entries: &mut Entries) -> Result<(), String> {
+fn add_local_path(path: &Path, target: &str, entries: &mut LayerEntries) -> Result<(), String> {
     use std::os::unix::fs::PermissionsExt as _;
     let describe = |error: std::io::Error| format!("{}: {error}", path.display());
     // Follows a top-level symlink, which was checked when the stack file was read. Symlinks inside
@@ -144,7 +144,12 @@ fn read(path: &Path) -> Result<Vec<u8>, String> {
     read_limited(path, MAX_TOTAL_BYTES).map_err(|error| format!("{}: {error}", path.display()))
 }
 
-fn add(entries: &mut Entries, path: &str, content: Option<Vec<u8>>, owner: FileOwner) -> Result<(), String> {
+fn add(
+    entries: &mut LayerEntries,
+    path: &str,
+    content: Option<Vec<u8>>,
+    owner: FileOwner,
+) -> Result<(), String> {
     entries.insert(path.trim_start_matches('/').to_owned(), (content, owner));
     let contents = entries.values().flat_map(|(content, _)| content);
     if contents.map(Vec::len).sum::<usize>() > MAX_TOTAL_BYTES || entries.len() > MAX_ENTRIES {
@@ -162,7 +167,7 @@ mod tests {
     use crate::model::LocalFile;
 
     #[test]
-    fn layer_of_local_files_has_fixed_paths_owners_and_modes() {
+    fn image_layer_built_from_local_files_has_deterministic_paths_owners_and_modes() {
         let directory = tempfile::tempdir().expect("a directory");
         fs::create_dir_all(directory.path().join("conf/d")).expect("create directories");
         fs::write(directory.path().join("conf/d/a.ini"), "a").expect("the file is writable");

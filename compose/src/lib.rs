@@ -31,5 +31,5 @@ pub use key_reference::key_reference;
 pub use layer::{build_layer, config_content};
 pub use loader::{LoadOptions, load};
 pub use model::{Application, Resource, Service};
-pub use spec::{Specs, build_specs, cluster_name, service_of};
+pub use spec::{StackSpecs, build_specs, cluster_name, service_of};
 pub use syntax::variables::Variables;

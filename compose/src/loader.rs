@@ -106,8 +106,8 @@ pub(crate) fn read_document(text: &str) -> Application {
     build_application(Reader::new(findings, &variables, Path::new("")), whole, &[])
 }
 
-/// Builds the application with its findings. An invalid file yields only its errors, because its author's
-/// intent is unknown.
+/// Builds the application model and attaches the findings. If the stack file is invalid, only its errors are
+/// reported, because other findings could be misleading.
 fn build_application(mut reader: Reader<'_>, whole: Option<Node>, profiles: &[String]) -> Application {
     let application = whole.map(|whole| assemble(&mut reader, &whole, profiles));
     let errors = reader.findings.with_severity(Severity::Error);
@@ -125,8 +125,8 @@ fn relative(path: &Path, directory: &Path) -> String {
     path.strip_prefix(directory).unwrap_or(path).display().to_string()
 }
 
-/// Returns `known` extended by the variables in `files`, or in the directory's `.env` if there are none.
-/// `known` takes precedence.
+/// Returns the variables in `known` plus those in the environment files `files`. If `files` is empty, reads
+/// the directory's `.env` file instead. Values in `known` take precedence.
 fn with_env_files(
     known: &Variables,
     files: &[PathBuf],
@@ -203,7 +203,8 @@ impl FileLoader<'_> {
         node
     }
 
-    /// Returns the file merged over the files that it includes.
+    /// Resolves a stack file's `include` entries and returns the merged result. The including file takes
+    /// precedence.
     fn include(&mut self, mut whole: Node, depth: usize) -> Node {
         let Some(included) = whole.get("include").cloned() else {
             return whole;
@@ -211,7 +212,11 @@ impl FileLoader<'_> {
         for item in self.reader.items(&included, "write include: [other.yml]") {
             if depth == 0 {
                 let what = "files include each other in a cycle";
-                self.reader.bad_value(&item.location, what, "remove one of them");
+                self.reader.bad_value(
+                    &item.location,
+                    what,
+                    "remove one of the 'include' entries in the cycle",
+                );
                 return whole;
             }
             let mut include = Include::default();
@@ -253,7 +258,8 @@ impl FileLoader<'_> {
         Some(without_removed(&whole.with_entries(entries)))
     }
 
-    /// Returns the service merged over the one that it extends.
+    /// Resolves a service's `extends` key and returns the merged definition. The extending service takes
+    /// precedence.
     fn extended(&mut self, node: &Node, depth: usize) -> Node {
         let base = self.base(node, depth);
         base.map_or_else(|| node.clone(), |base| merge(&base, node))
@@ -265,11 +271,16 @@ impl FileLoader<'_> {
         let reader = &mut self.reader;
         if depth == 0 {
             let what = "services extend each other in a cycle";
-            reader.add(Kind::DependencyCycle, location, what, "remove one of them");
+            reader.add(
+                Kind::DependencyCycle,
+                location,
+                what,
+                "remove one of the 'extends' keys in the cycle",
+            );
             return None;
         }
         let Some(name) = extends.get("service").unwrap_or(extends).text() else {
-            let what = "the name of a service is expected here";
+            let what = "'extends' does not name the service to extend";
             reader.add(Kind::WrongType, location, what, "write service: NAME");
             return None;
         };
@@ -301,7 +312,7 @@ fn assemble(reader: &mut Reader<'_>, whole: &Node, profiles: &[String]) -> Appli
     let mut application = reader.item(whole, FILE, Application::default());
     let services = whole.get("services").map_or(&[][..], Node::entries);
     if services.is_empty() {
-        let help = "write services: with a service below";
+        let help = "add a 'services:' key with at least one service";
         reader.bad_value(&whole.location, "the file defines no services", help);
     }
     let mut dependencies = DependencyMap::new();

@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
 
-/// A source file.
+/// A file that the loader reads, such as a stack file or an environment file.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Source {
     /// The name shown in findings.
@@ -59,7 +59,7 @@ impl SourceLocation {
         }
     }
 
-    /// Returns the same key path on another line.
+    /// Returns a copy of this location with a different line number.
     pub(crate) fn on_line(&self, line: usize) -> Self {
         Self { line, ..self.clone() }
     }

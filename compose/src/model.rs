@@ -12,7 +12,7 @@ use serde_json::{Map, Value};
 use crate::finding::Finding;
 
 /// A map of strings.
-pub(crate) type Texts = BTreeMap<String, String>;
+pub(crate) type StringMap = BTreeMap<String, String>;
 /// Top-level resources of one kind, by their key in the file.
 pub(crate) type Resources = BTreeMap<String, Resource>;
 
@@ -54,7 +54,7 @@ impl Application {
     }
 }
 
-/// A service as its own section of the file defines it.
+/// The definition of one service in a stack file, before its references to other resources are resolved.
 #[derive(Debug, Clone, Default, Serialize)]
 pub struct Service {
     pub name: String,
@@ -67,7 +67,7 @@ pub struct Service {
     /// Local files and directories that are uploaded with the service.
     #[serde(skip)]
     pub(crate) local_files: Vec<LocalFile>,
-    /// Notes on how the cluster deviates from the file.
+    /// Notes on where the deployed service will differ from its definition in the stack file.
     #[serde(skip)]
     pub(crate) notes: Vec<String>,
     /// Reasons why the service cannot be deployed although the file is valid.
@@ -95,9 +95,9 @@ pub struct Resource {
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub internal: bool,
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    pub driver_opts: Texts,
+    pub driver_opts: StringMap,
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    pub labels: Texts,
+    pub labels: StringMap,
     /// The path of the file with the content, as written.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub file: Option<String>,

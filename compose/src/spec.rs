@@ -12,7 +12,7 @@ use crate::value::mount::SLOT;
 
 /// The specs of a stack's services, with notes and errors.
 #[derive(Debug, Default)]
-pub struct Specs {
+pub struct StackSpecs {
     pub services: Vec<ServiceSpec>,
     /// Notes on where the deployed services will differ from what the stack file requests.
     pub notes: Vec<String>,
@@ -20,7 +20,7 @@ pub struct Specs {
     pub errors: Vec<String>,
 }
 
-/// Returns the cluster name of the resource with key `name` in the file.
+/// Returns the name that a resource has in the cluster. `name` is the resource's key in the stack file.
 pub fn cluster_name(stack: &str, name: &str, resources: &Resources) -> String {
     match resources.get(name).map(|resource| &*resource.name) {
         None | Some("") => prefixed(stack, name),
@@ -37,8 +37,8 @@ fn prefixed(stack: &str, name: &str) -> String {
 }
 
 /// Builds the specs for the stack called `stack`. Uploaded files are attached later.
-pub fn build_specs(stack: &str, application: &Application) -> Specs {
-    let mut all = Specs::default();
+pub fn build_specs(stack: &str, application: &Application) -> StackSpecs {
+    let mut all = StackSpecs::default();
     for service in &application.services {
         let (mut notes, mut errors) = (service.notes.clone(), service.deploy_errors.clone());
         let spec = spec(stack, application, service, &mut notes);
@@ -82,8 +82,8 @@ fn spec(stack: &str, application: &Application, service: &Service, notes: &mut V
     }
     networks(stack, application, service, &mut spec);
     if spec.host_network && !spec.ports.is_empty() {
-        let note =
-            "it uses the host's network, where every port that it opens is exposed: 'ports' has no effect";
+        let note = "the service uses the host's network, where every port that it opens is exposed: \
+            'ports' has no effect";
         notes.push(note.to_owned());
         spec.ports.clear();
     }
@@ -126,8 +126,8 @@ fn is_awaited(application: &Application, service: &Service) -> bool {
     })
 }
 
-/// Resolves a service's networks. A stack's network with no other member is dropped. Docker's `host` network
-/// selects host networking.
+/// Resolves the networks of a service. Omits a network of the stack if no other service is attached to it.
+/// Docker's predefined `host` network turns on host networking.
 fn networks(stack: &str, application: &Application, service: &Service, spec: &mut ServiceSpec) {
     let known = |name: &str| application.networks.get(name);
     let mut joined = spec.networks.iter().filter_map(|member| known(&member.name));

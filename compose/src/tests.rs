@@ -369,7 +369,7 @@ configs: {conf: {content: x}}
 }
 
 #[test]
-fn dollar_in_env_file_is_kept_or_reported() {
+fn dollar_sign_in_env_file_value_is_kept_literally_or_reported_as_a_problem() {
     let files = [
         (
             "stack.yml",
@@ -464,7 +464,7 @@ fn stack_file_values_of_the_wrong_type_are_reported() {
 }
 
 #[test]
-fn service_whose_completion_others_await_runs_once_and_empty_entrypoint_is_dropped() {
+fn dependency_that_must_complete_becomes_a_job_and_empty_entrypoint_is_ignored() {
     let text = "\
 services:
   migrate: {image: \"a:1\", entrypoint: \"\", command: up}
@@ -491,7 +491,7 @@ services:
 }
 
 #[test]
-fn grant_for_a_shared_bind_mount_cannot_allow_other_denied_settings() {
+fn grantable_bind_mount_does_not_make_other_denied_settings_grantable() {
     let text = "services:\n  a: &a {image: \"a:1\", volumes: [\"/srv:/srv\"], privileged: true}\n  b: *a\n";
     let application = crate::loader::read_document(text);
     let never: Vec<&str> = application

@@ -31,7 +31,9 @@ impl Annotations {
     /// Returns the name, or an error if it is absent or empty.
     pub fn name(&self) -> Result<&str, ApiError> {
         if self.name.is_empty() {
-            return Err(ApiError::BadRequest("the request has no Name".to_owned()));
+            return Err(ApiError::BadRequest(
+                "the request's 'Name' field is missing or empty".to_owned(),
+            ));
         }
         Ok(&self.name)
     }
@@ -62,7 +64,7 @@ impl Base64Data {
         STANDARD
             .decode(self.0.as_str().unwrap_or_default())
             .map(Zeroizing::new)
-            .map_err(|_| ApiError::BadRequest("Data is not base64".to_owned()))
+            .map_err(|_| ApiError::BadRequest("the request's 'Data' field is not valid base64".to_owned()))
     }
 }
 

@@ -36,7 +36,7 @@ pub struct ObjectVersion {
     pub index: u64,
 }
 
-/// A platform, driver or network spec of which only the name is reported.
+/// An object that has only a name. Responses use it for platforms, drivers and network specs.
 #[derive(Debug, Clone, Default, PartialEq, Serialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct Named {

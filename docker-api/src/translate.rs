@@ -29,7 +29,7 @@ pub struct TranslatedSpec {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum TranslateError {
     /// The task template has no `ContainerSpec`.
-    #[error("only services of containers are supported, not plugins")]
+    #[error("only container services are supported; plugin services are not")]
     NotAContainer,
     /// The Compose loader rejected the service with this message.
     #[error("{0}")]
@@ -134,8 +134,8 @@ fn apply_differences(current: &ServiceSpec, before: &ServiceSpec, after: &Servic
     }
 }
 
-/// Restores the settings inside updated fields that Docker's API cannot express: the TLS certificates and
-/// listen addresses of published ports, and the at-most-once flag of the restart policy.
+/// Copies back the Bulkhead settings that an update through Docker's API would otherwise erase. These are the
+/// TLS certificates and listen addresses of published ports, and the at-most-once flag of the restart policy.
 fn preserve_native_settings(current: &ServiceSpec, updated: &mut ServiceSpec) {
     if updated.secrets != current.secrets {
         let certificates = current.secrets.iter().filter(|secret| secret.tls_port != 0);
@@ -179,7 +179,8 @@ fn preserve_native_settings(current: &ServiceSpec, updated: &mut ServiceSpec) {
     }
 }
 
-/// Removes the entries that are equal in both JSON objects from both, except for those in `kept_keys`.
+/// Removes each entry that has the same value in both JSON objects. Entries whose key is in `kept_keys` are
+/// kept.
 fn remove_equal_entries(left: &mut Value, right: &mut Value, kept_keys: &[&str]) {
     let (Some(left), Some(right)) = (left.as_object_mut(), right.as_object_mut()) else {
         return;

@@ -50,7 +50,8 @@ impl Addresses for NoAddresses {
     }
 }
 
-/// Converts a listed object, or returns `None` if Docker has no equivalent. Only nodes need `status`.
+/// Converts a cluster object to Docker's format, or returns `None` if Docker has no such kind of object.
+/// `status` is used only for nodes.
 pub fn object(item: &ListItem, status: &ClusterStatus, addresses: &impl Addresses) -> Option<Object> {
     match item.object.as_ref()?.object.as_ref()? {
         StoredObject::Service(_) => Some(Object::Service(Box::new(service(item, addresses)))),
@@ -338,7 +339,7 @@ fn secret(secret: &wire::Secret) -> Secret {
     }
 }
 
-/// Converts a config. The managers leave out its content in lists.
+/// Converts a config to Docker's format. The content is empty if the config came from a list response.
 pub fn config(config: &wire::Config) -> Config {
     Config {
         meta: meta(config),
@@ -350,7 +351,7 @@ pub fn config(config: &wire::Config) -> Config {
     }
 }
 
-/// Converts a volume.
+/// Converts a volume to Docker's format.
 pub fn volume(volume: &wire::Volume) -> Volume {
     Volume {
         name: volume.name.clone(),

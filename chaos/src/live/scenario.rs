@@ -557,7 +557,7 @@ expect: {success_rate: 99.5%, recovery: 2s, restarts: 0}
     }
 
     #[test]
-    fn all_validation_errors_are_reported_together() {
+    fn all_errors_in_a_policy_file_are_reported_together() {
         let error = parse(
             "
 name: wrong

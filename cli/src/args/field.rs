@@ -15,8 +15,8 @@ use bulkhead_proto::wire::{Label, PublishedPort};
 
 use crate::error::{CliError, Code};
 
-/// Maximum size of an environment file. Far below the sum of the per-entry limits, which no real file
-/// approaches.
+/// Maximum size of an environment file. The limits on the number and size of variables would allow a much
+/// larger file, but no real file needs that.
 pub(crate) const MAX_ENV_FILE_BYTES: usize = 1 << 20;
 
 pub(crate) fn field_error(subject: &str, reason: String, help: &str) -> CliError {
@@ -94,7 +94,7 @@ pub(crate) fn validate_mount_path(subject: &str, path: &str, help: &str) -> Resu
     Err(field_error(subject, reason, help))
 }
 
-/// Validates the name of an existing service or network, including those of stacks.
+/// Validates the name of an existing service or network. The name may include the prefix of a stack.
 pub(crate) fn member_name(text: &str) -> Result<String, String> {
     match selector::validate_member_name(text) {
         Ok(()) => Ok(text.to_owned()),
@@ -116,11 +116,15 @@ pub(crate) fn environment_entry(text: &str) -> Result<String, CliError> {
     let help = "use NAME=value; store sensitive values in a secret";
     let Some(name) = variable_name(text).filter(|_| !text.contains('\0')) else {
         // Do not echo the entry: it may contain a secret.
-        return Err(field_error("env", "an entry is not NAME=value".into(), help));
+        return Err(field_error(
+            "env",
+            "an environment variable is not in the form NAME=value".into(),
+            help,
+        ));
     };
     if text.len() > MAX_ENVIRONMENT_ENTRY_BYTES {
         let reason = format!("'{name}' exceeds the limit of {MAX_ENVIRONMENT_ENTRY_BYTES} bytes");
-        let help = "pass a file in the image, or a secret";
+        let help = "put large values in a file in the image, or in a secret";
         return Err(CliError::new(Code::OverLimit, "env", reason, help));
     }
     Ok(text.to_owned())
@@ -128,7 +132,7 @@ pub(crate) fn environment_entry(text: &str) -> Result<String, CliError> {
 
 /// Parses an environment file: one `NAME=value` per line, `#` comments, and literal values.
 pub(crate) fn environment_file(content: &[u8]) -> Result<Vec<String>, CliError> {
-    let help = "is it the right file?";
+    let help = "check that the path names a text file with NAME=value lines";
     let not_utf8 = |_| field_error("env-file", "the file is not UTF-8".into(), help);
     let text = std::str::from_utf8(content).map_err(not_utf8)?;
     let mut entries = Vec::new();
@@ -144,7 +148,7 @@ pub(crate) fn environment_file(content: &[u8]) -> Result<Vec<String>, CliError> 
     }
     if entries.len() > MAX_ENVIRONMENT_ENTRIES {
         let reason = format!(
-            "{} entries; the limit is {MAX_ENVIRONMENT_ENTRIES}",
+            "the file has {} variables; the limit is {MAX_ENVIRONMENT_ENTRIES}",
             entries.len()
         );
         return Err(CliError::new(Code::OverLimit, "env-file", reason, "pass fewer"));

@@ -9,7 +9,7 @@ use zeroize::Zeroizing;
 
 use crate::error::{CHECK_PATH_HINT, CliError, CliResultExt as _, Code};
 
-/// The content of an input and the name of its source.
+/// The content that was read from a file or stdin, and the name of that source.
 pub(crate) struct Input {
     pub(crate) source: String,
     pub(crate) bytes: Zeroizing<Vec<u8>>,
@@ -74,8 +74,8 @@ pub(crate) fn read_required(path: &Path, limit: usize) -> Result<Vec<u8>, CliErr
     })
 }
 
-/// Splits a reader's content into chunks that fit a message. A read error ends the iterator early, which the
-/// receiver detects as a short blob.
+/// Splits a reader's content into chunks that each fit in one gRPC message. A read error ends the iterator
+/// early. The receiver detects that error because it gets fewer bytes than it expects.
 pub(crate) fn chunks(mut from: impl Read) -> impl Iterator<Item = Vec<u8>> {
     std::iter::from_fn(move || {
         let mut chunk = Vec::with_capacity(CHUNK_BYTES);

@@ -38,7 +38,7 @@ pub(crate) fn volume(text: &str) -> Result<Mount, CliError> {
         _ => {
             return Err(field_error(
                 subject,
-                format!("'{text}' has too many parts"),
+                format!("'{text}' has too many colon-separated parts"),
                 VOLUME_HINT,
             ));
         }
@@ -72,7 +72,13 @@ pub(crate) fn tmpfs(text: &str) -> Result<Mount, CliError> {
     let size_bytes = match option.strip_prefix("size=") {
         Some(text) => size(text)?,
         None if option.is_empty() => limits::TASK_TMP_BYTES,
-        None => return Err(field_error("tmpfs", format!("'{option}' is not an option"), help)),
+        None => {
+            return Err(field_error(
+                "tmpfs",
+                format!("'{option}' is not a valid tmpfs option"),
+                help,
+            ));
+        }
     };
     Ok(Mount::Tmpfs(TmpfsMount { path, size_bytes }))
 }
@@ -107,7 +113,9 @@ pub(crate) fn mount(text: &str) -> Result<Mount, CliError> {
             tmpfs(&format!("{target}{size}"))
         }
         "bind" if size.is_none() => bind_mount(subject, source, target, read_only),
-        "volume" | "tmpfs" | "bind" => Err(invalid(format!("'{text}' mixes the options of two types"))),
+        "volume" | "tmpfs" | "bind" => Err(invalid(format!(
+            "'{text}' combines options that belong to different mount types"
+        ))),
         other => Err(invalid(format!("unknown mount type '{other}'"))),
     }
 }
@@ -147,7 +155,7 @@ mod tests {
             ("data:/", "not a normalized absolute path"),
             ("data:/a/../b", "not a normalized absolute path"),
             ("data:/a:z", "neither ro nor rw"),
-            ("a:/b:ro:c", "too many parts"),
+            ("a:/b:ro:c", "too many colon-separated parts"),
             ("", "not a normalized absolute path"),
         ] {
             let error = volume(text).expect_err(text).to_string();
@@ -212,7 +220,10 @@ mod tests {
                 "not a normalized absolute path",
             ),
             ("type=npipe,target=/x", "unknown mount type 'npipe'"),
-            ("type=volume,source=a,target=/x,tmpfs-size=1m", "two types"),
+            (
+                "type=volume,source=a,target=/x,tmpfs-size=1m",
+                "different mount types",
+            ),
             ("type=volume,source=a", "not a normalized absolute path"),
             ("source=a,target=/x,colour=blue", "unknown option 'colour=blue'"),
         ] {

@@ -15,10 +15,11 @@ use bulkhead_proto::limits;
 
 /// Prefix of a join token.
 const TOKEN_PREFIX: &[u8] = b"BULKHEAD-";
-/// The flag that passes a token. Without the flag, a token is recognized by its prefix.
+/// The command-line flag that passes a join token. Without this flag, a join token is recognized by its
+/// prefix.
 const FLAG: &str = "--token";
 
-/// Warning for a token on the command line.
+/// The warning that is printed when the user passes a join token on the command line.
 const WARNING: &str = "warning: a join token on the command line can be read by every user of this machine and stays in the \
  shell's history; use --token-file FILE, or '-' and a pipe. It has now been removed from the process \
  list.";

@@ -32,14 +32,15 @@ use crate::output::text;
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Timeout of one attempt of an ordinary request.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(5);
-/// Timeout across all attempts: much longer than an election, but short enough for an interactive user.
+/// Timeout for a request, including all retries. It is much longer than a Raft election, but short enough for
+/// an interactive user.
 const TOTAL_TIMEOUT: Duration = Duration::from_secs(10);
 const RETRY_BACKOFF: BackoffPolicy = BackoffPolicy {
     initial: Duration::from_millis(50),
     max: Duration::from_millis(800),
 };
-/// Minimum time that must be left to start a retry, because an attempt that is cut short has an unknown
-/// outcome.
+/// Minimum time that must remain before the deadline for a retry to start. If the deadline interrupts a
+/// request, the CLI cannot know whether the request was applied.
 const MIN_ATTEMPT_TIME: Duration = Duration::from_secs(1);
 
 /// The client of one manager's control service.
@@ -87,7 +88,7 @@ struct Endpoint {
 
 /// The side effects of a request, which determine whether it can be retried.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Effect {
+pub(crate) enum RequestEffect {
     /// The request changes nothing.
     Read,
     /// An idempotent change. It may have been applied even if no response arrived.
@@ -109,9 +110,9 @@ pub(crate) struct ManagerStatusResult {
 #[derive(Debug)]
 pub(crate) struct Connection {
     endpoints: Vec<Endpoint>,
-    /// Index of the endpoint in use, or `None` if one must be selected.
+    /// Index of the manager endpoint that requests are sent to, or `None` if none has been selected yet.
     chosen: Option<usize>,
-    /// Index at which the search for an endpoint starts.
+    /// Index of the endpoint to try first the next time that a manager must be selected.
     next: usize,
     /// The ID of the client key in use. `None` for a local socket.
     key: Option<KeyId>,
@@ -168,7 +169,7 @@ impl Connection {
         method: impl AsyncFn(&mut Control, Q) -> Result<Response<R>, Status>,
     ) -> Result<R, CliError> {
         let call = async |mut control| method(&mut control, request.clone()).await;
-        self.call(Effect::Read, RequestTimeouts::default(), subject, call)
+        self.call(RequestEffect::Read, RequestTimeouts::default(), subject, call)
             .await
     }
 
@@ -188,7 +189,8 @@ impl Connection {
         }
     }
 
-    /// Lists all objects of a kind as they are stored, without the status that managers compute for lists.
+    /// Lists all objects of one kind, such as all services. The results omit the status information that
+    /// managers compute for list responses.
     pub(crate) async fn all<T: Stored>(&mut self) -> Result<Vec<T>, CliError> {
         let all = self.list(ListRequest::of(T::KIND)).await?;
         Ok(all.iter().filter_map(|listed| listed.of().cloned()).collect())
@@ -215,7 +217,7 @@ impl Connection {
         Ok(found.of().cloned().unwrap_or_default())
     }
 
-    /// Creates an object that is stored as given, and returns its ID.
+    /// Creates a cluster object that the manager stores without modification, and returns the object's ID.
     pub(crate) async fn create<T: Stored>(&mut self, object: T) -> Result<Vec<u8>, CliError> {
         let subject = format!("{} {}", T::ABOUT.noun, object.name().unwrap_or_default());
         let request = CreateRequest {
@@ -252,13 +254,13 @@ impl Connection {
         method: impl AsyncFn(&mut Control, Q) -> Result<Response<R>, Status>,
     ) -> Result<R, CliError> {
         let call = async |mut control| method(&mut control, request.clone()).await;
-        self.call(Effect::Change, timeouts, subject, call).await
+        self.call(RequestEffect::Change, timeouts, subject, call).await
     }
 
     /// Sends a request, retrying until it succeeds, fails permanently or times out.
     pub(crate) async fn call<R>(
         &mut self,
-        effect: Effect,
+        effect: RequestEffect,
         timeouts: RequestTimeouts,
         subject: &str,
         call: impl AsyncFn(Control) -> Result<Response<R>, Status>,
@@ -289,7 +291,9 @@ impl Connection {
                 }
             };
             let delay = backoff.next_delay();
-            if Instant::now() + delay + MIN_ATTEMPT_TIME >= deadline || (sent && effect == Effect::Once) {
+            if Instant::now() + delay + MIN_ATTEMPT_TIME >= deadline
+                || (sent && effect == RequestEffect::Once)
+            {
                 return Err(give_up(effect, sent, subject, failure));
             }
             sleep(delay).await;
@@ -320,7 +324,7 @@ impl Connection {
         }
         for who in members.into_iter().map(|member| member.name) {
             if all.iter().all(|result| result.who != who) {
-                let status = Err("it is not reachable through this connection".to_owned());
+                let status = Err("the manager is not reachable through this connection".to_owned());
                 all.push(ManagerStatusResult { who, status });
             }
         }
@@ -366,8 +370,9 @@ impl Connection {
             .collect()
     }
 
-    /// Returns the index of the manager in use. If there is none, selects the first up-to-date manager, or else one
-    /// whose state may be outdated.
+    /// Returns the index of the manager that requests are sent to. If none is selected yet, selects the first
+    /// manager whose state is up to date. If there is no such manager, selects one whose state may be
+    /// outdated.
     async fn choose(&mut self) -> Result<usize, CliError> {
         if let Some(at) = self.chosen {
             return Ok(at);
@@ -418,7 +423,7 @@ impl Connection {
             return Ok(at);
         }
         let reason = if reasons.is_empty() {
-            "the context lists no manager".to_owned()
+            "the context contains no manager address".to_owned()
         } else {
             reasons.join("; ")
         };
@@ -535,7 +540,8 @@ fn is_validity_error(reason: &str) -> bool {
     words.contains("expired") || words.contains("not valid yet")
 }
 
-/// Returns an error that shows both clocks, if they differ by more than the allowed skew.
+/// Returns an error that shows this machine's clock and the manager's clock, if they differ by more than the
+/// allowed clock skew.
 fn clock_skew_error(ours: i64, theirs: i64, address: &str, reason: &str) -> Option<CliError> {
     let apart = Duration::from_millis(ours.abs_diff(theirs));
     if apart <= limits::MAX_CLOCK_SKEW {
@@ -553,12 +559,12 @@ fn clock_skew_error(ours: i64, theirs: i64, address: &str, reason: &str) -> Opti
     Some(CliError::new(Code::ClockSkew, "managers", reason, help))
 }
 
-/// The decision after a failed attempt.
+/// Whether to retry a request to a manager after an attempt has failed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum RetryDecision {
     /// The error is final.
     Fail,
-    /// Retry. `sent` is true if this attempt may have taken effect.
+    /// The request can be retried. `sent` is true if the failed attempt may have taken effect.
     Retry { sent: bool },
 }
 
@@ -600,8 +606,8 @@ fn root_cause(status: &Status) -> String {
     innermost.map_or_else(|| status.message().to_owned(), ToString::to_string)
 }
 
-fn give_up(effect: Effect, sent: bool, subject: &str, last: CliError) -> CliError {
-    if effect == Effect::Read || !sent {
+fn give_up(effect: RequestEffect, sent: bool, subject: &str, last: CliError) -> CliError {
+    if effect == RequestEffect::Read || !sent {
         return last;
     }
     let reason = format!("the change was sent, but no response arrived: {}", last.reason());
@@ -682,16 +688,22 @@ mod tests {
     }
 
     #[test]
-    fn failed_request_has_unknown_outcome_only_if_a_change_was_sent() {
+    fn failed_request_reports_unknown_outcome_only_if_it_was_a_write_that_was_sent() {
         let last = || CliError::new(Code::NoQuorum, "x", "no leader", "wait");
         assert_eq!(
-            give_up(Effect::Change, true, "x", last()).code(),
+            give_up(RequestEffect::Change, true, "x", last()).code(),
             Code::OutcomeUnknown
         );
-        assert_eq!(give_up(Effect::Change, false, "x", last()).code(), Code::NoQuorum);
-        assert_eq!(give_up(Effect::Read, true, "x", last()).code(), Code::NoQuorum);
         assert_eq!(
-            give_up(Effect::Once, true, "x", last()).code(),
+            give_up(RequestEffect::Change, false, "x", last()).code(),
+            Code::NoQuorum
+        );
+        assert_eq!(
+            give_up(RequestEffect::Read, true, "x", last()).code(),
+            Code::NoQuorum
+        );
+        assert_eq!(
+            give_up(RequestEffect::Once, true, "x", last()).code(),
             Code::OutcomeUnknown
         );
     }

@@ -26,7 +26,7 @@ pub(crate) fn name(text: &str) -> Result<String, String> {
     Err("expected at most 63 letters, digits, '.', '_' and '-', starting with a letter or digit".into())
 }
 
-/// The directory that holds all contexts.
+/// The directory that holds all CLI contexts. A context stores the credentials and addresses for one cluster.
 #[derive(Debug, Clone)]
 pub(crate) struct Contexts {
     root: PathBuf,

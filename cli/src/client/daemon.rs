@@ -60,7 +60,8 @@ impl Daemon {
         }
     }
 
-    /// Opens a new connection. A connection from before a manager joined does not serve the cluster's API.
+    /// Opens a new connection to the daemon's local socket. Callers must reconnect after a manager joins a
+    /// cluster, because older connections do not serve the cluster API.
     pub(crate) fn connect(self) -> Connection {
         Connection::to_socket(&self.socket())
     }
@@ -89,7 +90,8 @@ impl Daemon {
         self.systemctl("disable").await
     }
 
-    /// Waits until the daemon serves its cluster, or has no join in progress.
+    /// Waits until the daemon is ready as a cluster member, or until it is no longer trying to join a
+    /// cluster.
     pub(crate) async fn settle(self) -> Result<LocalStatus, CliError> {
         self.wait_until(|status| {
             status.ready || matches!(status.phase(), Phase::Uninitialized | Phase::Locked)
@@ -176,7 +178,8 @@ pub(crate) fn phase_name(status: &LocalStatus) -> &'static str {
     }
 }
 
-/// Checks, before either daemon of this host leaves the cluster, that both can leave. Fails if only one could.
+/// Checks that both the manager and the worker of this host can leave the cluster. This check runs before
+/// either one leaves, so that the host does not leave only partly.
 pub(crate) async fn check_may_leave() -> Result<(), CliError> {
     for daemon in Daemon::ALL {
         if daemon.is_unresponsive().await {

@@ -70,7 +70,8 @@ impl JoinChecklist {
             return Ok(text::id(&self.node));
         }
         if self.is_waiting {
-            let help = "it resumes waiting automatically when it is restarted; check with 'bulkhead health --socket'";
+            let help = "restart the daemon, and it will continue to wait for approval; check with \
+                'bulkhead health --socket'";
             let reason = "the daemon exited while waiting for approval";
             let subject = "cluster join, step 'approval'";
             return Err(CliError::new(Code::JoinFailed, subject, reason, help));

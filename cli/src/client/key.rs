@@ -46,12 +46,12 @@ impl Context {
         Ok((file.subject().cluster, expires_at))
     }
 
-    /// Stores a key with the certificate that the cluster issued for it.
+    /// Stores the operator's private key together with the certificate that the cluster issued for that key.
     pub(crate) fn save_credentials(&self, key: Key, response: &EnrollResponse) -> Result<(), CliError> {
         self.save_managers(&save(&self.key_file(), key, response)?)
     }
 
-    /// Stores new credentials of the same operator and returns them.
+    /// Replaces the operator's stored credentials with newer ones for the same operator, and returns them.
     pub(crate) fn replace(&self, credentials: Credentials) -> Result<Arc<Credentials>, CliError> {
         let path = self.key_file();
         let file = read(&path)?;
@@ -61,7 +61,7 @@ impl Context {
         if validated.subject() != file.subject() {
             return Err(corrupt_key_file(
                 &path,
-                "the new certificate belongs to another operator",
+                "the new certificate was issued to a different operator than the stored one",
             ));
         }
         write(&path, credentials.clone(), file.name, file.managers)?;
@@ -137,7 +137,7 @@ impl Context {
     }
 }
 
-/// Writes a key with the certificate that the cluster issued for it. Returns the managers' addresses.
+/// Writes the operator's private key and its certificate to a key file. Returns the managers' addresses.
 pub(crate) fn save(path: &Path, key: Key, response: &EnrollResponse) -> Result<Vec<String>, CliError> {
     let invalid_response = |reason: String| {
         let help = "see the manager's log; check that the CLI and the manager have the same version";

@@ -46,7 +46,8 @@ async fn try_refresh(context: &Context, channel: Channel, status: &ClusterStatus
     Ok(changed)
 }
 
-/// Asks each manager in turn to re-enroll this operator. Returns whether one did.
+/// Asks each manager in turn to issue a new certificate for the operator's existing key. Returns whether a
+/// manager issued one.
 pub(crate) async fn reenroll_with_key(context: &Context, addresses: &[String]) -> bool {
     let Ok(identity) = context.identity() else {
         return false;

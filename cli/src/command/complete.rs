@@ -26,7 +26,8 @@ const COMPLETE_ENV_VAR: &str = "BULKHEAD_COMPLETE";
 /// Maximum time to wait for the cluster's object names.
 const LOOKUP_TIMEOUT: Duration = Duration::from_millis(1_500);
 
-/// The placeholder that marks an argument as a stack name in the help. Stacks have names but are not stored objects.
+/// The placeholder that the help text uses for a stack name argument. Stack names need their own completion
+/// logic, because the cluster does not store stacks as objects.
 const STACK: &str = "STACK";
 
 /// Prints completions and exits the process, if a shell requested them.

@@ -17,7 +17,8 @@ fn reproducible(command: Command) -> Command {
         .mut_subcommands(reproducible)
 }
 
-/// Appends the long help of a command and of its subcommands. Only the root shows the global options.
+/// Appends the `--help` text of a command and of its subcommands. The global options are included only for
+/// the top-level command.
 fn render(path: &str, command: &mut Command, text: &mut String) {
     text.push_str(&format!("==== {path} ====\n"));
     let mut is_skipping = false;

@@ -13,7 +13,7 @@ use crate::app::App;
 use crate::args::quantity::{Since, since};
 use crate::error::CliError;
 use crate::output::text::hex;
-use crate::output::{Filters, Listing, Row, text};
+use crate::output::{FilterArgs, Listing, Row, text};
 
 /// Flags of `audit`.
 #[derive(Debug, Args)]
@@ -30,7 +30,7 @@ pub(crate) struct AuditOptions {
     #[arg(long, value_name = "KIND/NAME", value_parser = parse_object_filter)]
     object: Option<ObjectFilter>,
     #[command(flatten)]
-    filters: Filters,
+    filters: FilterArgs,
     /// Verify the whole log, and that every reachable manager has the same one; with -q, print only its head
     #[arg(long, conflicts_with_all = ["since", "actor", "object", "filters"])]
     verify: bool,

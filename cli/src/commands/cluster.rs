@@ -30,8 +30,8 @@ use crate::output::text;
 pub(crate) use join::{JoinTokenArgs, read_join_token};
 pub(crate) use join_token::JoinToken;
 
-/// Timeout for `cluster init`, which generates two keys, commits once and opens a listener. A slow disk
-/// dominates.
+/// Timeout for `cluster init`. The manager generates two keys, commits one Raft entry and opens a listener.
+/// Most of the time is spent on disk writes.
 const INIT_TIMEOUT: Duration = Duration::from_secs(30);
 /// The hint for a failed key generation.
 const NO_ENTROPY_HINT: &str = "check that /dev/urandom is available";
@@ -54,12 +54,12 @@ pub(crate) enum ClusterCommand {
     /// Show a summary of the cluster
     Status,
     /// Update the cluster's settings
-    Update(ca::Update),
+    Update(ca::ClusterUpdateArgs),
     /// Rotate the key ring, which encrypts secrets and the root CA key
     #[command(subcommand)]
     KeyRing(key_ring::KeyRingCommand),
     /// Unlock the manager at --socket with the unlock key
-    Unlock(lock::Unlock),
+    Unlock(lock::UnlockArgs),
     /// Show or rotate the unlock key that managers require when autolock is on
     #[command(subcommand)]
     UnlockKey(lock::UnlockKeyCommand),
@@ -74,16 +74,16 @@ pub(crate) enum ClusterCommand {
     Backup(backup::BackupCommand),
     /// Restore a backup on the empty manager at --socket. Workers reconnect at the previous managers'
     /// addresses
-    Restore(recover::Restore),
+    Restore(recover::RestoreArgs),
     /// Recover the cluster from the single manager at --socket after a permanent loss of quorum
-    Recover(recover::Recover),
+    Recover(recover::RecoverArgs),
     /// Create, list and revoke join tokens
     JoinToken(join_token::JoinTokenArgs),
 }
 
 /// The listen and advertise addresses of a manager.
 #[derive(Debug, Default, Args)]
-struct Addresses {
+struct ManagerAddressArgs {
     /// IP:PORT on which this manager listens [default: 0.0.0.0:7443]
     #[arg(long, value_name = "ADDRESS", value_parser = parse_listen_address)]
     listen: Option<String>,
@@ -107,7 +107,7 @@ pub(crate) struct TimeoutFlags {
 #[derive(Debug, Default, Args)]
 pub(crate) struct InitArgs {
     #[command(flatten)]
-    addresses: Addresses,
+    addresses: ManagerAddressArgs,
     #[command(flatten)]
     timeouts: TimeoutFlags,
     /// Allow fault injection and start with the shortest timeouts. For testing only; never use in production
@@ -159,7 +159,7 @@ impl InitArgs {
         let listen = Some(address);
         let advertise = None;
         Self {
-            addresses: Addresses { listen, advertise },
+            addresses: ManagerAddressArgs { listen, advertise },
             timeouts: TimeoutFlags {
                 election_timeout: Some(timeouts.election),
                 node_timeout: Some(timeouts.node),
@@ -196,8 +196,8 @@ async fn init(options: InitArgs, app: &mut App<'_>) -> Result<(), CliError> {
     write_join_tokens(&options, app).await
 }
 
-/// Writes the join token files. This is the last step, so that a rerun with `--if-needed` can repeat it after
-/// a failure.
+/// Writes the join token files that new nodes read. This is the last step of `cluster init`. If it fails, the
+/// user can repeat it by running the command again with `--if-needed`.
 async fn write_join_tokens(options: &InitArgs, app: &App<'_>) -> Result<(), CliError> {
     if let Some(directory) = &options.token_dir {
         // Use a new connection: one that was opened before the cluster existed can only initialize it.
@@ -253,8 +253,9 @@ async fn connect_empty_manager(app: &App<'_>, subject: &str, help: &str) -> Resu
     Ok(manager)
 }
 
-/// Generates an operator key, runs `start` with its CSR to bring up a cluster, and stores the key in a new
-/// context, which is then selected.
+/// Makes the user the first operator of a new cluster. Generates a key and passes its certificate signing
+/// request to `start`, which starts the cluster. Then stores the key in a new CLI context and selects that
+/// context.
 async fn become_operator<T>(
     app: &App<'_>,
     start: impl AsyncFnOnce(Vec<u8>) -> Result<T, CliError>,
@@ -361,7 +362,7 @@ pub(crate) fn parse_advertise_address(text: &str) -> Result<String, String> {
     Ok(format!("{host}:{port}"))
 }
 
-impl Addresses {
+impl ManagerAddressArgs {
     /// Returns the listen and advertise addresses with defaults applied. A wildcard address cannot be
     /// advertised.
     fn resolve(&self) -> Result<(String, String), CliError> {
@@ -404,7 +405,7 @@ mod tests {
     #[test]
     fn wildcard_listen_address_requires_advertise() {
         let some = |text: &str| Some(text.to_owned());
-        let addresses = |listen, advertise| Addresses { listen, advertise }.resolve();
+        let addresses = |listen, advertise| ManagerAddressArgs { listen, advertise }.resolve();
         assert_eq!(addresses(None, None).map_err(|e| e.code()), Err(Code::BadField));
         assert_eq!(
             addresses(some("10.0.0.1:1"), None),

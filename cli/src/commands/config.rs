@@ -15,8 +15,8 @@ use crate::client::connection::{Connection, Control};
 use crate::commands::secret::{VALUE_HEADERS, read_bounded, value_cells};
 use crate::commands::service::{self, WaitOptions};
 use crate::error::{CliError, CliResultExt as _, Code, Exit};
-use crate::output::{Filters, text};
-use crate::resource::{self, Identify, Printable, Selectors};
+use crate::output::{FilterArgs, text};
+use crate::resource::{self, Printable, RemovalOutput, SelectorArgs};
 
 /// Subcommands of `config`.
 #[derive(Debug, Subcommand)]
@@ -53,7 +53,7 @@ pub(crate) enum ConfigCommand {
     },
     /// List configs
     #[command(visible_alias = "list")]
-    Ls(Filters),
+    Ls(FilterArgs),
     /// Print the raw content of a config
     #[command(visible_alias = "cat")]
     Show {
@@ -61,10 +61,10 @@ pub(crate) enum ConfigCommand {
         config: String,
     },
     /// Show detailed information on configs
-    Inspect(Selectors<Config>),
+    Inspect(SelectorArgs<Config>),
     /// Remove configs that no service uses
     #[command(visible_alias = "remove")]
-    Rm(Selectors<Config>),
+    Rm(SelectorArgs<Config>),
 }
 
 pub(crate) async fn run(command: ConfigCommand, app: &mut App<'_>) -> Result<Exit, CliError> {
@@ -111,7 +111,7 @@ pub(crate) async fn run(command: ConfigCommand, app: &mut App<'_>) -> Result<Exi
         }
         ConfigCommand::Inspect(args) => resource::inspect::<Config>(app, &args.selectors).await?,
         ConfigCommand::Rm(args) => {
-            resource::rm(app, Config::ABOUT, &args.selectors, false, Identify::ById).await?
+            resource::rm(app, Config::ABOUT, &args.selectors, false, RemovalOutput::ById).await?
         }
     }
     Ok(Exit::Done)

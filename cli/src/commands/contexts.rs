@@ -8,14 +8,14 @@ use serde_json::json;
 use crate::app::App;
 use crate::client::context::{self, Context};
 use crate::error::CliError;
-use crate::output::{Filters, Listing, Row, text};
+use crate::output::{FilterArgs, Listing, Row, text};
 
 /// Subcommands of `context`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum ContextCommand {
     /// List contexts
     #[command(visible_alias = "list")]
-    Ls(Filters),
+    Ls(FilterArgs),
     /// Set the default context; --context overrides it
     Use {
         /// Name of the context

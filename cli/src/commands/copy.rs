@@ -26,7 +26,7 @@ const CHUNK_QUEUE_CAPACITY: usize = 8;
 
 /// Flags of `cp`.
 #[derive(Debug, Args)]
-pub(crate) struct Cp {
+pub(crate) struct CopyArgs {
     /// Local path, or TASK:PATH with TASK specified as for 'exec'
     #[arg(value_name = "[TASK:]SOURCE")]
     source: String,
@@ -41,7 +41,7 @@ fn parse_task_path(text: &str) -> Option<(&str, &str)> {
     (!task.is_empty() && !task.contains('/')).then_some((task, path))
 }
 
-pub(crate) async fn run(cp: Cp, app: &mut App<'_>) -> Result<(), CliError> {
+pub(crate) async fn run(cp: CopyArgs, app: &mut App<'_>) -> Result<(), CliError> {
     let mut connection = app.connect()?;
     match (parse_task_path(&cp.source), parse_task_path(&cp.target)) {
         (Some((task, path)), None) => {
@@ -60,7 +60,7 @@ pub(crate) async fn run(cp: Cp, app: &mut App<'_>) -> Result<(), CliError> {
         }
         _ => {
             let help = "specify one of them as TASK:PATH, for example web:/var/log";
-            let reason = "exactly one of source and target must be in a task";
+            let reason = "either the source or the target must be a path in a task, but not both";
             Err(CliError::new(Code::BadField, "cp", reason, help))
         }
     }
@@ -139,7 +139,7 @@ fn copy_subject(start: &ExecStart) -> String {
     }
 }
 
-/// Forwards stdout to `parts` and prints stderr, until the remote side finishes.
+/// Forwards the stdout of the remote copy process to `parts` and prints its stderr, until that process exits.
 async fn pump_output(
     app: &mut App<'_>,
     outputs: &mut ExecOutputStream,
@@ -177,8 +177,8 @@ fn finish(end: &ExecEnd, subject: &str) -> Result<(), CliError> {
     Err(CliError::new(Code::Unreadable, subject, reason, help))
 }
 
-/// A reader for a downloaded archive. An empty chunk marks the end; without it the archive is truncated and
-/// the read fails.
+/// A reader for a tar archive that is downloaded in chunks. An empty chunk marks the end of the archive. If
+/// the stream ends without that marker, the read fails.
 pub(crate) struct ArchiveReader {
     parts: mpsc::Receiver<Vec<u8>>,
     part: Vec<u8>,
@@ -228,8 +228,8 @@ fn pack(archive: ArchiveWriter, source: &Path) -> io::Result<()> {
     archive.into_inner()?.flush()
 }
 
-/// Unpacks one file or directory into the directory `target`, or as `target`. Never overwrites an existing
-/// path.
+/// Unpacks an archive that contains one file or directory. If `target` is a directory, the entry is created
+/// inside it. Otherwise the entry is created at the path `target`. Never overwrites an existing path.
 fn unpack(incoming: ArchiveReader, target: &Path) -> io::Result<()> {
     let into = target.is_dir();
     let parent = if into { target } else { parent_directory(target) };
@@ -266,7 +266,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn copy_argument_is_a_task_path_only_if_no_slash_precedes_its_colon() {
+    fn cp_argument_with_a_slash_before_the_colon_is_a_local_path() {
         for (text, expected) in [
             ("web:/a", Some(("web", "/a"))),
             ("web.2:b", Some(("web.2", "b"))),

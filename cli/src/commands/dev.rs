@@ -23,7 +23,7 @@ use crate::error::{CliError, Exit};
 
 /// Arguments of `dev`.
 #[derive(Debug, Args)]
-pub(crate) struct Dev {
+pub(crate) struct DevArgs {
     /// Directory of the local cluster [default: /var/lib/bulkhead-dev, or ~/.local/share/bulkhead-dev if not
     /// root]
     #[arg(long, global = true, value_name = "DIR", env = "BULKHEAD_DEV_DIR")]
@@ -35,14 +35,14 @@ pub(crate) struct Dev {
 #[derive(Debug, Subcommand)]
 enum DevCommand {
     /// Create a local cluster and select its context
-    Up(up::Up),
+    Up(up::DevUpArgs),
     /// List the nodes and their processes
     Status {
         #[command(flatten)]
-        filters: crate::output::Filters,
+        filters: crate::output::FilterArgs,
     },
     /// Print the logs of a node's daemons
-    Logs(logs::Logs),
+    Logs(logs::DevLogsArgs),
     /// Start nodes that were killed
     Start {
         /// Nodes to start
@@ -68,7 +68,7 @@ enum DevCommand {
     },
 }
 
-pub(crate) async fn run(dev: Dev, app: &mut App<'_>) -> Result<Exit, CliError> {
+pub(crate) async fn run(dev: DevArgs, app: &mut App<'_>) -> Result<Exit, CliError> {
     let directory = layout::ClusterDir::at(&dev.dir.unwrap_or_else(layout::default_dir))?;
     match dev.verb {
         DevCommand::Up(options) => up::run(&directory, options, app).await,

@@ -96,7 +96,7 @@ async fn bind(path: &Path) -> Result<UnixListener, CliError> {
     let in_use = UnixStream::connect(path).await.is_ok();
     // Never replace a file that is not a socket.
     if in_use || (path.exists() && !is_socket(path)) {
-        return Err(bind_error("the path is in use".to_owned()));
+        return Err(bind_error("the socket path is already in use".to_owned()));
     }
     // Set the permissions before the socket becomes visible to other users.
     let create = || {

@@ -13,7 +13,7 @@ use crate::output::{Format, json_line, lines, text};
 
 /// Flags of `events`.
 #[derive(Debug, Args)]
-pub(crate) struct Events {
+pub(crate) struct EventsArgs {
     /// Show only events of these kinds: node, join token, secret, image, service, task, cluster
     #[arg(long, value_name = "KIND", value_parser = kind)]
     kind: Vec<KindInfo>,
@@ -31,7 +31,7 @@ pub(crate) fn kind(text: &str) -> Result<KindInfo, String> {
     found.ok_or_else(|| format!("expected one of {}", names.join(", ")))
 }
 
-pub(crate) async fn run(events: Events, app: &mut App<'_>) -> Result<Exit, CliError> {
+pub(crate) async fn run(events: EventsArgs, app: &mut App<'_>) -> Result<Exit, CliError> {
     let mut connection = app.connect()?;
     let kinds: Vec<i32> = events.kind.iter().map(|about| about.kind.into()).collect();
     let mut after = events.after;

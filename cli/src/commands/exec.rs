@@ -17,7 +17,7 @@ use tonic::Status;
 
 use crate::app::App;
 use crate::args::parsers::variable;
-use crate::client::connection::{Connection, Control, Effect, RequestTimeouts};
+use crate::client::connection::{Connection, Control, RequestEffect, RequestTimeouts};
 use crate::error::{CliError, Code, Exit, from_status};
 
 /// Maximum number of input chunks queued for sending.
@@ -31,7 +31,7 @@ const SIGNAL_EXIT_OFFSET: i32 = 128;
 
 /// Flags of `exec`.
 #[derive(Debug, Args)]
-pub(crate) struct Exec {
+pub(crate) struct ExecArgs {
     /// A service (any of its running tasks), a specific task (web.2), or a task ID
     target: String,
     /// Command and arguments
@@ -58,7 +58,7 @@ pub(crate) struct Exec {
 }
 
 /// Runs the command until it exits, and records its exit code in `app`.
-pub(crate) async fn run(exec: Exec, app: &mut App<'_>) -> Result<Exit, CliError> {
+pub(crate) async fn run(exec: ExecArgs, app: &mut App<'_>) -> Result<Exit, CliError> {
     let (stdin, stdout) = (std::io::stdin(), std::io::stdout());
     let is_terminal = stdin.is_terminal() && stdout.is_terminal();
     if exec.tty && !is_terminal {
@@ -163,7 +163,7 @@ pub(crate) async fn open(
         Ok(response.map(|outputs| (up, outputs)))
     };
     connection
-        .call(Effect::Once, RequestTimeouts::default(), subject, begin)
+        .call(RequestEffect::Once, RequestTimeouts::default(), subject, begin)
         .await
 }
 

@@ -24,11 +24,12 @@ pub(crate) async fn run(app: &mut App<'_>, service: String, task: String) -> Res
     app.show(|| format_explanation(&response), || json(&response))
 }
 
-/// Formats the explanation as text: a verdict, the table of nodes and the fix.
+/// Formats a scheduling explanation as text: whether the task can be placed, a table of nodes, and a
+/// suggested fix.
 pub(crate) fn format_explanation(response: &ExplainResponse) -> String {
     let verdict = match (response.placeable, response.schedulable_when_empty) {
         (true, _) => "one more replica could be placed now",
-        (false, true) => "no node has capacity now; it can be placed once resources are freed",
+        (false, true) => "no node has capacity now; the task can be placed once resources are freed",
         (false, false) => "no current node can ever run it",
     };
     let mut above = vec![format!("{}: {verdict}", response.subject)];
@@ -46,7 +47,8 @@ pub(crate) fn format_explanation(response: &ExplainResponse) -> String {
     lines(&above) + &format_node_table(response) + &lines(&below)
 }
 
-/// Describes whether the service can reach an upstream, and which requests the upstream's policy allows.
+/// Describes whether a service can reach one of its upstreams (a service that it connects to), and which
+/// requests the upstream's policy allows.
 fn format_upstream(upstream: &UpstreamCheck) -> String {
     let destination = format_service_port(&upstream.service, upstream.port);
     let all = upstream.permissions.iter();

@@ -12,8 +12,8 @@ use crate::app::App;
 use crate::args::quantity;
 use crate::client::connection::Control;
 use crate::error::{CliError, Code};
-use crate::output::{Filters, text};
-use crate::resource::{self, Identify, Printable};
+use crate::output::{FilterArgs, text};
+use crate::resource::{self, Printable, RemovalOutput};
 
 /// Subcommands of `grant`.
 #[derive(Debug, Subcommand)]
@@ -24,10 +24,10 @@ use crate::resource::{self, Identify, Printable};
 )]
 pub(crate) enum GrantCommand {
     /// Grant host access to a service or to all services of a stack
-    Create(Create),
+    Create(CreateGrantArgs),
     /// List grants and the services that use them
     #[command(visible_alias = "list")]
-    Ls(Filters),
+    Ls(FilterArgs),
     /// Show detailed information on grants
     Inspect {
         /// Grant IDs; the first 12 characters are enough
@@ -56,7 +56,7 @@ enum GrantKind {
 
 /// Flags of `grant create`.
 #[derive(Debug, Args)]
-pub(crate) struct Create {
+pub(crate) struct CreateGrantArgs {
     /// Kind of access to grant
     #[arg(value_name = "bind-mount|device|host-network")]
     what: GrantKind,
@@ -94,11 +94,13 @@ pub(crate) async fn run(command: GrantCommand, app: &mut App<'_>) -> Result<(), 
         GrantCommand::Create(args) => create(args, app).await,
         GrantCommand::Ls(filters) => resource::ls::<Grant>(app, &filters).await,
         GrantCommand::Inspect { grants } => resource::inspect::<Grant>(app, &grants).await,
-        GrantCommand::Rm { grants } => resource::rm(app, Grant::ABOUT, &grants, false, Identify::ById).await,
+        GrantCommand::Rm { grants } => {
+            resource::rm(app, Grant::ABOUT, &grants, false, RemovalOutput::ById).await
+        }
     }
 }
 
-async fn create(args: Create, app: &mut App<'_>) -> Result<(), CliError> {
+async fn create(args: CreateGrantArgs, app: &mut App<'_>) -> Result<(), CliError> {
     let host_network = matches!(args.what, GrantKind::HostNetwork);
     let path = args.path.unwrap_or_default();
     if path.is_empty() != host_network || matches!(args.what, GrantKind::Device) != is_device(&path) {

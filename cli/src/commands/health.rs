@@ -13,14 +13,14 @@ use crate::output::text;
 
 /// Flags of `health`.
 #[derive(Debug, Args)]
-pub(crate) struct Health {
+pub(crate) struct HealthArgs {
     /// Switch to this user (the daemon's) first; root in a container may be unable to open another user's
     /// socket
     #[arg(long, value_name = "ID", value_parser = clap::value_parser!(u32).range(1..))]
     user: Option<u32>,
 }
 
-pub(crate) async fn run(options: Health, app: &mut App<'_>) -> Result<Exit, CliError> {
+pub(crate) async fn run(options: HealthArgs, app: &mut App<'_>) -> Result<Exit, CliError> {
     options.user.map_or(Ok(()), become_user)?;
     let status = local_status(&app.connect_daemon()?).await?;
     app.show(

@@ -9,8 +9,8 @@ use crate::app::App;
 use crate::args::field;
 use crate::args::parsers::name;
 use crate::error::CliError;
-use crate::output::{Filters, text};
-use crate::resource::{self, Identify, Printable, Selectors};
+use crate::output::{FilterArgs, text};
+use crate::resource::{self, Printable, RemovalOutput, SelectorArgs};
 
 /// Subcommands of `network`.
 #[derive(Debug, Subcommand)]
@@ -36,12 +36,12 @@ pub(crate) enum NetworkCommand {
     },
     /// List networks and their services
     #[command(visible_alias = "list")]
-    Ls(Filters),
+    Ls(FilterArgs),
     /// Show detailed information on networks
-    Inspect(Selectors<Network>),
+    Inspect(SelectorArgs<Network>),
     /// Remove networks that no service uses
     #[command(visible_alias = "remove")]
-    Rm(Selectors<Network>),
+    Rm(SelectorArgs<Network>),
 }
 
 pub(crate) async fn run(command: NetworkCommand, app: &mut App<'_>) -> Result<(), CliError> {
@@ -59,7 +59,7 @@ pub(crate) async fn run(command: NetworkCommand, app: &mut App<'_>) -> Result<()
         NetworkCommand::Ls(filters) => resource::ls::<Network>(app, &filters).await,
         NetworkCommand::Inspect(args) => resource::inspect::<Network>(app, &args.selectors).await,
         NetworkCommand::Rm(args) => {
-            resource::rm(app, Network::ABOUT, &args.selectors, false, Identify::ByName).await
+            resource::rm(app, Network::ABOUT, &args.selectors, false, RemovalOutput::ByName).await
         }
     }
 }

@@ -27,10 +27,10 @@ use crate::commands::host::ssh;
 use crate::commands::secret;
 use crate::commands::task;
 use crate::error::CliError;
-use crate::output::{Filters, Format, Listing, Row, text};
-use crate::resource::{self, Selectors};
+use crate::output::{FilterArgs, Format, Listing, Row, text};
+use crate::resource::{self, SelectorArgs};
 
-/// The name of those entries in a worker's feature list that report a sandbox feature as unavailable on its machine.
+/// The feature name that a worker reports for each sandbox feature that is unavailable on its machine.
 const FALLBACK_FEATURE: &str = "fallback";
 
 /// The columns of `node ls`.
@@ -55,14 +55,14 @@ pub(crate) enum NodeCommand {
     Add(ssh::AddOptions),
     /// List nodes
     #[command(visible_alias = "list")]
-    Ls(Filters),
+    Ls(FilterArgs),
     /// List the tasks of nodes, including stopped tasks
     Ps {
         /// Names or IDs; the first 12 characters of an ID are enough
         #[arg(required = true, value_name = "NODE")]
         nodes: Vec<String>,
         #[command(flatten)]
-        filters: Filters,
+        filters: FilterArgs,
     },
     /// Show detailed information on nodes
     Inspect {
@@ -74,17 +74,17 @@ pub(crate) enum NodeCommand {
         exposure: bool,
     },
     /// Update a node's labels or availability, or clear a manager's clone alarm
-    Update(Update),
+    Update(UpdateNodeArgs),
     /// Move all tasks off nodes, schedule no new ones there, and wait until the tasks have stopped
-    Drain(NodesAndWait),
+    Drain(NodeChangeArgs),
     /// Stop scheduling new tasks on nodes
-    Pause(Selectors<Node>),
+    Pause(SelectorArgs<Node>),
     /// Resume scheduling tasks on nodes
-    Activate(Selectors<Node>),
+    Activate(SelectorArgs<Node>),
     /// Quarantine untrusted nodes, and list the secrets that they held
     Quarantine {
         #[command(flatten)]
-        which: Selectors<Node>,
+        which: SelectorArgs<Node>,
         /// Allow quarantining a voting manager that is permanently lost
         #[arg(long)]
         force: bool,
@@ -95,7 +95,7 @@ pub(crate) enum NodeCommand {
     /// Promote nodes to managers, and wait until they are voters
     Promote {
         #[command(flatten)]
-        nodes: NodesAndWait,
+        nodes: NodeChangeArgs,
         /// Start a manager on this server over ssh, for a node that runs only a worker
         #[arg(long, value_name = "[USER@]HOST", value_parser = crate::commands::host::ssh::destination)]
         ssh: Option<String>,
@@ -111,15 +111,15 @@ pub(crate) enum NodeCommand {
         waiting: WaitOptions,
     },
     /// Approve pending join requests
-    Approve(PendingNodes),
+    Approve(PendingJoinArgs),
     /// Reject pending join requests
-    Reject(PendingNodes),
+    Reject(PendingJoinArgs),
     /// Remove machines from the cluster permanently. A drained machine that is also a manager is demoted
     /// first
     #[command(visible_alias = "remove")]
     Rm {
         #[command(flatten)]
-        which: Selectors<Node>,
+        which: SelectorArgs<Node>,
         /// Remove a node even if it is ready
         #[arg(long)]
         force: bool,
@@ -135,16 +135,16 @@ pub(crate) enum NodeCommand {
 
 /// Arguments of a node command that waits for completion.
 #[derive(Debug, Args)]
-pub(crate) struct NodesAndWait {
+pub(crate) struct NodeChangeArgs {
     #[command(flatten)]
-    which: Selectors<Node>,
+    which: SelectorArgs<Node>,
     #[command(flatten)]
     waiting: WaitOptions,
 }
 
 /// Machines whose join is pending approval.
 #[derive(Debug, Args)]
-pub(crate) struct PendingNodes {
+pub(crate) struct PendingJoinArgs {
     /// Names, IDs or keys that 'node ls' shows as waiting; 12 characters of an ID or key are enough
     #[arg(required = true, value_name = "NODE")]
     nodes: Vec<String>,
@@ -152,7 +152,7 @@ pub(crate) struct PendingNodes {
 
 /// Flags of `node update`.
 #[derive(Debug, Args)]
-pub(crate) struct Update {
+pub(crate) struct UpdateNodeArgs {
     /// Name or ID; the first 12 characters of an ID are enough
     node: String,
     /// Add or update a label
@@ -245,13 +245,16 @@ async fn held_secrets(connection: &mut Connection, node: &str) -> Result<Vec<Exp
     Ok(exposure.secrets)
 }
 
-/// Tells the user what a former manager could decrypt, what the cluster does about it, and what remains to be
-/// done.
+/// Prints a security notice after a manager is removed: which secrets the manager could decrypt, which keys
+/// the cluster rotates automatically, and which secrets the user must change.
 async fn report_manager_exposure(connection: &mut Connection, app: &mut App<'_>) -> Result<(), CliError> {
-    app.info("the other managers no longer accept it; its host keeps a copy of the state until it is wiped");
     app.info(
-        "it could decrypt every secret and the root key: the key ring and the root CA are rotated \
-         automatically",
+        "the other managers no longer accept the former manager; its host keeps a copy of the \
+        cluster state until the host is wiped",
+    );
+    app.info(
+        "the former manager could decrypt every secret and the root key: the key ring and the root \
+         CA are rotated automatically",
     );
     app.info("('bulkhead cluster status' and 'bulkhead cluster ca status' show the progress)");
     let secrets: Vec<Secret> = connection.all().await?;
@@ -329,7 +332,7 @@ async fn remove(
         match (is_demoted || machine.manager().role().is_raft_member(), clean) {
             (false, _) => {}
             (true, true) => app.info(
-                "no keys are rotated: anyone with its disk and its key file can still decrypt every \
+                "no keys are rotated: anyone with the manager's disk and key file can still decrypt every \
                  secret and the root key",
             ),
             (true, false) => report_manager_exposure(&mut connection, app).await?,
@@ -361,8 +364,8 @@ async fn quarantine(
         app.info(&match Vec::from_iter(names).join(", ").as_str() {
             "" => format!("node {selector} is quarantined; it held no secret, as far as the cluster knows"),
             names => format!(
-                "node {selector} is quarantined; it held: {names}\nchange each at its source, then update \
-                 it here: 'bulkhead secret rotate NAME FILE' also replaces the tasks that use it"
+                "node {selector} is quarantined; it held: {names}\nchange each secret at its source, then \
+                 update it here: 'bulkhead secret rotate NAME FILE' also replaces the tasks that use it"
             ),
         });
         if machine.companion.is_some() && machine.manager().role().is_raft_member() {
@@ -398,7 +401,7 @@ async fn update_nodes(
 }
 
 /// Drains nodes, and waits until no task runs on them.
-async fn drain(app: &mut App<'_>, NodesAndWait { which, waiting }: NodesAndWait) -> Result<(), CliError> {
+async fn drain(app: &mut App<'_>, NodeChangeArgs { which, waiting }: NodeChangeArgs) -> Result<(), CliError> {
     let nodes = &which.selectors;
     update_nodes(app, nodes, availability_update(Availability::Drain)).await?;
     if waiting.detach {
@@ -438,7 +441,7 @@ async fn drain(app: &mut App<'_>, NodesAndWait { which, waiting }: NodesAndWait)
     wait::with_timeout(waiting.patience, "node drain", help, poll).await
 }
 
-async fn ls(app: &mut App<'_>, filters: &Filters) -> Result<(), CliError> {
+async fn ls(app: &mut App<'_>, filters: &FilterArgs) -> Result<(), CliError> {
     let mut connection = app.connect()?;
     let status = connection.status().await?;
     let nodes: Vec<Node> = connection.all().await?;
@@ -582,7 +585,8 @@ fn or_unknown(address: &str) -> &str {
     text::or(address, "an unknown address")
 }
 
-/// Returns the expiry of the newest certificate. An older one may expire later if the validity was shortened.
+/// Returns when the node's newest certificate expires. An older certificate may expire later if the validity
+/// period was shortened in the meantime.
 fn not_after(node: &Node) -> i64 {
     node.keys.last().map_or(0, |key| key.not_after)
 }
@@ -703,7 +707,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn pending_join_shows_version_in_version_column() {
+    fn node_ls_shows_the_version_of_a_node_that_awaits_approval() {
         let who = wire::PendingJoin {
             description: Some(wire::NodeDescription {
                 binary_version: "1.2".into(),

@@ -12,8 +12,8 @@ use serde_json::{Map, Value, json};
 use crate::app::App;
 use crate::commands::events::kind;
 use crate::error::CliError;
-use crate::output::{Filters, Listing, Row, text};
-use crate::resource::{self, Identify};
+use crate::output::{FilterArgs, Listing, Row, text};
+use crate::resource::{self, RemovalOutput};
 
 /// Subcommands of `object`.
 #[derive(Debug, Subcommand)]
@@ -25,18 +25,18 @@ pub(crate) enum ObjectCommand {
         #[arg(value_parser = kind)]
         kind: KindInfo,
         #[command(flatten)]
-        filters: Filters,
+        filters: FilterArgs,
     },
     /// Show detailed information on objects
-    Inspect(Objects),
+    Inspect(ObjectSelectorArgs),
     /// Remove unused objects
     #[command(visible_alias = "remove")]
-    Rm(Objects),
+    Rm(ObjectSelectorArgs),
 }
 
 /// Objects of one kind.
 #[derive(Debug, Args)]
-pub(crate) struct Objects {
+pub(crate) struct ObjectSelectorArgs {
     /// The kind, like network
     #[arg(value_parser = kind)]
     kind: KindInfo,
@@ -56,14 +56,14 @@ pub(crate) async fn run(command: ObjectCommand, app: &mut App<'_>) -> Result<(),
             };
             app.list(listing, &filters)
         }
-        ObjectCommand::Inspect(Objects { kind, objects }) => {
+        ObjectCommand::Inspect(ObjectSelectorArgs { kind, objects }) => {
             resource::inspect_as(app, kind, &objects, async |_, _, item| {
                 Ok(item.object.as_ref().map(object_json))
             })
             .await
         }
-        ObjectCommand::Rm(Objects { kind, objects }) => {
-            resource::rm(app, kind, &objects, false, Identify::ById).await
+        ObjectCommand::Rm(ObjectSelectorArgs { kind, objects }) => {
+            resource::rm(app, kind, &objects, false, RemovalOutput::ById).await
         }
     }
 }

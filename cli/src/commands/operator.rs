@@ -20,8 +20,8 @@ use crate::client::key;
 use crate::commands::cluster::{JoinTokenArgs, new_key, read_join_token};
 use crate::error::{CliError, CliResultExt as _, Code};
 use crate::output::new_file::{create_private, discard};
-use crate::output::{Filters, Listing, Row, text};
-use crate::resource::{self, Identify};
+use crate::output::{FilterArgs, Listing, Row, text};
+use crate::resource::{self, RemovalOutput};
 
 /// Subcommands of `operator`.
 #[derive(Debug, Subcommand)]
@@ -38,10 +38,10 @@ pub(crate) enum OperatorCommand {
         ttl: Duration,
     },
     /// Join as an operator with a join token, and create a context with the new key
-    Join(Join),
+    Join(OperatorJoinArgs),
     /// List operators
     #[command(visible_alias = "list")]
-    Ls(Filters),
+    Ls(FilterArgs),
     /// Permanently revoke the access of operators
     #[command(visible_alias = "rm")]
     Revoke {
@@ -53,7 +53,7 @@ pub(crate) enum OperatorCommand {
 
 /// Flags of `operator join`.
 #[derive(Debug, Args)]
-pub(crate) struct Join {
+pub(crate) struct OperatorJoinArgs {
     #[command(flatten)]
     admission: JoinTokenArgs,
     /// Your name in the cluster [default: your user name]
@@ -67,7 +67,7 @@ const VALIDITY_RANGE: RangeInclusive<Duration> = Duration::from_secs(60)..=limit
 pub(crate) async fn run(command: OperatorCommand, app: &mut App<'_>) -> Result<(), CliError> {
     match command {
         OperatorCommand::Issue { name, output, ttl } => issue(app, name, output, ttl).await,
-        OperatorCommand::Join(Join { admission, name }) => {
+        OperatorCommand::Join(OperatorJoinArgs { admission, name }) => {
             let join_token = read_join_token(&admission.token_file)?;
             let contexts = app.contexts();
             let context = contexts.create(&app.new_context_name())?;
@@ -81,7 +81,7 @@ pub(crate) async fn run(command: OperatorCommand, app: &mut App<'_>) -> Result<(
         OperatorCommand::Ls(filters) => ls(app, &filters).await,
         OperatorCommand::Revoke { operators } => {
             app.confirm(&format!("Revoke {}?", operators.join(", ")))?;
-            resource::rm(app, OPERATOR, &operators, false, Identify::ById).await
+            resource::rm(app, OPERATOR, &operators, false, RemovalOutput::ById).await
         }
     }
 }
@@ -128,7 +128,7 @@ async fn issue(
     app.print_id(&response.node_id)
 }
 
-async fn ls(app: &mut App<'_>, filters: &Filters) -> Result<(), CliError> {
+async fn ls(app: &mut App<'_>, filters: &FilterArgs) -> Result<(), CliError> {
     let operators = app.connect()?.list(listing_of(OPERATOR)).await?;
     let row = |node: &Node| {
         let id = text::id(&node.id);

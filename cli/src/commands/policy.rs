@@ -17,7 +17,7 @@ use crate::app::App;
 use crate::args::input;
 use crate::commands::{service, traffic};
 use crate::error::{CliError, Code, Exit};
-use crate::output::{Filters, Listing, Row, text};
+use crate::output::{FilterArgs, Listing, Row, text};
 
 /// Subcommands of `policy`.
 #[derive(Debug, Subcommand)]
@@ -47,7 +47,7 @@ pub(crate) enum PolicyCommand {
     #[command(visible_alias = "list")]
     Ls {
         #[command(flatten)]
-        filters: Filters,
+        filters: FilterArgs,
     },
     /// Remove the policy of services: clients in --allow-from may then send any request, and clients listed
     /// only in the policy may no longer connect
@@ -64,7 +64,7 @@ pub(crate) enum PolicyCommand {
         /// The client: a service, or @outside
         caller: String,
         #[command(flatten)]
-        request: Request,
+        request: PolicyRequestArgs,
     },
     /// Explain whether a service allows a client's request; exits with 8 if not
     Why {
@@ -73,7 +73,7 @@ pub(crate) enum PolicyCommand {
         /// The destination service
         service: String,
         #[command(flatten)]
-        request: Request,
+        request: PolicyRequestArgs,
     },
     /// Suggest permissions for the requests that a service has received; review them before 'policy set'
     Suggest {
@@ -84,7 +84,7 @@ pub(crate) enum PolicyCommand {
 
 /// The request to evaluate.
 #[derive(Debug, Args)]
-pub(crate) struct Request {
+pub(crate) struct PolicyRequestArgs {
     /// HTTP method, like GET
     #[arg(value_parser = method)]
     method: String,
@@ -180,12 +180,12 @@ fn set(spec: &mut ServiceSpec, permissions: Option<Vec<Permission>>, audit: bool
 
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Entry {
+struct PolicyFileEntry {
     permission: RequestPattern,
     allow: Vec<String>,
 }
 
-impl Entry {
+impl PolicyFileEntry {
     fn of(permission: &Permission) -> Self {
         let (method, resource) = (permission.method.clone(), permission.resource.clone());
         Self {
@@ -220,7 +220,7 @@ fn read(file: &str) -> Result<Vec<Permission>, CliError> {
 fn parse(subject: &str, text: &str) -> Result<Vec<Permission>, CliError> {
     let bad = |reason: String, help: &str| CliError::new(Code::BadField, subject, reason, help);
     let syntax_hint = r#"write [{"permission": {"method": "GET", "resource": "/user"}, "allow": ["web"]}]"#;
-    let entries: Vec<Entry> =
+    let entries: Vec<PolicyFileEntry> =
         serde_json::from_str(text).map_err(|error| bad(error.to_string(), syntax_hint))?;
     let errors = entries.iter().zip(1..).filter_map(|(entry, number)| {
         let error = policy::check(&entry.permission.method, &entry.permission.resource).err()?;
@@ -230,7 +230,7 @@ fn parse(subject: &str, text: &str) -> Result<Vec<Permission>, CliError> {
     if let Some(hint) = hints.first() {
         return Err(bad(reasons.join("; "), hint));
     }
-    let permission = |entry: Entry| Permission {
+    let permission = |entry: PolicyFileEntry| Permission {
         method: entry.permission.method,
         resource: entry.permission.resource,
         allow: entry.allow,
@@ -242,14 +242,14 @@ fn parse(subject: &str, text: &str) -> Result<Vec<Permission>, CliError> {
 pub(crate) fn json(permissions: &[Permission]) -> Value {
     permissions
         .iter()
-        .map(|permission| json!(Entry::of(permission)))
+        .map(|permission| json!(PolicyFileEntry::of(permission)))
         .collect()
 }
 
 /// Formats permissions as a policy file, one per line.
 fn format_policy_file(permissions: &[Permission]) -> String {
     let line = |permission: &Permission| {
-        serde_json::to_string(&Entry::of(permission)).expect("strings serialize to JSON")
+        serde_json::to_string(&PolicyFileEntry::of(permission)).expect("strings serialize to JSON")
     };
     let lines: Vec<_> = permissions
         .iter()
@@ -267,8 +267,8 @@ async fn evaluate_in_cluster(
     app: &App<'_>,
     service: &str,
     caller: &str,
-    request: &Request,
-) -> Result<Verdict, CliError> {
+    request: &PolicyRequestArgs,
+) -> Result<PolicyDecision, CliError> {
     let spec = fetch_spec(app, service).await?;
     let inbound = InboundPolicy::new(&spec.allow_from, spec.policy.as_ref());
     if caller == policy::EXTERNAL_CLIENT {
@@ -292,24 +292,26 @@ async fn evaluate_in_cluster(
 }
 
 /// Evaluates a request against the permissions alone, ignoring the service's other settings.
-fn evaluate_file(permissions: Vec<Permission>, caller: &str, request: &Request) -> Verdict {
+fn evaluate_file(permissions: Vec<Permission>, caller: &str, request: &PolicyRequestArgs) -> PolicyDecision {
     let policy = AccessPolicy {
         permissions,
         audit: false,
     };
     let inbound = InboundPolicy::new(&[], Some(&policy));
     if caller != policy::EXTERNAL_CLIENT && !inbound.has_permissions_for(caller) {
-        let why = "it may send any request if the service lists it in --allow-from, and none otherwise";
+        let why =
+            "the client may send any request if the service lists it in --allow-from, and none otherwise";
         return (Exit::Denied, format!("no permission names '{caller}': {why}"));
     }
     verdict(&inbound, caller, request)
 }
 
-/// Whether a request is allowed, as an exit code, and why.
-type Verdict = (Exit, String);
+/// The result of checking a request against a policy: the exit code for "allowed" or "denied", and an
+/// explanation.
+type PolicyDecision = (Exit, String);
 
-fn verdict(inbound: &InboundPolicy, caller: &str, request: &Request) -> Verdict {
-    let Request { method, path, port } = request;
+fn verdict(inbound: &InboundPolicy, caller: &str, request: &PolicyRequestArgs) -> PolicyDecision {
+    let PolicyRequestArgs { method, path, port } = request;
     let whole = method == policy::CONNECT;
     let port_resource = if whole {
         path.clone()
@@ -358,7 +360,7 @@ fn verdict(inbound: &InboundPolicy, caller: &str, request: &Request) -> Verdict 
     }
 }
 
-async fn ls(app: &mut App<'_>, filters: &Filters) -> Result<(), CliError> {
+async fn ls(app: &mut App<'_>, filters: &FilterArgs) -> Result<(), CliError> {
     let services = service::all(app).await?;
     let row = |summary: &ListItem| {
         let (service, spec) = (summary.of::<Service>()?, service::spec_of(summary));
@@ -423,8 +425,8 @@ async fn suggest(app: &mut App<'_>, service: String) -> Result<(), CliError> {
     app.print(&format_policy_file(&permissions))
 }
 
-/// Derives permissions from the requests that a service accepted: one per kind of request, for all clients
-/// that sent it.
+/// Suggests policy permissions based on the requests that a service has accepted. Each distinct kind of
+/// request gives one permission, which lists all clients that sent such a request.
 fn suggest_permissions(service: &str, seen: &[TrafficStats]) -> Vec<Permission> {
     let mut callers: BTreeMap<(String, String), BTreeSet<String>> = BTreeMap::new();
     let seen = || {
@@ -498,7 +500,7 @@ mod tests {
         };
         let [method, path] = [method, path].map(str::to_owned);
         let port = None;
-        verdict(inbound, caller, &Request { method, path, port })
+        verdict(inbound, caller, &PolicyRequestArgs { method, path, port })
     }
 
     #[test]
@@ -554,7 +556,7 @@ mod tests {
             1,
         );
         let permissions = parse("policy.json", &text).expect("permissions");
-        let request = |port| Request {
+        let request = |port| PolicyRequestArgs {
             method: "PUT".into(),
             path: "/x".into(),
             port,
@@ -577,7 +579,7 @@ mod tests {
                 "billing",
                 None,
                 Exit::Denied,
-                "no permission names 'billing': it may send any request if",
+                "no permission names 'billing': the client may send any request if",
             ),
         ] {
             let (actual, because) = evaluate_file(permissions.clone(), caller, &request(port));
@@ -589,7 +591,7 @@ mod tests {
     }
 
     #[test]
-    fn all_validation_errors_are_reported_together() {
+    fn all_errors_in_a_policy_file_are_reported_together() {
         let text = SLIDE.replace("GET", "get").replace("/user/.*", "/user/(");
         let error = parse("policy.json", &text)
             .expect_err("the policy has two errors")

@@ -14,17 +14,17 @@ use crate::app::App;
 use crate::args::input::{self, Input};
 use crate::client::connection::{Control, RequestTimeouts};
 use crate::error::{CHECK_PATH_HINT, CliError, CliResultExt as _, Code};
-use crate::output::{Filters, text};
-use crate::resource::{self, Identify, Printable};
+use crate::output::{FilterArgs, text};
+use crate::resource::{self, Printable, RemovalOutput};
 
 /// Subcommands of `registry`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum RegistryCommand {
     /// Verify and store the credentials and TLS settings of a registry
-    Login(Login),
+    Login(RegistryLoginArgs),
     /// List the configured registries
     #[command(visible_alias = "list")]
-    Ls(Filters),
+    Ls(FilterArgs),
     /// Remove registries and their credentials
     Logout {
         /// Registry names
@@ -35,7 +35,7 @@ pub(crate) enum RegistryCommand {
 
 /// Flags of `registry login`.
 #[derive(Debug, Args)]
-pub(crate) struct Login {
+pub(crate) struct RegistryLoginArgs {
     /// The registry, as written at the start of its images' names
     #[arg(value_name = "HOST[:PORT]", default_value = "docker.io")]
     registry: String,
@@ -68,12 +68,12 @@ pub(crate) async fn run(command: RegistryCommand, app: &mut App<'_>) -> Result<(
         RegistryCommand::Login(login) => self::login(login, app).await,
         RegistryCommand::Ls(filters) => resource::ls::<Registry>(app, &filters).await,
         RegistryCommand::Logout { registries } => {
-            resource::rm(app, Registry::ABOUT, &registries, false, Identify::ByName).await
+            resource::rm(app, Registry::ABOUT, &registries, false, RemovalOutput::ByName).await
         }
     }
 }
 
-async fn login(login: Login, app: &mut App<'_>) -> Result<(), CliError> {
+async fn login(login: RegistryLoginArgs, app: &mut App<'_>) -> Result<(), CliError> {
     let ca = login.ca.as_deref().map(certificate).transpose()?;
     let password = login.username.as_ref().map(|_| password(&login.password_file));
     let request = SetRegistryRequest {

@@ -18,8 +18,8 @@ use crate::args::parsers::file_name;
 use crate::client::connection::{Connection, Control};
 use crate::commands::service::{self, WaitOptions};
 use crate::error::{CHECK_PATH_HINT, CliError, Code, Exit};
-use crate::output::{Filters, Listing, Row, text};
-use crate::resource::{self, Identify, Printable, Selectors};
+use crate::output::{FilterArgs, Listing, Row, text};
+use crate::resource::{self, Printable, RemovalOutput, SelectorArgs};
 
 /// Subcommands of `secret`.
 #[derive(Debug, Subcommand)]
@@ -48,19 +48,19 @@ pub(crate) enum SecretCommand {
     },
     /// List secrets, without their values
     #[command(visible_alias = "list")]
-    Ls(Filters),
+    Ls(FilterArgs),
     /// Show detailed information on secrets, without their values
-    Inspect(Selectors<Secret>),
+    Inspect(SelectorArgs<Secret>),
     /// Show which nodes hold or held a secret, since when, and why
     Trace {
         /// Name or ID; the first 12 characters of an ID are enough
         secret: String,
         #[command(flatten)]
-        filters: Filters,
+        filters: FilterArgs,
     },
     /// Remove secrets that no service uses
     #[command(visible_alias = "remove")]
-    Rm(Selectors<Secret>),
+    Rm(SelectorArgs<Secret>),
 }
 
 /// Fetches the nodes that hold a secret. `subject` is the selector that the user gave, for errors.
@@ -71,8 +71,8 @@ async fn exposure(connection: &mut Connection, subject: &str, secret: String) ->
     connection.query(&subject, request, Control::get_exposure).await
 }
 
-/// Returns the JSON for a service that may read a secret, with the actor who granted that if the audit log
-/// still has the entry.
+/// Returns the JSON for a service that may read a secret. The JSON names who gave the service access, if the
+/// audit log still has that record.
 fn use_json(usage: &SecretUse) -> Value {
     let grant = usage.grant.clone().unwrap_or_default();
     json!({
@@ -84,10 +84,10 @@ fn use_json(usage: &SecretUse) -> Value {
 fn rule(exposed: &ExposedSecret) -> String {
     let service = &exposed.service_name;
     let slot = exposed.slot;
-    format!("service {service} uses it, and task {service}.{slot} was assigned there")
+    format!("service {service} uses the secret, and task {service}.{slot} was assigned to the node")
 }
 
-/// Returns the JSON for one secret's exposure to one node.
+/// Returns JSON that describes when and why one node held one secret.
 pub(crate) fn exposed_json(exposed: &ExposedSecret) -> Value {
     json!({
         "secret": exposed.secret_name, "secret_id": text::id(&exposed.secret_id),
@@ -118,7 +118,7 @@ pub(crate) async fn run(command: SecretCommand, app: &mut App<'_>) -> Result<Exi
             resource::inspect_as(app, Secret::ABOUT, &args.selectors, with_uses).await?
         }
         SecretCommand::Rm(args) => {
-            resource::rm(app, Secret::ABOUT, &args.selectors, false, Identify::ById).await?
+            resource::rm(app, Secret::ABOUT, &args.selectors, false, RemovalOutput::ById).await?
         }
     }
     Ok(Exit::Done)
@@ -142,8 +142,8 @@ async fn with_uses(
 /// The columns of secrets and configs.
 pub(crate) const VALUE_HEADERS: &[&str] = &["ID", "NAME", "SIZE", "CREATED"];
 
-/// Returns the table row of a secret or config. A replaced object no longer owns its name, and remains only for
-/// tasks that started with it.
+/// Returns the table row of a secret or config. After a rotation, the name belongs to the new object. The old
+/// object is kept only for the tasks that were started with it.
 pub(crate) fn value_cells(app: &App<'_>, object: &impl Stored, name: &str, bytes: u32) -> Vec<String> {
     let old = if object.name().is_some() { "" } else { " (old)" };
     vec![
@@ -155,7 +155,7 @@ pub(crate) fn value_cells(app: &App<'_>, object: &impl Stored, name: &str, bytes
 }
 
 /// Shows which nodes hold a secret.
-async fn trace(app: &mut App<'_>, secret: &str, filters: &Filters) -> Result<(), CliError> {
+async fn trace(app: &mut App<'_>, secret: &str, filters: &FilterArgs) -> Result<(), CliError> {
     let exposed = exposure(&mut app.connect()?, secret, secret.to_owned()).await?;
     let now = text::now_ms();
     let row = |exposure: &ExposedSecret| Row {

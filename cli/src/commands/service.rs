@@ -23,22 +23,23 @@ use crate::client::connection::{Connection, Control, removal};
 use crate::client::wait;
 use crate::commands::{explain, image, task};
 use crate::error::{CliError, Code, Exit};
-use crate::output::{Filters, Listing, Row, text};
+use crate::output::{FilterArgs, Listing, Row, text};
 use crate::resource::{self, Printable};
 
 pub(crate) use crate::client::wait::WaitOptions;
 pub(crate) use settings::{health_json, json as spec_json};
 
-/// Maximum number of attempts at an update that conflicts with the cluster's own changes.
+/// Maximum number of attempts to update a service. An attempt fails if a manager changes the service at the
+/// same time.
 const MAX_UPDATE_ATTEMPTS: usize = 5;
 
 /// Subcommands of `service`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum ServiceCommand {
     /// Create a service and wait until it is running
-    Create(Box<spec::Create>),
+    Create(Box<spec::CreateServiceArgs>),
     /// Perform a rolling update of a service. Without any change, resume a paused update
-    Update(Box<Update>),
+    Update(Box<UpdateServiceArgs>),
     /// Roll a service back to an earlier spec
     Rollback {
         /// The service's name or ID; the first 12 characters of an ID are enough
@@ -54,7 +55,7 @@ pub(crate) enum ServiceCommand {
         /// The service's name or ID; the first 12 characters of an ID are enough
         service: String,
         #[command(flatten)]
-        filters: Filters,
+        filters: FilterArgs,
     },
     /// Show the differences between two specs of a service
     Diff {
@@ -69,7 +70,7 @@ pub(crate) enum ServiceCommand {
     },
     /// Move tasks to less loaded nodes, for example after nodes rejoin. The cluster never does this
     /// automatically, because a move restarts the task
-    Rebalance(rebalance::Rebalance),
+    Rebalance(rebalance::RebalanceArgs),
     /// Restart the tasks of services, following their update policies
     Restart {
         /// Names or IDs of services; the first 12 characters of an ID are enough
@@ -90,7 +91,7 @@ pub(crate) enum ServiceCommand {
     #[command(visible_alias = "list")]
     Ls {
         #[command(flatten)]
-        filters: Filters,
+        filters: FilterArgs,
     },
     /// List the tasks of services, including stopped tasks
     Ps {
@@ -98,7 +99,7 @@ pub(crate) enum ServiceCommand {
         #[arg(required = true, value_name = "SERVICE")]
         services: Vec<String>,
         #[command(flatten)]
-        filters: Filters,
+        filters: FilterArgs,
     },
     /// Show detailed information on services
     Inspect {
@@ -107,9 +108,9 @@ pub(crate) enum ServiceCommand {
         services: Vec<String>,
     },
     /// Fetch the logs of a service
-    Logs(logs::Logs),
+    Logs(logs::ServiceLogsArgs),
     /// Run a command in a running task, like 'bulkhead exec'
-    Exec(crate::commands::exec::Exec),
+    Exec(crate::commands::exec::ExecArgs),
     /// Remove services and their tasks, and wait until they are gone
     #[command(visible_alias = "remove")]
     Rm {
@@ -128,11 +129,11 @@ pub(crate) enum ServiceCommand {
 
 /// Flags of `service update`.
 #[derive(Debug, Args)]
-pub(crate) struct Update {
+pub(crate) struct UpdateServiceArgs {
     /// The service's name or ID; the first 12 characters of an ID are enough
     service: String,
     #[command(flatten)]
-    changes: spec::Changes,
+    changes: spec::SpecChangeArgs,
     #[command(flatten)]
     waiting: WaitOptions,
 }
@@ -171,7 +172,7 @@ pub(crate) async fn run(command: ServiceCommand, app: &mut App<'_>) -> Result<Ex
     Ok(Exit::Done)
 }
 
-async fn create(create: spec::Create, app: &mut App<'_>) -> Result<Exit, CliError> {
+async fn create(create: spec::CreateServiceArgs, app: &mut App<'_>) -> Result<Exit, CliError> {
     let waiting = create.waiting;
     let spec = create.spec()?;
     let mut connection = app.connect()?;
@@ -182,7 +183,7 @@ async fn create(create: spec::Create, app: &mut App<'_>) -> Result<Exit, CliErro
     wait_for(app, &mut connection, &[spec.name], waiting).await
 }
 
-async fn update(update: Update, app: &mut App<'_>) -> Result<Exit, CliError> {
+async fn update(update: UpdateServiceArgs, app: &mut App<'_>) -> Result<Exit, CliError> {
     let mut connection = app.connect()?;
     if let Some(image) = &update.changes.image {
         image::pull_if_missing(&mut app.progress(), &mut connection, image).await?;
@@ -230,7 +231,7 @@ pub(crate) async fn wait_for_rotation(
 ) -> Result<Exit, CliError> {
     app.print(&format!("{}\n", text::id(new)))?;
     if old == new {
-        app.info("the value is the same as before, so nothing changes");
+        app.info("the new value is the same as the current value, so nothing was rotated");
         return Ok(Exit::Done);
     }
     let uses = |id: &[u8], spec: &ServiceSpec| {
@@ -291,8 +292,8 @@ pub(crate) async fn send_create(
     Ok(created.await?.id)
 }
 
-/// Changes the newest spec of a service, and returns the changed spec. The cluster also writes to a service
-/// during an update, so the change is reapplied after a conflict.
+/// Changes the current spec of a service, and returns the changed spec. Managers also modify a service during
+/// a rolling update. If that causes a version conflict, the change is applied again.
 pub(crate) async fn apply(
     connection: &mut Connection,
     selector: &str,
@@ -348,8 +349,9 @@ fn rollback_spec(service: &Service, to: Option<u64>) -> Result<ServiceSpec, CliE
     })
 }
 
-/// Lists the retained specs: the previous one, and any that tasks still refer to.
-async fn history(app: &mut App<'_>, selector: &str, filters: &Filters) -> Result<(), CliError> {
+/// Lists the specs that the cluster keeps for a service, including the previous spec and any spec that a task
+/// still uses.
+async fn history(app: &mut App<'_>, selector: &str, filters: &FilterArgs) -> Result<(), CliError> {
     let service: Service = app.connect()?.get(selector).await?;
     let now = text::now_ms();
     let row = |version: &ServiceVersion| {
@@ -387,7 +389,11 @@ pub(crate) fn tasks(service: &str) -> ListRequest {
 }
 
 /// Lists the tasks of services.
-pub(crate) async fn ps(app: &mut App<'_>, services: Vec<String>, filters: &Filters) -> Result<(), CliError> {
+pub(crate) async fn ps(
+    app: &mut App<'_>,
+    services: Vec<String>,
+    filters: &FilterArgs,
+) -> Result<(), CliError> {
     task::print(app, services.iter().map(|service| tasks(service)), filters).await
 }
 

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 use bulkhead_compose::value::service::labels;
-use bulkhead_compose::{Application, LoadOptions, Resource, Specs, Variables, cluster_name, export};
+use bulkhead_compose::{Application, LoadOptions, Resource, StackSpecs, Variables, cluster_name, export};
 use bulkhead_proto::grant::{HostAccess, command, covers};
 use bulkhead_proto::wire::{
     Config, CreateConfigRequest, DeployStackRequest, DeployStackResponse, Grant, Image, ListItem, Placement,
@@ -20,7 +20,7 @@ use crate::client::connection::{Connection, Control};
 use crate::commands::service::{self, WaitOptions};
 use crate::commands::{config, image, secret};
 use crate::error::{CliError, Code, Exit};
-use crate::output::{Filters, Listing, Row, text};
+use crate::output::{FilterArgs, Listing, Row, text};
 use crate::resource;
 
 /// Default stack file names, in search order.
@@ -56,21 +56,21 @@ pub(crate) enum StackCommand {
     #[command(visible_alias = "list")]
     Ls {
         #[command(flatten)]
-        filters: Filters,
+        filters: FilterArgs,
     },
     /// List the services of a stack
     Services {
         /// Name of the stack
         stack: String,
         #[command(flatten)]
-        filters: Filters,
+        filters: FilterArgs,
     },
     /// List the tasks of a stack, including stopped tasks
     Ps {
         /// Name of the stack
         stack: String,
         #[command(flatten)]
-        filters: Filters,
+        filters: FilterArgs,
     },
     /// Print a running stack as a stack file
     Export {
@@ -78,7 +78,7 @@ pub(crate) enum StackCommand {
         stack: String,
     },
     /// Fetch the logs of a stack, in chronological order
-    Logs(service::logs::StackLogs),
+    Logs(service::logs::StackLogsArgs),
     /// Remove stacks with their services and networks. Volumes and secrets are kept
     #[command(visible_aliases = ["remove", "down"])]
     Rm {
@@ -190,7 +190,7 @@ struct Stack {
     file: String,
     directory: PathBuf,
     variables: Variables,
-    specs: Specs,
+    specs: StackSpecs,
 }
 
 async fn deploy(app: &mut App<'_>, wanted: &DeployOptions, waiting: WaitOptions) -> Result<Exit, CliError> {
@@ -258,7 +258,7 @@ impl Stack {
         };
         if source.files.is_empty() {
             let default_file = DEFAULT_FILES.iter().map(PathBuf::from).find(|path| path.exists());
-            let help = "name it with -c FILE";
+            let help = "specify the stack file with -c FILE";
             let none = || {
                 CliError::new(
                     Code::Unreadable,
@@ -276,7 +276,7 @@ impl Stack {
             file: source.files[0].display().to_string(),
             directory: source.files[0].parent().unwrap_or(Path::new("")).to_owned(),
             variables,
-            specs: Specs::default(),
+            specs: StackSpecs::default(),
         })
     }
 
@@ -296,7 +296,7 @@ impl Stack {
         stack.check()?;
         let invalid_name = |why: &str, help| CliError::new(Code::BadField, "STACK", why, help);
         if stack.name.is_empty() {
-            let help = "give the name after the file, like: -c FILE shop";
+            let help = "give the stack name after the file, like: -c FILE shop";
             return Err(invalid_name("the stack has no name", help));
         }
         crate::args::parsers::name(&stack.name).map_err(|why| invalid_name(&why, "choose another name"))?;
@@ -381,7 +381,7 @@ impl Stack {
             return Ok(());
         }
         let reason = format!("the stack is missing {}", count(commands.len(), "grant"));
-        let help = "use volumes, or grant what it needs; nothing was changed";
+        let help = "use volumes instead of host paths, or create the missing grants; nothing was changed";
         let subject = format!("stack {}", self.name);
         Err(CliError::new(Code::Denied, subject, reason, help))
     }
@@ -446,7 +446,9 @@ impl Stack {
         }
         let variable = resource.environment.as_deref().unwrap_or_default();
         let value = self.variables.get(variable).ok_or_else(|| {
-            let reason = format!("no value is given for it in the file, nor in the variable '{variable}'");
+            let reason = format!(
+                "the secret has no value: the stack file gives none, and the variable '{variable}' is not set"
+            );
             let help = "write file: PATH, or external: true for an existing secret";
             CliError::new(Code::BadField, format!("secret {name}"), reason, help)
         })?;
@@ -586,7 +588,7 @@ fn members(all: &[ListItem], stack: &str) -> Result<Vec<ListItem>, CliError> {
     Ok(found)
 }
 
-async fn ls(app: &mut App<'_>, filters: &Filters) -> Result<(), CliError> {
+async fn ls(app: &mut App<'_>, filters: &FilterArgs) -> Result<(), CliError> {
     let mut stacks: BTreeMap<String, Vec<ListItem>> = BTreeMap::new();
     for item in service::all(app).await? {
         stacks
@@ -619,7 +621,7 @@ async fn export(app: &mut App<'_>, stack: &str) -> Result<(), CliError> {
     let mut connection = app.connect()?;
     let secrets: Vec<Secret> = connection.all().await?;
     let configs: Vec<Config> = connection.all().await?;
-    let mut names: export::Names = secrets
+    let mut names: export::NamesById = secrets
         .into_iter()
         .map(|secret| (secret.id, secret.name))
         .collect();

@@ -10,7 +10,7 @@ use crate::app::App;
 use crate::commands::explain;
 use crate::commands::service::spec_json;
 use crate::error::CliError;
-use crate::output::{Filters, text};
+use crate::output::{FilterArgs, text};
 use crate::resource::{self, Printable};
 
 /// Subcommands of `task`.
@@ -18,7 +18,7 @@ use crate::resource::{self, Printable};
 pub(crate) enum TaskCommand {
     /// List tasks
     #[command(visible_alias = "list")]
-    Ls(Ls),
+    Ls(ListTasksArgs),
     /// Show detailed information on tasks
     Inspect {
         /// IDs or unique prefixes of IDs
@@ -34,7 +34,7 @@ pub(crate) enum TaskCommand {
 
 /// Flags of `task ls`.
 #[derive(Debug, Args)]
-pub(crate) struct Ls {
+pub(crate) struct ListTasksArgs {
     /// Also list stopped tasks
     #[arg(short, long)]
     all: bool,
@@ -45,14 +45,14 @@ pub(crate) struct Ls {
     #[arg(long)]
     node: Option<String>,
     #[command(flatten)]
-    filters: Filters,
+    filters: FilterArgs,
 }
 
-/// Prints the tasks that match any of these requests, with each slot's newest attempt first.
+/// Prints the tasks that match any of these list requests. For each replica, the newest task comes first.
 pub(crate) async fn print(
     app: &mut App<'_>,
     requests: impl IntoIterator<Item = ListRequest>,
-    filters: &Filters,
+    filters: &FilterArgs,
 ) -> Result<(), CliError> {
     let mut connection = app.connect()?;
     let mut tasks = Vec::new();
@@ -75,7 +75,7 @@ pub(crate) async fn print(
 pub(crate) async fn print_for_nodes(
     app: &mut App<'_>,
     nodes: Vec<String>,
-    filters: &Filters,
+    filters: &FilterArgs,
 ) -> Result<(), CliError> {
     let request = |node| ListRequest {
         node,
@@ -85,7 +85,7 @@ pub(crate) async fn print_for_nodes(
     print(app, nodes.into_iter().map(request), filters).await
 }
 
-pub(crate) async fn ls(app: &mut App<'_>, which: Ls) -> Result<(), CliError> {
+pub(crate) async fn ls(app: &mut App<'_>, which: ListTasksArgs) -> Result<(), CliError> {
     let request = ListRequest {
         service: which.service.unwrap_or_default(),
         node: which.node.unwrap_or_default(),

@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use crate::app::App;
 use crate::client::connection::Control;
 use crate::error::{CliError, Exit};
-use crate::output::{Filters, Listing, Row, text};
+use crate::output::{FilterArgs, Listing, Row, text};
 
 /// Poll interval for `--live`.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
@@ -32,7 +32,7 @@ pub(crate) struct TrafficOptions {
     #[arg(long, conflicts_with = "live")]
     dot: bool,
     #[command(flatten)]
-    filters: Filters,
+    filters: FilterArgs,
 }
 
 pub(crate) async fn run(options: TrafficOptions, app: &mut App<'_>) -> Result<Exit, CliError> {

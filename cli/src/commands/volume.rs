@@ -15,8 +15,8 @@ use crate::args::quantity::size_value;
 use crate::client::connection::{Connection, Control};
 use crate::commands::copy;
 use crate::error::{CliError, Code};
-use crate::output::{Filters, text};
-use crate::resource::{self, Identify, Printable, Selectors};
+use crate::output::{FilterArgs, text};
+use crate::resource::{self, Printable, RemovalOutput, SelectorArgs};
 
 /// Subcommands of `volume`.
 #[derive(Debug, Subcommand)]
@@ -42,9 +42,9 @@ pub(crate) enum VolumeCommand {
     },
     /// List volumes with their nodes and services
     #[command(visible_alias = "list")]
-    Ls(Filters),
+    Ls(FilterArgs),
     /// Show detailed information on volumes
-    Inspect(Selectors<Volume>),
+    Inspect(SelectorArgs<Volume>),
     /// Remove volumes that no service uses, with their data
     #[command(visible_alias = "remove")]
     Rm {
@@ -94,7 +94,7 @@ pub(crate) async fn run(command: VolumeCommand, app: &mut App<'_>) -> Result<(),
         VolumeCommand::Ls(filters) => resource::ls::<Volume>(app, &filters).await,
         VolumeCommand::Inspect(args) => resource::inspect::<Volume>(app, &args.selectors).await,
         VolumeCommand::Rm { volumes, force } => {
-            resource::rm(app, Volume::ABOUT, &volumes, force, Identify::ByName).await
+            resource::rm(app, Volume::ABOUT, &volumes, force, RemovalOutput::ByName).await
         }
         VolumeCommand::Prune => {
             let mut connection = app.connect()?;
@@ -126,7 +126,7 @@ async fn create(connection: &mut Connection, request: CreateVolumeRequest) -> Re
 
 async fn export(app: &mut App<'_>, volume: String) -> Result<(), CliError> {
     if app.environment.stdout_terminal {
-        let help = "send it to a file: 'bulkhead volume export NAME > FILE'";
+        let help = "redirect the archive to a file: 'bulkhead volume export NAME > FILE'";
         let reason = "an archive cannot be written to a terminal";
         return Err(CliError::new(Code::BadField, "output", reason, help));
     }

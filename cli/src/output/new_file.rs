@@ -6,8 +6,8 @@ use std::path::Path;
 
 use crate::error::{CliError, Code};
 
-/// Creates a new file with mode 0600. Call this before generating the content, so that the content cannot be
-/// lost because the path is unwritable.
+/// Creates a new file with mode 0600. Call this before generating the file's content, such as a key. An
+/// unwritable path is then detected before there is any content to lose.
 pub(crate) fn create_private(path: &Path) -> Result<File, CliError> {
     let mut options = OpenOptions::new();
     options.write(true).create_new(true).mode(0o600);

@@ -5,18 +5,19 @@ use serde_json::Value as Json;
 
 use crate::location::SourceLocation;
 use crate::model;
-use crate::schema::reader::Pair;
+use crate::schema::reader::KeyValueEntry;
 use crate::value::service::defaults;
 
-/// A service's spec while it is being read, with the parts that are added at the end.
+/// The state of a service while its stack file keys are being read: the partial spec, and the values that are
+/// added to the spec after the last key.
 #[derive(Debug, Default)]
 pub(crate) struct ServiceBuilder {
     /// The spec so far. Referenced resources still have their names from the file.
     pub(crate) spec: ServiceSpec,
-    pub(crate) labels: model::Texts,
-    pub(crate) sysctls: model::Texts,
+    pub(crate) labels: model::StringMap,
+    pub(crate) sysctls: model::StringMap,
     /// The environment variables. If a name occurs twice, the later variable wins.
-    pub(crate) environment: Vec<Pair>,
+    pub(crate) environment: Vec<KeyValueEntry>,
     /// The `stack config` output for all mounts.
     pub(crate) mounts: Vec<Json>,
     pub(crate) depends_on: Vec<(String, SourceLocation)>,

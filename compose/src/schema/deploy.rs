@@ -103,13 +103,13 @@ const RESOURCES: &[Key<ServiceSpec>] = &[
 ];
 
 /// The resource limits or reservations of a task, with its user-defined resources such as GPUs.
-type Amounts = (Resources, Vec<GenericResource>);
+type ResourceAmounts = (Resources, Vec<GenericResource>);
 
-fn reserved(spec: &ServiceSpec) -> Amounts {
+fn reserved(spec: &ServiceSpec) -> ResourceAmounts {
     (spec.reservation.unwrap_or_default(), spec.resources.clone())
 }
 
-pub(crate) const AMOUNTS: &[Key<Amounts>] = &[
+pub(crate) const AMOUNTS: &[Key<ResourceAmounts>] = &[
     Key::field("cpus", Cpus(|object| &mut object.0.cpu_millis)),
     Key::field("memory", Size(|object| &mut object.0.memory_bytes)),
     Key::field("pids", Limit(|object| &mut object.0.pids)),
@@ -119,7 +119,7 @@ pub(crate) const AMOUNTS: &[Key<Amounts>] = &[
         }
     })
     .denied(GPU_HINT),
-    Key::<Amounts>::custom("generic_resources", |reader, node, to| {
+    Key::<ResourceAmounts>::custom("generic_resources", |reader, node, to| {
         for item in reader.items(node, "write - discrete_resource_spec: {kind: gpu, value: 1}") {
             to.1.push(reader.item(item, GENERIC, GenericResource::default()));
         }
@@ -188,8 +188,12 @@ fn replicas(reader: &mut Reader<'_>, node: &Node, to: &mut ServiceBuilder) {
     };
     to.spec.replicas = replicas;
     if to.spec.global {
-        let what = "a global service has a replica on each node";
-        reader.bad_value(&node.location, what, "remove it, or the mode");
+        let what = "a global service runs one replica on each node, so 'replicas' cannot be set";
+        reader.bad_value(
+            &node.location,
+            what,
+            "remove either 'replicas' or the global mode",
+        );
     }
 }
 

@@ -12,7 +12,7 @@ use crate::location::{Source, SourceLocation};
 use crate::schema::builder::ServiceBuilder;
 use crate::schema::field::Field::{Bool, Text};
 use crate::schema::key::Key;
-use crate::schema::reader::{Pair, Reader};
+use crate::schema::reader::{KeyValueEntry, Reader};
 use crate::syntax::variables;
 use crate::syntax::yaml::{Node, Value};
 
@@ -43,7 +43,7 @@ const FILE: &[Key<EnvFile>] = &[
 ];
 
 /// Reads the file that is referenced at `location`. Findings in its content are reported against that file.
-fn read(reader: &mut Reader<'_>, location: &SourceLocation, file: &EnvFile) -> Vec<Pair> {
+fn read(reader: &mut Reader<'_>, location: &SourceLocation, file: &EnvFile) -> Vec<KeyValueEntry> {
     let whole = SourceLocation::of(&Source::of(file.path.clone(), reader.directory));
     let entries = match read_text(&location.source.directory.join(&file.path)) {
         Ok(text) if file.raw => variables::read_raw(&text),
@@ -85,7 +85,7 @@ pub(crate) fn label_file(reader: &mut Reader<'_>, node: &Node, to: &mut ServiceB
 
 /// Resolves a service's variables, records them for `stack config`, warns about suspicious ones, and returns
 /// them as `NAME=value`.
-pub(crate) fn finish(reader: &mut Reader<'_>, written: Vec<Pair>, service: &str) -> Vec<String> {
+pub(crate) fn finish(reader: &mut Reader<'_>, written: Vec<KeyValueEntry>, service: &str) -> Vec<String> {
     let last = written
         .into_iter()
         .map(|(name, value, location)| (name, (value, location)));

@@ -3,7 +3,7 @@
 use bulkhead_proto::limits;
 use serde_json::{Value, json};
 
-use crate::model::Texts;
+use crate::model::StringMap;
 use crate::schema::reader::Reader;
 use crate::syntax::yaml::Node;
 use crate::value::keyword::{EnumKeywords, UPDATE_ORDER};
@@ -19,7 +19,7 @@ pub(crate) enum Field<T: 'static> {
     Text(FieldAccessor<T, String>),
     Texts(FieldAccessor<T, Vec<String>>),
     /// Key-value pairs, merged into the existing ones.
-    Pairs(FieldAccessor<T, Texts>),
+    Pairs(FieldAccessor<T, StringMap>),
     Bool(FieldAccessor<T, bool>),
     Number(FieldAccessor<T, u32>),
     /// A limit. Docker's -1 (unlimited) leaves the cluster's own limit in effect.
@@ -34,7 +34,8 @@ pub(crate) enum Field<T: 'static> {
     Size(FieldAccessor<T, u64>),
     /// A duration, in milliseconds.
     Time(FieldAccessor<T, u64>),
-    /// A duration whose stored 0 means the default, so an explicit 0 is stored as 1 ms.
+    /// A duration for which the spec uses 0 to mean "default". An explicit 0 in the stack file is stored as 1
+    /// ms.
     DefaultedTime(FieldAccessor<T, u64>),
     /// One of several keywords.
     Word(EnumKeywords, FieldAccessor<T, i32>),
@@ -45,8 +46,8 @@ pub(crate) enum Field<T: 'static> {
 }
 
 impl<T> Field<T> {
-    /// Reads the value into `to`, and returns what `stack config` shows. An invalid value never calls the
-    /// accessor, which may fill in a default.
+    /// Parses a stack file value into a field of `to`, and returns the JSON that `stack config` shows. If the
+    /// value is invalid, the field's accessor is not called, because the accessor may fill in a default.
     pub(crate) fn read(&self, reader: &mut Reader<'_>, node: &Node, to: &mut T) -> Option<Value> {
         Some(match self {
             Self::Text(accessor) => put(reader.text(node)?, accessor(to)),

@@ -5,7 +5,8 @@ use crate::location::SourceLocation;
 use crate::schema::reader::Reader;
 
 pub(crate) const DEVICE_NOTE: &str = "access to a host device requires a grant";
-pub(crate) const GRANT_DEVICE: &str = "add it to the host's allowlist and run 'bulkhead grant create device'";
+pub(crate) const GRANT_DEVICE: &str =
+    "add the device to the host's allowlist and run 'bulkhead grant create device'";
 pub(crate) const GPU_HINT: &str = "add the GPU's devices to the hosts' allowlists and declare their count; then list them under devices, \
  and gpu under generic_resources";
 

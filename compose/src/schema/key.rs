@@ -15,7 +15,7 @@ use crate::syntax::yaml::{Node, Value};
 pub(crate) enum KeySupport {
     /// The key is fully supported.
     Supported,
-    /// The key is parsed and shown but not implemented yet, which a note reports.
+    /// The key is parsed and shown by `stack config`, but has no effect yet. The user gets a note about that.
     NotImplemented,
     /// The key requests something that the sandbox denies.
     Denied,
@@ -28,7 +28,7 @@ pub(crate) enum KeySupport {
 }
 
 /// A function that reads a key's value into a `T`.
-type Read<T> = fn(&mut Reader<'_>, &Node, &mut T);
+type ReadValueFn<T> = fn(&mut Reader<'_>, &Node, &mut T);
 
 /// A key of a YAML map that is read into a `T`.
 ///
@@ -46,10 +46,10 @@ pub(crate) struct Key<T: 'static> {
 
 enum KeyHandler<T: 'static> {
     Unread,
-    Custom(Read<T>),
+    Custom(ReadValueFn<T>),
     Field(Field<T>),
-    /// An alias for another key of the same map, which the note names. If the file has both, the other key
-    /// takes precedence.
+    /// An alias for another key of the same YAML map. The `note` field names that key. If a file has both
+    /// keys, the alias is ignored.
     Alias,
 }
 
@@ -71,11 +71,12 @@ impl<T> Key<T> {
     }
 
     /// Defines a stack file key that the function `read` parses and records for the output of `stack config`.
-    pub(crate) const fn custom(names: &'static str, read: Read<T>) -> Self {
+    pub(crate) const fn custom(names: &'static str, read: ReadValueFn<T>) -> Self {
         Self::new(names, KeyHandler::Custom(read))
     }
 
-    /// Defines a key that is not read with the rest of its map: it is read elsewhere or not at all.
+    /// Defines a stack file key for which the key table has no parser. Other code reads the key, or nothing
+    /// reads it.
     pub(crate) const fn unread(names: &'static str) -> Self {
         Self::new(names, KeyHandler::Unread)
     }
@@ -124,7 +125,7 @@ impl<T> Key<T> {
     }
 }
 
-/// Exports `of` as a stack file map with these keys.
+/// Converts the value `of` to a stack file map that has the given keys.
 pub(crate) fn exported<T>(keys: &[Key<T>], of: &mut T) -> Json {
     let entry = |key: &Key<T>| match (key.export, &key.handler) {
         (Some(write), _) => (key.names, write(of)),
@@ -135,8 +136,8 @@ pub(crate) fn exported<T>(keys: &[Key<T>], of: &mut T) -> Json {
 }
 
 impl Reader<'_> {
-    /// Reads a map's keys in table order. Of two keys that set the same field, the later one in the table
-    /// takes precedence.
+    /// Reads the keys of a YAML map in the order in which the key table lists them. If two keys set the same
+    /// field, the key that is listed later takes precedence.
     pub(crate) fn fields<T>(&mut self, node: &Node, keys: &[Key<T>], into: &mut T) {
         let names = || keys.iter().flat_map(|key| key.names.split(' '));
         if !matches!(node.value, Value::Map(_) | Value::Null) {
@@ -175,7 +176,7 @@ impl Reader<'_> {
         }
     }
 
-    /// Reports a key that will not have the effect that its author expects.
+    /// Reports a stack file key that Bulkhead does not fully support.
     fn report_support<T>(&mut self, key: &Key<T>, name: &str, location: &SourceLocation) {
         let note = key.note;
         match key.support {
@@ -220,7 +221,7 @@ impl Reader<'_> {
         let near = near.filter(|(distance, candidate)| *distance <= 1 + candidate.len() / 4);
         let help = match near {
             Some((_, near)) => format!("did you mean {near}?"),
-            None => "correct or remove it; custom keys must start with 'x-'".to_owned(),
+            None => "correct or remove the key; custom keys must start with 'x-'".to_owned(),
         };
         let what = format!("unknown key '{name}'");
         self.add(Kind::UnknownKey, location, what, help);

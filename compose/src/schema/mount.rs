@@ -19,7 +19,7 @@ use crate::value::file::{SECRETS_DIR, file_mode, secret_reference};
 use crate::value::mount::Mount;
 
 const VOLUME_HINT: &str = "write NAME:/path for a volume, or ./file:/path for a file next to the stack file";
-pub(crate) const LIST_HINT: &str = "write each on a line that begins with '- '";
+pub(crate) const LIST_HINT: &str = "write each mount on a line that begins with '- '";
 
 /// A mount as the file specifies it.
 #[derive(Debug, Default)]
@@ -89,7 +89,7 @@ fn parse_short_syntax(text: &str) -> Result<MountSpec, String> {
         [target] => (None, target, ""),
         [source, target] => (Some(source), target, ""),
         [source, target, options] => (Some(source), target, options),
-        _ => return Err(format!("'{text}' has too many parts")),
+        _ => return Err(format!("'{text}' has too many colon-separated parts")),
     };
     let mut wanted = MountSpec {
         source: source.map(str::to_owned),
@@ -114,8 +114,8 @@ fn parse_short_syntax(text: &str) -> Result<MountSpec, String> {
 }
 
 impl MountSpec {
-    /// Adds the mount, replacing any at the same target: if two files mount something there, the later one
-    /// wins.
+    /// Adds a mount to the service, and replaces any earlier mount at the same target path. An override file
+    /// can therefore replace a mount of the base file.
     fn mount(self, reader: &mut Reader<'_>, location: &SourceLocation, to: &mut ServiceBuilder) {
         let target = match self.target.trim_end_matches('/') {
             "" => &self.target,
@@ -191,7 +191,8 @@ impl MountSpec {
         };
         if !read_only {
             let what = "each task writes to its own copy, which is lost when the task stops";
-            let help = "add :ro if it only reads, or use a volume for data that must persist";
+            let help =
+                "add :ro if the service only reads these files, or use a volume for data that must persist";
             reader.add(Kind::WritableCopy, location, what, help);
         }
         let shown = json!({ "kind": "beside", "source": source, "target": target, "read_only": read_only });
@@ -221,8 +222,8 @@ fn report_bind_mount(reader: &mut Reader<'_>, location: &SourceLocation, source:
         }
     } else {
         let what = format!("'{source}' does not exist in this file's directory");
-        let help =
-            "create it if it should be uploaded with the stack; for data that tasks write, use a volume";
+        let help = "create the path if it should be uploaded with the stack; for data that tasks write, \
+            use a volume";
         reader.add(Kind::BindMount, location, what, help);
     }
 }
@@ -330,7 +331,8 @@ pub(crate) fn secrets(reader: &mut Reader<'_>, node: &Node, to: &mut ServiceBuil
     }
 }
 
-/// Reads and shows configs or secrets. Relative targets are resolved against the given directory.
+/// Reads a service's `configs` or `secrets`, and records them for `stack config`. Relative target paths are
+/// resolved against the given directory.
 fn files(
     reader: &mut Reader<'_>,
     node: &Node,
@@ -353,7 +355,7 @@ fn files(
         if file.source.is_empty() {
             reader.bad_value(
                 &item.location,
-                "the entry does not name its source",
+                "the secret or config entry has no 'source'",
                 "write source: NAME",
             );
             continue;

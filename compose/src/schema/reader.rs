@@ -9,22 +9,24 @@ use crate::error::ComposeError;
 use crate::finding::{Findings, Kind};
 use crate::json::is_empty;
 use crate::location::SourceLocation;
-use crate::model::{Service, Texts};
+use crate::model::{Service, StringMap};
 use crate::syntax::merge::keyed;
 use crate::syntax::variables::Variables;
 use crate::syntax::yaml::{Node, Value};
 use crate::value::keyword::EnumKeywords;
 
 /// A name, its optional value, and its location.
-pub(crate) type Pair = (String, Option<String>, SourceLocation);
+pub(crate) type KeyValueEntry = (String, Option<String>, SourceLocation);
 
-/// The context for reading a stack file. It collects everything that is not part of a spec.
+/// The state that is shared while a stack file is read. It collects findings, references to resources and the
+/// output of `stack config`.
 pub(crate) struct Reader<'a> {
     pub(crate) findings: Findings,
     pub(crate) variables: &'a Variables,
     /// The stack file's directory.
     pub(crate) directory: &'a Path,
-    /// The service being read, apart from its spec: its `stack config` output, notes and errors.
+    /// The data collected for the current service in addition to its spec: `stack config` output, notes and
+    /// errors.
     pub(crate) service: Service,
     /// The names that services refer to, each with the kind of finding to report if the file does not define
     /// it.
@@ -50,7 +52,7 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// Records that the cluster deviates from what the service requests.
+    /// Records a note that the deployed service will differ from its definition in the stack file.
     pub(crate) fn note(&mut self, note: impl Into<String>) {
         self.service.notes.push(note.into());
     }
@@ -211,7 +213,7 @@ impl<'a> Reader<'a> {
     }
 
     /// Parses key-value pairs: a map, or a list of `NAME=value`. A missing value is `None`.
-    pub(crate) fn pairs(&mut self, node: &Node) -> Vec<Pair> {
+    pub(crate) fn pairs(&mut self, node: &Node) -> Vec<KeyValueEntry> {
         if let Value::Text(_) = node.value {
             self.wrong_type(node, "a map", "write NAME: value, each on a line of its own");
             return Vec::new();
@@ -224,8 +226,8 @@ impl<'a> Reader<'a> {
     }
 
     /// Like [`Reader::pairs`], but a missing value is an empty string.
-    pub(crate) fn plain_pairs(&mut self, node: &Node) -> Texts {
-        let plain = |(name, value, _): Pair| (name, value.unwrap_or_default());
+    pub(crate) fn plain_pairs(&mut self, node: &Node) -> StringMap {
+        let plain = |(name, value, _): KeyValueEntry| (name, value.unwrap_or_default());
         self.pairs(node).into_iter().map(plain).collect()
     }
 }

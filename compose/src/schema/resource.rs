@@ -38,7 +38,7 @@ pub(crate) const VOLUME: &[Key<Resource>] = &[
         let Some(driver) = reader.text(node) else { return };
         if driver != "local" {
             let what = format!("volume driver '{driver}' is not supported");
-            let help = "omit it: the volume is created on the node where its first task runs";
+            let help = "omit the driver: the volume is created on the node where its first task runs";
             reader.add(Kind::Unsupported, &node.location, what, help);
         }
     })
@@ -123,8 +123,8 @@ pub(crate) fn read(reader: &mut Reader<'_>, node: Option<&Node>, keys: &[Key<Res
     all
 }
 
-/// Reports the host access that networks and volumes in use would need. `whole` is the stack file, for
-/// locations.
+/// Reports the networks and volumes that are in use and need access to the host. `whole` is the parsed stack
+/// file, which provides the source locations.
 pub(crate) fn report_host_access(reader: &mut Reader<'_>, whole: &Node, application: &Application) {
     let location = |path: &[&str]| -> SourceLocation {
         let below = |node: Node, key: &&str| keyed(&node).get(key).cloned();

@@ -226,8 +226,12 @@ pub(crate) const HEALTH: &[Key<HealthCheck>] = &[
             ["CMD", ..] => to.command = test[1..].to_vec(),
             ["CMD-SHELL", ..] => to.command = value::shell_command(&test[1..].join(" ")),
             _ => {
-                let help = "begin it with CMD, CMD-SHELL or NONE";
-                return reader.bad_value(&node.location, "the list does not say how to run the test", help);
+                let help = "begin the list with CMD, CMD-SHELL or NONE";
+                return reader.bad_value(
+                    &node.location,
+                    "the health check's 'test' list does not begin with a valid keyword",
+                    help,
+                );
             }
         }
         reader.show("test", test);
@@ -266,8 +270,8 @@ fn words(reader: &mut Reader<'_>, name: &str, node: &Node) -> Vec<String> {
 fn privileged(reader: &mut Reader<'_>, node: &Node, _: &mut ServiceBuilder) {
     if reader.boolean(node) == Some(true) {
         let what = "a privileged task has root access to its host";
-        let help = "remove it: what applications usually need it for can be granted separately, as devices, bind \
-         mounts or the host's network";
+        let help = "remove 'privileged', and request only the access that the application needs: \
+            devices, bind mounts or the host's network";
         reader.add(Kind::Privileged, &node.location, what, help);
     }
 }
@@ -281,7 +285,8 @@ fn cap_add(reader: &mut Reader<'_>, node: &Node, to: &mut ServiceBuilder) {
             continue;
         }
         let what = format!("the capability {name} allows operations that the sandbox forbids");
-        let help = "try without it: many files request more than the application needs";
+        let help = "remove the capability and test the service: many Compose files request more than the \
+            application needs";
         reader.add(Kind::Capability, &location, what, help);
     }
     reader.show("cap_add", baseline.as_slice());
@@ -336,7 +341,7 @@ fn security(reader: &mut Reader<'_>, node: &Node, _: &mut ServiceBuilder) {
             || (name, value) == ("no-new-privileges", "false");
         if is_off {
             let what = format!("'{text}' disables part of the sandbox");
-            let help = "remove it: ordinary applications work in the sandbox";
+            let help = "remove the option: ordinary applications work in the sandbox";
             reader.add(Kind::Unconfined, &location, what, help);
         } else if name != "no-new-privileges" {
             let what = format!("'{text}' has no effect");
@@ -350,7 +355,7 @@ fn host_namespace(reader: &mut Reader<'_>, node: &Node, _: &mut ServiceBuilder) 
     let Some(text) = reader.text(node) else { return };
     if text == "host" || text.contains(':') {
         let what = format!("with '{text}' the task would share a namespace with its host or another service");
-        let help = "remove it; to see a node's resources, use 'bulkhead node inspect'";
+        let help = "remove the setting; to see a node's resources, use 'bulkhead node inspect'";
         reader.add(Kind::HostNamespace, &node.location, what, help);
     }
 }
@@ -395,7 +400,7 @@ fn network_mode(reader: &mut Reader<'_>, node: &Node, to: &mut ServiceBuilder) {
         }
         other => {
             let what = format!("unknown network mode '{other}'");
-            reader.bad_value(&node.location, what, "write none, or leave it out");
+            reader.bad_value(&node.location, what, "write network_mode: none, or omit the key");
         }
     }
     reader.show("network_mode", mode);

@@ -2,7 +2,7 @@
 
 use std::rc::Rc;
 
-use crate::syntax::yaml::{Map, Merge, Node, Value};
+use crate::syntax::yaml::{Map, MergeMode, Node, Value};
 
 /// Lists that are replaced as a whole, because concatenating two commands makes no sense.
 const REPLACED_LISTS: &[&str] = &["command", "entrypoint", "test"];
@@ -22,7 +22,7 @@ const SCALAR_OR_LIST_KEYS: &[&str] = &["env_file", "label_file", "tmpfs", "dns",
 
 /// Merges `over` into `base`: maps are merged, lists are concatenated, and otherwise `over` takes precedence.
 pub(crate) fn merge(base: &Node, over: &Node) -> Node {
-    if over.merge == Merge::Replace {
+    if over.merge == MergeMode::Replace {
         return over.clone();
     }
     let name = over.location.name();
@@ -58,7 +58,7 @@ fn merge_maps(base: &Node, over: &Node) -> Node {
         let at = entries.iter().position(|(name, _)| name == key);
         match (at, node.merge) {
             // Keep the removal marker, so that a later merge with a lower layer does not restore the key.
-            (Some(at), Merge::Remove) => entries[at].1 = node.clone(),
+            (Some(at), MergeMode::Remove) => entries[at].1 = node.clone(),
             (Some(at), _) => entries[at].1 = merge(&entries[at].1, node),
             (None, _) => entries.push((key.clone(), node.clone())),
         }
@@ -71,15 +71,15 @@ pub(crate) fn without_removed(node: &Node) -> Node {
     let Value::Map(map) = &node.value else {
         return node.clone();
     };
-    let left = map.iter().filter(|(_, node)| node.merge != Merge::Remove);
+    let left = map.iter().filter(|(_, node)| node.merge != MergeMode::Remove);
     node.with_entries(
         left.map(|(key, node)| (key.clone(), without_removed(node)))
             .collect(),
     )
 }
 
-/// Converts a list of `NAME=value`, or of names, to the equivalent map. Variables are located by name rather
-/// than by index.
+/// Converts a list of `NAME=value` items, or of names, to the equivalent map. The source location of each
+/// entry then uses its name instead of its list index.
 pub(crate) fn keyed(node: &Node) -> Node {
     let Value::List(items) = &node.value else {
         return node.clone();

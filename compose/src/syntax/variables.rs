@@ -110,8 +110,9 @@ impl Variables {
         expanded + rest
     }
 
-    /// Evaluates the text between `${` and `}`: a name, optionally followed by a word for when it is unset
-    /// (`-`, `?`) or set (`+`). With a colon, an empty value counts as unset.
+    /// Evaluates the text between `${` and `}`. The text is a variable name, optionally followed by a default
+    /// (`-`), an error message (`?`) or a replacement (`+`). If a colon precedes the operator, an empty
+    /// variable counts as unset.
     fn expression(&self, text: &str, depth: usize, errors: &mut Vec<InterpolationError>) -> String {
         let name = name(text);
         let rest = &text[name.len()..];
@@ -163,7 +164,8 @@ fn closing(text: &str) -> Option<usize> {
     None
 }
 
-/// A variable from an environment file: line, name and value. Without a value, the shell's is used.
+/// A variable from an environment file: line number, name and value. If the value is `None`, it is taken from
+/// the process environment.
 pub(crate) type Entry = (usize, String, Option<String>);
 
 /// Parses an environment file as Docker documents it: values are unquoted, literal in `'…'`, or with escapes
@@ -178,7 +180,7 @@ pub(crate) fn read_file(
     let mut errors = Vec::new();
     let entries = entries(text, known, &mut errors);
     for (line, error) in errors {
-        error.report(&file.on_line(line), findings, "put the value into '…'");
+        error.report(&file.on_line(line), findings, "put the value in single quotes");
     }
     entries.unwrap_or_else(|(line, what)| {
         findings.add(Kind::BadValue, &file.on_line(line), what, "write NAME=value");

@@ -22,7 +22,7 @@ const MAX_VALUES: usize = 100_000;
 pub(crate) struct Node {
     pub(crate) location: SourceLocation,
     pub(crate) value: Value,
-    pub(crate) merge: Merge,
+    pub(crate) merge: MergeMode,
 }
 
 /// A YAML value. All scalars are strings.
@@ -39,7 +39,7 @@ pub(crate) type Map = Vec<(Rc<str>, Node)>;
 
 /// The rule for merging a value with the same key in an earlier file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub(crate) enum Merge {
+pub(crate) enum MergeMode {
     /// Both values are merged.
     #[default]
     Add,
@@ -153,7 +153,7 @@ fn syntax_error<T>(location: &SourceLocation, why: impl Into<String>) -> Result<
     Err((
         location.clone(),
         why.into(),
-        "reduce the nesting, or split it into several files",
+        "reduce the nesting, or split the stack into several files",
     ))
 }
 
@@ -165,7 +165,10 @@ impl<'a> Loader<'a> {
             let line = span.start.line();
             match event {
                 Event::DocumentStart(..) if self.documents > 0 => {
-                    return syntax_error(&self.root.on_line(line), "a second document begins here");
+                    return syntax_error(
+                        &self.root.on_line(line),
+                        "the file contains more than one YAML document",
+                    );
                 }
                 Event::DocumentStart(..) => self.documents += 1,
                 Event::Scalar(..)
@@ -194,7 +197,7 @@ impl<'a> Loader<'a> {
 
     fn document(&mut self) -> Result<Node, SyntaxError> {
         let Some((event, line)) = self.next()? else {
-            let (location, value, merge) = (self.root.clone(), Value::Null, Merge::Add);
+            let (location, value, merge) = (self.root.clone(), Value::Null, MergeMode::Add);
             return Ok(Node {
                 location,
                 value,
@@ -297,13 +300,13 @@ impl<'a> Loader<'a> {
     }
 
     /// Returns the merge mode that a tag selects. Standard YAML tags are ignored.
-    fn merge(&mut self, tag: Option<&Tag>, location: &SourceLocation) -> Merge {
+    fn merge(&mut self, tag: Option<&Tag>, location: &SourceLocation) -> MergeMode {
         let tag = tag
             .filter(|candidate| candidate.is_custom())
             .map(ToString::to_string);
         match tag.as_deref() {
-            Some("!reset") => return Merge::Remove,
-            Some("!override") => return Merge::Replace,
+            Some("!reset") => return MergeMode::Remove,
+            Some("!override") => return MergeMode::Replace,
             None | Some("!") => {}
             Some(tag) => {
                 let what = format!("the tag {tag} is not supported");
@@ -311,7 +314,7 @@ impl<'a> Loader<'a> {
                 self.findings.add(Kind::BadValue, location, what, help);
             }
         }
-        Merge::Add
+        MergeMode::Add
     }
 
     fn count(&mut self, location: &SourceLocation) -> Result<(), SyntaxError> {

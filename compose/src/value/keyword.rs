@@ -12,7 +12,7 @@ pub const RESTART_CONDITION: EnumKeywords = EnumKeywords(&[
     ("on-failure", RestartCondition::OnFailure as i32),
     ("any", RestartCondition::Any as i32),
 ]);
-/// The responses to a failed update.
+/// The keywords for what to do when a rolling update fails.
 pub const FAILURE_ACTION: EnumKeywords = EnumKeywords(&[
     ("pause", FailureAction::Unspecified as i32),
     ("continue", FailureAction::Continue as i32),
@@ -20,7 +20,7 @@ pub const FAILURE_ACTION: EnumKeywords = EnumKeywords(&[
 ]);
 /// Whether an update stops the old task or starts the new task first.
 pub const UPDATE_ORDER: EnumKeywords = EnumKeywords(&[("stop-first", 0), ("start-first", 1)]);
-/// The responses to a scheduled run that is due while the previous run is active.
+/// The keywords for what to do when a scheduled job is due while its previous run is still active.
 pub const OVERLAP: EnumKeywords = EnumKeywords(&[
     ("skip", Overlap::Unspecified as i32),
     ("wait", Overlap::Wait as i32),

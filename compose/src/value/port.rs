@@ -54,7 +54,7 @@ impl PublishSpec {
 
     /// Pairs each host port with its target port. An unspecified host port is 0.
     pub fn ports(&self) -> Result<Vec<PublishedPort>, String> {
-        let targets = range(self.target.as_deref().ok_or("target is missing")?)?;
+        let targets = range(self.target.as_deref().ok_or("the target port is missing")?)?;
         let hosts = self.host.as_deref().map(range).transpose()?;
         if hosts.as_ref().is_some_and(|hosts| hosts.len() != targets.len()) {
             return Err("the two port ranges differ in length".to_owned());

@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use crate::error::ComposeError;
 
-/// Units of a duration in nanoseconds. `ms` before `m`: the longest unit that fits is taken.
+/// The units of a duration, with their length in nanoseconds. The parser takes the first unit that matches,
+/// so `ms` must come before `m`.
 const DURATION_UNITS: &[(&str, u128)] = &[
     ("ns", 1),
     ("us", 1_000),
@@ -28,7 +29,8 @@ const SIZE_UNITS: &[(&str, u128)] = &[
     ("t", 1 << 40),
 ];
 
-/// Maximum number of digits before and after the decimal point: enough for any value in range, too few to overflow 128 bits.
+/// Maximum number of digits before and after the decimal point. The limit allows every valid value and
+/// prevents an overflow of 128-bit arithmetic.
 const MAX_DIGITS: usize = 18;
 
 /// Parses `1m30s`, `1.5h`, `500ms` or `0`.
@@ -104,15 +106,15 @@ pub fn cpus(text: &str) -> Result<u64, ComposeError> {
     };
     let (number, rest) = leading_number(text).ok_or_else(|| invalid("is not a number"))?;
     if !rest.is_empty() {
-        return Err(invalid("has something after the number"));
+        return Err(invalid("has unexpected text after the number"));
     }
     if number.fraction_digits > 3 {
-        return Err(invalid("is finer than a thousandth of a CPU"));
+        return Err(invalid("is more precise than the smallest unit, 0.001 CPUs"));
     }
     u64::try_from(number.scaled(1_000)).map_err(|_| invalid("is too large"))
 }
 
-/// An exact decimal number: binary fractions would turn `0.3` into 299 thousandths.
+/// An exact decimal number. Floating point is not used, because it could turn `0.3` into 299 thousandths.
 struct Decimal {
     digits: u128,
     fraction_digits: u32,

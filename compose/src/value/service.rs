@@ -48,7 +48,8 @@ pub fn constraint(text: &str) -> Result<Constraint, ComposeError> {
     }
 }
 
-/// Parses the node label over whose values tasks are spread: a bare key, or Docker's `spread=node.labels.zone`.
+/// Parses a spread preference, which names the node label used to distribute tasks evenly. Accepts a bare
+/// label key, or Docker's `spread=node.labels.zone`.
 pub fn spread(text: &str) -> Result<String, String> {
     let key = text.strip_prefix("spread=").unwrap_or(text);
     match key.strip_prefix("node.labels.").unwrap_or(key) {
@@ -69,7 +70,7 @@ pub fn ratio(text: &str) -> Result<u32, String> {
     #[allow(
         clippy::cast_possible_truncation,
         clippy::cast_sign_loss,
-        reason = "it is from 0 to 1000"
+        reason = "the value is between 0 and 1000"
     )]
     share
         .map(|ratio| (ratio * 1_000.0).round() as u32)

@@ -18,7 +18,8 @@ pub(crate) struct ServiceSpec {
     pub(crate) labels: JsonObject,
     #[serde(deserialize_with = "lenient::object")]
     pub(crate) task_template: TaskSpec,
-    /// One key that names the mode, such as `Replicated`, with [`ModeOptions`] as its value.
+    /// A JSON object with a single key. The key names the service mode, such as `Replicated`, and its value
+    /// is a [`ModeOptions`].
     #[serde(deserialize_with = "lenient::or_default")]
     pub(crate) mode: JsonObject,
     #[serde(deserialize_with = "lenient::or_default")]
@@ -290,7 +291,7 @@ pub(crate) struct PlacementPreference {
     pub(crate) spread: SpreadOver,
 }
 
-/// The node label over whose values tasks are spread.
+/// A placement preference that distributes tasks evenly across the values of a node label.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
 pub(crate) struct SpreadOver {

@@ -43,7 +43,7 @@ fn promoted_and_demoted(cluster: &TestCluster) {
     let leader = cluster.leader();
     cluster
         .run(&format!("node demote {leader} --clean"))
-        .assert_contains("no keys are rotated: the machine is trusted");
+        .assert_contains("no keys are rotated: the cluster assumes");
     assert!(!voters(cluster).contains(&leader));
     assert_eq!(role(cluster, &leader), "standby");
     assert_ne!(cluster.leader(), leader);

@@ -14,12 +14,12 @@ use crate::output::lines;
 
 /// Maximum number of attempts to read the log, which keeps changing while it is read.
 const MAX_ATTEMPTS: usize = 5;
-/// The text that most errors in this module show as the thing that failed.
+/// The subject of most errors in this module. The CLI prints the subject to identify what failed.
 const ERROR_SUBJECT: &str = "audit log";
 /// Maximum size of a file that contains a saved head of the audit log's hash chain.
 const MAX_HEAD_FILE_BYTES: u64 = 4 << 10;
 
-/// The retained part of the audit log.
+/// The audit log records that the managers still store. Older records have been deleted.
 #[derive(Debug, Default)]
 pub(super) struct AuditLog {
     /// The head of the audit log's hash chain just before the oldest retained record. Verification starts here.
@@ -31,25 +31,29 @@ pub(super) struct AuditLog {
 pub(super) fn parse_head(value: &str) -> Result<Head, String> {
     let from_file = || -> anyhow::Result<Head> {
         let size = std::fs::metadata(value)?.len();
-        anyhow::ensure!(size <= MAX_HEAD_FILE_BYTES, "the file is too large");
+        anyhow::ensure!(
+            size <= MAX_HEAD_FILE_BYTES,
+            "the file is too large to be a saved audit log head"
+        );
         Ok(std::fs::read_to_string(value)?.trim().parse()?)
     };
     let head = value.parse().or_else(|_| from_file());
     head.map_err(|error| format!("expected a head such as 42:3f9c… or a file that contains one: {error}"))
 }
 
-/// Reads the whole log.
+/// Fetches all audit log records that the managers still store.
 pub(super) async fn fetch(connection: &mut Connection) -> Result<AuditLog, CliError> {
     for _ in 0..MAX_ATTEMPTS {
         if let Some(log) = try_fetch(connection).await? {
             return Ok(log);
         }
     }
-    let reason = "the oldest records were deleted faster than they could be read";
+    let reason = "the oldest audit records were deleted faster than they could be read";
     Err(CliError::new(Code::Busy, ERROR_SUBJECT, reason, "try again"))
 }
 
-/// Reads the log once. Returns `None` if records were compacted away during the read.
+/// Makes one attempt to fetch the audit log. Returns `None` if the manager deleted old records during the
+/// attempt.
 async fn try_fetch(connection: &mut Connection) -> Result<Option<AuditLog>, CliError> {
     let mut log = AuditLog::default();
     loop {
@@ -82,7 +86,7 @@ async fn try_fetch(connection: &mut Connection) -> Result<Option<AuditLog>, CliE
         if response.records.first().map(|record| record.sequence) <= Some(after) {
             return Err(integrity_error(
                 ERROR_SUBJECT,
-                "the manager sent records that were not requested",
+                "the manager sent audit records that were not requested",
             ));
         }
         log.records.extend(response.records);
@@ -109,7 +113,7 @@ enum HeadComparison {
     Unavailable(String),
 }
 
-/// The result of a successful verification.
+/// The result of successfully verifying the audit log's hash chain.
 #[derive(Debug, PartialEq, Eq)]
 struct Verification {
     anchor: Head,
@@ -159,7 +163,7 @@ pub(super) async fn run(
 fn reported_head(ManagerStatusResult { who, status }: ManagerStatusResult) -> ReportedHead {
     let head = status.and_then(|status| {
         let head = status.audit.as_ref().and_then(Head::from_wire);
-        head.ok_or_else(|| "it runs an older version that reports no audit log head".to_owned())
+        head.ok_or_else(|| "the manager runs an older version that reports no audit log head".to_owned())
     });
     ReportedHead { who, head }
 }
@@ -193,8 +197,10 @@ fn verify_chain(
                 HeadComparison::Agrees(theirs.sequence)
             }
             Ok(Head { sequence, .. }) => {
-                let reason =
-                    format!("record {sequence} on {who} differs from the one on the manager that was read");
+                let reason = format!(
+                    "audit record {sequence} on {who} differs from the same record on the manager that \
+                     served the log"
+                );
                 return Err(integrity_error(who, reason));
             }
         };
@@ -222,18 +228,21 @@ fn check_saved_head(
     let first = anchor.sequence + 1;
     let last = head.sequence;
     if kept < anchor.sequence {
-        let reason =
-            format!("the head refers to record {kept}, but the managers retain only records from {first} on");
+        let reason = format!(
+            "the saved head refers to audit record {kept}, but the oldest record that the managers still \
+             store is {first}"
+        );
         let help = "verify against a newer head; save one with 'bulkhead audit --verify -q' more often than old \
          records are deleted";
         return Err(CliError::new(Code::Compacted, "--head", reason, help));
     }
     if kept > last {
-        let reason = format!("the log ends at record {last}, but the head refers to record {kept}");
+        let reason =
+            format!("the audit log ends at record {last}, but the saved head refers to record {kept}");
         return Err(integrity_error("--head", reason));
     }
     if hash != Some(earlier.hash) {
-        let reason = format!("record {kept}, or one before it, has been altered");
+        let reason = format!("audit record {kept}, or one before it, has been altered");
         return Err(integrity_error("--head", reason));
     }
     Ok(())

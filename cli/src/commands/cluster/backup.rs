@@ -86,7 +86,10 @@ async fn create(path: &Path, app: &mut App<'_>) -> Result<(), CliError> {
             .await?;
         loop {
             let Ok(part) = timeout(CHUNK_TIMEOUT, parts.message()).await else {
-                let reason = format!("the manager sent nothing for {} s", CHUNK_TIMEOUT.as_secs());
+                let reason = format!(
+                    "the manager sent no backup data for {} s",
+                    CHUNK_TIMEOUT.as_secs()
+                );
                 return Err(CliError::new(Code::Unreachable, "backup", reason, "try again"));
             };
             let Some(part) = part.map_err(|status| from_status(&status, "backup"))? else {
@@ -119,7 +122,7 @@ impl BackupSummary {
     }
 }
 
-/// A summary of the chunks that have been decrypted so far.
+/// A summary of a backup's decrypted contents. It is updated as each chunk of the backup is decrypted.
 #[derive(Default)]
 struct BackupContents {
     chunks: u64,
@@ -137,7 +140,8 @@ impl BackupContents {
     fn add_chunk(&mut self, mut chunk: &[u8]) -> Result<(), &'static str> {
         self.chunks += 1;
         if self.chunks == 1 {
-            self.manifest = BackupManifest::decode(chunk).or(Err("the manifest cannot be decoded"))?;
+            self.manifest =
+                BackupManifest::decode(chunk).or(Err("the backup's manifest cannot be decoded"))?;
             self.manifest
                 .keys
                 .iter_mut()
@@ -153,7 +157,7 @@ impl BackupContents {
                 continue;
             }
             let object = Object::decode_length_delimited(&mut chunk);
-            let object = object.or(Err("an object cannot be decoded"))?;
+            let object = object.or(Err("an object in the backup cannot be decoded"))?;
             self.objects += 1;
             self.digest.toggle(&object);
             if let Some(Any::Cluster(cluster)) = &object.object {
@@ -281,12 +285,14 @@ fn verify_backup(path: &Path, key: &RecoveryKey) -> Result<BackupSummary, CliErr
     let header = opener.header().cloned();
     opener.finish().map_err(|error| backup_error(path, &error))?;
     if contents.chunks == 0 {
-        return Err(corrupt("the manifest is missing"));
+        return Err(corrupt("the backup has no manifest"));
     }
     if contents.manifest.objects != contents.objects || contents.manifest.digest != contents.digest.bytes() {
-        return Err(corrupt("the objects do not match the manifest"));
+        return Err(corrupt(
+            "the objects in the backup do not match the backup's manifest",
+        ));
     }
-    let header = header.ok_or_else(|| corrupt("the header is missing"))?;
+    let header = header.ok_or_else(|| corrupt("the backup has no header"))?;
     let contents = Some(contents);
     Ok(BackupSummary {
         header,
@@ -300,7 +306,8 @@ pub(super) fn root(der: &[u8]) -> String {
     Root::from_der(der).map_or_else(|_| "none".into(), |root| ca::root(root.key_id().as_bytes()))
 }
 
-/// The plural name of the cluster kind. Every backup has exactly one cluster object, so the summary omits it.
+/// The plural name for objects of the kind "cluster". Every backup has exactly one such object, so the backup
+/// summary does not count it.
 const CLUSTERS: &str = "clusters";
 
 /// Returns the plural name of an object's kind.

@@ -23,14 +23,14 @@ use crate::client::wait::{self, WaitOptions};
 use crate::error::{CHECK_PATH_HINT, CliError, Code};
 use crate::output::{lines, table, text};
 
-/// The command name that errors of a root CA rotation show.
+/// The command name that is shown in errors about a root CA rotation.
 const ROTATE_SUBJECT: &str = "cluster ca rotate";
 
 /// Subcommands of `cluster ca`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum CaCommand {
     /// Create a new root CA, migrate every node to it, and wait until the old root is removed
-    Rotate(Rotate),
+    Rotate(RotateCaArgs),
     /// Show the root CA and the progress of a rotation for each node
     Status,
     /// Cancel a rotation while the old root is still signing. The new root and its key are deleted
@@ -38,12 +38,12 @@ pub(crate) enum CaCommand {
     /// Print the trusted root certificates as PEM, for an external signer or other tools
     Roots,
     /// Change the URL or TLS CA of a root's external signer
-    MoveSigner(MoveSigner),
+    MoveSigner(MoveSignerArgs),
 }
 
 /// Flags of `cluster ca move-signer`.
 #[derive(Debug, Args)]
-pub(crate) struct MoveSigner {
+pub(crate) struct MoveSignerArgs {
     /// URL of the signer: https://HOST:PORT/PATH
     #[arg(long, value_name = "URL")]
     external_signer: Url,
@@ -54,7 +54,7 @@ pub(crate) struct MoveSigner {
 
 /// Flags of `cluster ca rotate`.
 #[derive(Debug, Args)]
-pub(crate) struct Rotate {
+pub(crate) struct RotateCaArgs {
     /// Maximum time to wait for nodes. A node that misses the deadline can re-enroll with its key for 30 days
     #[arg(long, value_name = "DURATION", default_value = "1h", value_parser = duration_in(limits::ROTATION_DEADLINE_RANGE))]
     deadline: Duration,
@@ -83,7 +83,7 @@ pub(crate) struct Rotate {
 #[derive(Debug, Args)]
 #[command(group = clap::ArgGroup::new("settings").required(true).multiple(true)
     .args(["cert_expiry", "autolock", "key_rotation", "election_timeout", "node_timeout"]))]
-pub(crate) struct Update {
+pub(crate) struct ClusterUpdateArgs {
     /// Validity period of node certificates, from their next renewal: 5m to 365d
     #[arg(long, value_name = "DURATION", value_parser = duration_in(limits::CERTIFICATE_VALIDITY_RANGE))]
     cert_expiry: Option<Duration>,
@@ -105,7 +105,7 @@ fn parse_on_off(text: &str) -> Result<bool, String> {
     }
 }
 
-pub(super) async fn update(update: Update, app: &mut App<'_>) -> Result<(), CliError> {
+pub(super) async fn update(update: ClusterUpdateArgs, app: &mut App<'_>) -> Result<(), CliError> {
     let request = UpdateClusterRequest {
         request_id: text::new_id().to_vec(),
         node_certificate_validity_ms: update.cert_expiry.map_or(0, in_millis),
@@ -190,7 +190,7 @@ async fn show(connection: &mut Connection, app: &mut App<'_>) -> Result<(), CliE
     app.show(|| format_text(&status), || json(&status))
 }
 
-async fn rotate(options: Rotate, app: &mut App<'_>) -> Result<(), CliError> {
+async fn rotate(options: RotateCaArgs, app: &mut App<'_>) -> Result<(), CliError> {
     if options.compromised {
         app.confirm("Rotate without cross-signing by the old root? Nodes that are down now must join again")?;
     }
@@ -236,7 +236,7 @@ async fn watch_rotation(connection: &mut Connection, app: &mut App<'_>) -> Resul
                 return Ok(());
             }
             let reason = "the rotation was canceled; the old root is still signing";
-            let help = "run 'bulkhead cluster ca rotate' to start a new one";
+            let help = "run 'bulkhead cluster ca rotate' to start a new rotation";
             return Err(CliError::new(Code::Conflict, ROTATE_SUBJECT, reason, help));
         }
         next.clone_from(&status.next);

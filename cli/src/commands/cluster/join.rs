@@ -33,7 +33,7 @@ pub(crate) struct ClusterJoinArgs {
     #[command(flatten)]
     admission: JoinTokenArgs,
     #[command(flatten)]
-    manager: super::Addresses,
+    manager: super::ManagerAddressArgs,
     /// Name of this node [default: the host name]
     #[arg(long)]
     name: Option<String>,

@@ -21,8 +21,8 @@ use crate::args::parsers::duration_in;
 use crate::args::quantity;
 use crate::client::connection::{Connection, Control};
 use crate::error::{CliError, CliResultExt as _, Code};
-use crate::output::{Filters, text};
-use crate::resource::{self, Identify, Printable};
+use crate::output::{FilterArgs, text};
+use crate::resource::{self, Printable, RemovalOutput};
 
 /// The text of a join token, which is a secret.
 pub(crate) type JoinToken = Zeroizing<String>;
@@ -31,10 +31,10 @@ pub(crate) type JoinToken = Zeroizing<String>;
 #[derive(Debug, Subcommand)]
 pub(crate) enum JoinTokenCommand {
     /// Create a join token and print it. It cannot be shown again
-    Create(Create),
+    Create(CreateJoinTokenArgs),
     /// List join tokens, without their secrets
     #[command(visible_alias = "list")]
-    Ls(Filters),
+    Ls(FilterArgs),
     /// Revoke join tokens. Nodes that have already joined with them are not affected
     #[command(visible_alias = "rm")]
     Revoke {
@@ -49,7 +49,7 @@ pub(crate) enum JoinTokenCommand {
 
 /// Flags of `cluster join-token create`.
 #[derive(Debug, Args)]
-pub(crate) struct Create {
+pub(crate) struct CreateJoinTokenArgs {
     /// Role that the token grants: worker, manager, standby or operator
     #[arg(long, value_parser = parse_any_role)]
     role: Role,
@@ -74,7 +74,7 @@ pub(crate) struct Create {
     approve: bool,
 }
 
-impl Create {
+impl CreateJoinTokenArgs {
     /// Returns the default options for a token that can be used `uses` times.
     pub(crate) fn for_uses(role: Role, uses: u32) -> Self {
         Self {
@@ -135,7 +135,7 @@ pub(crate) struct JoinTokenArgs {
 pub(crate) async fn run(arguments: JoinTokenArgs, app: &mut App<'_>) -> Result<(), CliError> {
     let Some(command) = arguments.command else {
         let role = arguments.role.expect("clap requires a role without a subcommand");
-        return create(Create::for_uses(role, limits::JOIN_TOKEN_USES), app).await;
+        return create(CreateJoinTokenArgs::for_uses(role, limits::JOIN_TOKEN_USES), app).await;
     };
     match command {
         JoinTokenCommand::Create(options) => create(options, app).await,
@@ -153,7 +153,14 @@ pub(crate) async fn run(arguments: JoinTokenArgs, app: &mut App<'_>) -> Result<(
             Ok(())
         }
         JoinTokenCommand::Revoke { join_tokens, .. } => {
-            resource::rm(app, wire::JoinToken::ABOUT, &join_tokens, false, Identify::ById).await
+            resource::rm(
+                app,
+                wire::JoinToken::ABOUT,
+                &join_tokens,
+                false,
+                RemovalOutput::ById,
+            )
+            .await
         }
     }
 }
@@ -161,7 +168,7 @@ pub(crate) async fn run(arguments: JoinTokenArgs, app: &mut App<'_>) -> Result<(
 /// Requests a join token from the cluster.
 pub(crate) async fn issue(
     connection: &mut Connection,
-    options: &Create,
+    options: &CreateJoinTokenArgs,
 ) -> Result<CreateJoinTokenResponse, CliError> {
     let request = CreateJoinTokenRequest {
         request_id: text::new_id().to_vec(),
@@ -185,7 +192,7 @@ pub(crate) async fn issue_for(
     role: Role,
     uses: u32,
 ) -> Result<JoinToken, CliError> {
-    let mut response = issue(connection, &Create::for_uses(role, uses)).await?;
+    let mut response = issue(connection, &CreateJoinTokenArgs::for_uses(role, uses)).await?;
     Ok(Zeroizing::new(std::mem::take(&mut response.join_token)))
 }
 
@@ -195,11 +202,11 @@ pub(crate) async fn issue_for_node(
     role: Role,
     node_id: &[u8],
 ) -> Result<JoinToken, CliError> {
-    let options = Create::for_node_id(role, node_id);
+    let options = CreateJoinTokenArgs::for_node_id(role, node_id);
     Ok(Zeroizing::new(issue(connection, &options).await?.join_token))
 }
 
-pub(crate) async fn create(options: Create, app: &mut App<'_>) -> Result<(), CliError> {
+pub(crate) async fn create(options: CreateJoinTokenArgs, app: &mut App<'_>) -> Result<(), CliError> {
     let mut response = issue(&mut app.connect()?, &options).await?;
     let join_token: JoinToken = Zeroizing::new(std::mem::take(&mut response.join_token));
     let managers: Vec<&str> = response.managers.iter().map(|m| m.address.as_str()).collect();
@@ -220,7 +227,7 @@ pub(crate) async fn create(options: Create, app: &mut App<'_>) -> Result<(), Cli
 }
 
 /// Returns the instructions that are printed with a new token.
-fn next_steps(options: &Create, expires_at: i64) -> Vec<String> {
+fn next_steps(options: &CreateJoinTokenArgs, expires_at: i64) -> Vec<String> {
     let (role, uses) = (options.role, options.uses);
     let until = text::time(expires_at);
     let as_name = options.for_node.as_ref().map(|name| format!(" as '{name}'"));
@@ -315,8 +322,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn next_steps_include_complete_join_command() {
-        let steps = next_steps(&Create::for_uses(Role::Worker, 2), 1_000);
+    fn instructions_printed_with_a_join_token_include_the_full_join_command() {
+        let steps = next_steps(&CreateJoinTokenArgs::for_uses(Role::Worker, 2), 1_000);
         assert!(
             steps[0].starts_with("this token lets 2 workers join until 1970-01-01"),
             "{steps:?}"

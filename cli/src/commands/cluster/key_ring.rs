@@ -58,7 +58,7 @@ fn progress_message(status: &ClusterStatus) -> String {
     match status.key_ring_epochs {
         0 | 1 => describe_reencryption(status),
         _ => format!(
-            "{} values are still encrypted with an older epoch",
+            "{} values are still encrypted with an older key",
             status.key_ring_stale_values
         ),
     }
@@ -71,7 +71,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn key_ring_rotation_completes_when_one_key_epoch_remains_and_all_stores_are_reencrypted() {
+    fn key_ring_rotation_is_complete_when_old_keys_are_gone_and_all_managers_have_reencrypted() {
         let member = |name: &str, resealed| MemberStatus {
             name: name.into(),
             resealed,
@@ -88,7 +88,7 @@ mod tests {
         assert_eq!(completion_message(&status(2, 3)), None);
         assert_eq!(
             progress_message(&status(2, 3)),
-            "5 values are still encrypted with an older epoch"
+            "5 values are still encrypted with an older key"
         );
         assert_eq!(completion_message(&status(1, 2)), None);
         assert!(progress_message(&status(1, 2)).ends_with("on the disk of m2"));

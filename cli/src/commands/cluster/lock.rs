@@ -26,10 +26,10 @@ use crate::output::text;
 
 /// Timeout for an unlock. The manager replays its log before it responds.
 const UNLOCK_TIMEOUT: Duration = Duration::from_secs(60);
-/// Maximum time to wait for the managers to adopt a new key. A running manager does so within seconds.
+/// Maximum time to wait until all managers use a new unlock key. A running manager switches within seconds.
 const KEY_ADOPTION_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The text that errors in this module show as the thing that failed.
+/// The subject of the errors in this module. The CLI prints the subject to identify what failed.
 const ERROR_SUBJECT: &str = "unlock key";
 /// The notice that is printed with every new unlock key.
 pub(super) const STORE_KEY_NOTICE: &str = "store this unlock key separately from the managers; without it, a restarted manager cannot be \
@@ -37,7 +37,7 @@ pub(super) const STORE_KEY_NOTICE: &str = "store this unlock key separately from
 
 /// Flags of `cluster unlock`.
 #[derive(Debug, Args)]
-pub(crate) struct Unlock {
+pub(crate) struct UnlockArgs {
     /// File that contains the unlock key, or '-' for stdin [default: prompt for it]
     #[arg(long, value_name = "FILE")]
     key_file: Option<PathBuf>,
@@ -108,8 +108,8 @@ async fn confirm(connection: &mut Connection, generation: u32, app: &mut App<'_>
     wait_for_adoption(connection, generation, app).await
 }
 
-/// Waits briefly until every manager is locked with this key generation (0: autolock is off), and reports
-/// those that are not.
+/// Waits briefly until every manager uses the given generation of the unlock key, and reports the managers
+/// that do not. Generation 0 means that autolock is off.
 pub(super) async fn wait_for_adoption(
     connection: &mut Connection,
     generation: u32,
@@ -151,12 +151,12 @@ pub(super) async fn wait_for_adoption(
     }
 }
 
-pub(super) async fn unlock(options: Unlock, app: &mut App<'_>) -> Result<(), CliError> {
+pub(super) async fn unlock(options: UnlockArgs, app: &mut App<'_>) -> Result<(), CliError> {
     let manager = app.connect_daemon()?;
     let status = daemon::local_status(&manager).await?;
     if status.unlock_key_generation == 0 {
         let reason = format!("the daemon is {}", daemon::phase_name(&status));
-        let help = "there is nothing to unlock";
+        let help = "only a locked manager needs to be unlocked";
         return Err(CliError::new(Code::Invalid, "cluster unlock", reason, help));
     }
     let key = match &options.key_file {
@@ -214,8 +214,11 @@ fn prompt_for_key(app: &mut App<'_>, generation: u32) -> Result<UnlockKey, CliEr
         return from_file(Path::new("-"));
     }
     app.info(&format!("unlock key {generation}:"));
-    let text =
-        read_line_without_echo().or_cli_error(Code::Unreadable, "the terminal", "pass it with --key-file")?;
+    let text = read_line_without_echo().or_cli_error(
+        Code::Unreadable,
+        "the terminal",
+        "pass the unlock key with --key-file",
+    )?;
     parse(&text, "the terminal")
 }
 

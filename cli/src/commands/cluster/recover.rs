@@ -14,7 +14,7 @@ use clap::Args;
 use tokio::time::{Instant, sleep};
 
 use super::{
-    Addresses, backup, become_operator, connect_empty_manager, operator_name, print_context_notice,
+    ManagerAddressArgs, backup, become_operator, connect_empty_manager, operator_name, print_context_notice,
     recovery_key,
 };
 use crate::app::App;
@@ -26,7 +26,8 @@ use crate::output::text;
 
 /// Timeout for a restore, which uploads and reads the whole backup, creates a store and elects a leader.
 const RESTORE_TIMEOUT: Duration = Duration::from_secs(900);
-/// Timeout for a recover request, which only reads the state before it responds.
+/// Timeout for the request that starts `cluster recover`. The manager only reads its state before it
+/// responds.
 const RECOVER_REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 /// Timeout for a recovery, in which the manager stops its old Raft member, reads the Raft log and starts a new member.
 const RECOVER_TIMEOUT: Duration = Duration::from_secs(180);
@@ -34,14 +35,14 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Flags of `cluster restore`.
 #[derive(Debug, Args)]
-pub(crate) struct Restore {
+pub(crate) struct RestoreArgs {
     /// Backup file
     file: PathBuf,
     /// File that contains the recovery key, or '-' for stdin
     #[arg(long, value_name = "FILE")]
     recovery_key: PathBuf,
     #[command(flatten)]
-    addresses: Addresses,
+    addresses: ManagerAddressArgs,
     /// Name of this node [default: the host name]
     #[arg(long)]
     name: Option<String>,
@@ -55,7 +56,7 @@ pub(crate) struct Restore {
 
 /// Flags of `cluster recover`.
 #[derive(Debug, Args)]
-pub(crate) struct Recover {
+pub(crate) struct RecoverArgs {
     /// Node or operator that must not rejoin, by name or full ID; may be repeated
     #[arg(long, value_name = "NODE")]
     forget: Vec<String>,
@@ -64,7 +65,7 @@ pub(crate) struct Recover {
     dry_run: bool,
 }
 
-pub(super) async fn restore(options: Restore, app: &mut App<'_>) -> Result<(), CliError> {
+pub(super) async fn restore(options: RestoreArgs, app: &mut App<'_>) -> Result<(), CliError> {
     let (listen, advertise) = options.addresses.resolve()?;
     let key = recovery_key::read(&options.recovery_key, app)?;
     // Validate what can be checked locally before changing anything.
@@ -136,7 +137,7 @@ pub(super) async fn restore(options: Restore, app: &mut App<'_>) -> Result<(), C
     Ok(())
 }
 
-pub(super) async fn recover(options: Recover, app: &mut App<'_>) -> Result<(), CliError> {
+pub(super) async fn recover(options: RecoverArgs, app: &mut App<'_>) -> Result<(), CliError> {
     let manager = app.connect_daemon()?;
     let preview = request_recovery(&manager, &options.forget, true).await?;
     let summary = preview.summary.unwrap_or_default();
@@ -183,8 +184,8 @@ async fn request_recovery(
     call_once("cluster recover", RECOVER_REQUEST_TIMEOUT, READ_LOG_HINT, call).await
 }
 
-/// Waits until the manager is ready in the new cluster epoch, which the recovery begins. Fails if the manager returns
-/// to the old epoch.
+/// Waits until the manager is ready after `cluster recover`. A recovery increments the cluster epoch, so the
+/// recovery has failed if the manager comes back with the old epoch.
 async fn wait_for_recovery(manager: &Connection, epoch: u64) -> Result<(), CliError> {
     let until = Instant::now() + RECOVER_TIMEOUT;
     let help = "see the manager's log for the cause; 'bulkhead health --socket' shows its state";
@@ -227,8 +228,8 @@ fn print_consequences(app: &mut App<'_>, summary: &RecoverySummary) {
     } else if !workers.is_empty() {
         let until = text::date(summary.reenroll_until);
         app.info(&format!(
-            "rejoining automatically: {workers}; those whose key is newer than this state can do so only \
-         until {until}"
+            "rejoining automatically: {workers}; workers whose key is newer than the restored state \
+             can do so only until {until}"
         ));
     }
     if summary.join_tokens > 0 {

@@ -20,7 +20,7 @@ use crate::error::{CliError, CliResultExt as _, Code};
 use crate::output::new_file::{create_private, discard, unwritable};
 use crate::output::text;
 
-/// The text that errors in this module show as the thing that failed.
+/// The subject of the errors in this module. The CLI prints the subject to identify what failed.
 const ERROR_SUBJECT: &str = "recovery key";
 
 /// Subcommands of `cluster recovery-key`.
@@ -111,7 +111,7 @@ async fn show(app: &mut App<'_>) -> Result<(), CliError> {
     )
 }
 
-/// Reads the private key from a file, or from stdin for '-'.
+/// Reads the private recovery key, which decrypts backups, from a file. The path `-` means stdin.
 pub(super) fn read(path: &Path, app: &mut App<'_>) -> Result<RecoveryKey, CliError> {
     let help = "specify the file that was created by 'bulkhead cluster recovery-key create'";
     let input = input::read(path, RECOVERY_FILE_BYTES, help)?;

@@ -10,8 +10,8 @@ use crate::commands::node::Machine;
 use crate::error::CliError;
 use crate::output::{lines, table, text};
 
-/// A node certificate is reported as overdue if less than its validity divided by this number is left. Renewal
-/// normally happens before four fifths of the validity have passed.
+/// The divisor that determines when a node certificate's renewal is overdue: less than `validity / divisor`
+/// remains. Nodes normally renew before four fifths of the validity period have passed.
 const OVERDUE_CERTIFICATE_DIVISOR: u64 = 6;
 /// Maximum number of nodes that are listed by name under "Needs attention".
 const MAX_LISTED_NODES: usize = 10;
@@ -127,7 +127,9 @@ fn attention_items(status: &ClusterStatus, machines: &[Machine], now: i64) -> Ve
         status.members.iter().filter(|member| member.voter).count(),
     ));
     if status.pending_tasks > 0 {
-        items.push("some tasks have no node; 'bulkhead service explain SERVICE' shows why".into());
+        items.push(
+            "some tasks are not scheduled on any node; 'bulkhead service explain SERVICE' shows why".into(),
+        );
     }
     let expires = status.oldest_certificate_not_after;
     let overdue = status.node_certificate_validity_ms / OVERDUE_CERTIFICATE_DIVISOR;
@@ -182,7 +184,8 @@ fn epoch(status: &ClusterStatus, now: i64) -> String {
     let epoch = format!("{}: this cluster was restored or recovered", status.epoch);
     let end = text::relative_time(status.reenroll_until, now);
     format!(
-        "{epoch}; workers can re-enroll with a key that is newer than the state; this window closes {end}"
+        "{epoch}; workers can re-enroll with a key that is newer than the restored state; this window \
+         closes {end}"
     )
 }
 
@@ -221,7 +224,7 @@ fn autolock(status: &ClusterStatus) -> String {
     text
 }
 
-/// Returns a warning if the number of voters is 1 or even.
+/// Returns a warning if the cluster has only one voting manager, or an even number of them.
 fn quorum_advice(voters: usize) -> Option<String> {
     const ADD_MANAGER_HINT: &str =
         "add a manager with 'bulkhead cluster join-token manager' or 'bulkhead node promote'";

@@ -28,7 +28,7 @@ pub(super) enum ProcessGroup {
     Started(UnitProcesses),
 }
 
-/// A process in a group.
+/// A process that belongs to a node of the local development cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Process {
     pub(super) pid: i32,
@@ -173,8 +173,8 @@ pub(super) fn cgroup2_mount_point() -> Result<PathBuf, CliError> {
     let mounts = std::fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();
     find_cgroup2_mount(&mounts).ok_or_else(|| {
         let reason = "cgroup v2 is not mounted; it is required to kill all processes of a node";
-        let help =
-            "mount it: mkdir -p /sys/fs/cgroup/unified && mount -t cgroup2 none /sys/fs/cgroup/unified";
+        let help = "mount cgroup v2: mkdir -p /sys/fs/cgroup/unified && mount -t cgroup2 none \
+             /sys/fs/cgroup/unified";
         CliError::new(Code::DevPrivilege, "cgroups", reason, help)
     })
 }

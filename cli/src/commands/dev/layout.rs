@@ -23,10 +23,10 @@ const FIRST_UID: u32 = 0x6fff_f000;
 const CLUSTER_FILE: &str = "cluster.json";
 /// The file with the simulated workers' join tokens, one per line. It is removed after they are used.
 pub(super) const TOKENS_FILE: &str = "tokens";
-/// The marker file that exists once every simulated worker has had a session.
+/// The marker file that is created once every simulated worker has connected to a manager.
 pub(super) const READY_FILE: &str = "ready";
 
-/// The kind of a node.
+/// The kind of a node in the local development cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub(super) enum Kind {
@@ -52,7 +52,7 @@ impl Kind {
         self.binaries()[0]
     }
 
-    /// Returns the binary that communicates with the cluster.
+    /// Returns the name of the node's binary that connects to the managers.
     pub(super) fn agent(self) -> &'static str {
         self.binaries()[usize::from(self == Kind::Worker)]
     }
@@ -67,7 +67,7 @@ impl Kind {
     }
 }
 
-/// One node.
+/// One node of the local development cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Node {
     pub(super) name: String,
@@ -84,7 +84,7 @@ impl Node {
     }
 }
 
-/// The description of a local cluster.
+/// The description of a development cluster whose nodes all run on this machine.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Cluster {
     /// The name of the CLI context that `dev up` created.
@@ -337,8 +337,8 @@ fn create_traversable_dir(path: &Path) -> Result<(), CliError> {
     created.map_err(|e| io_error(path, &e))
 }
 
-/// Creates a directory that only `uid` can access. It is private from the start, and its owner is changed
-/// through a descriptor.
+/// Creates a directory that only the user `uid` can access. The directory is created with a private mode, and
+/// its owner is then changed through a file descriptor.
 fn create_private_dir(path: &Path, uid: u32) -> std::io::Result<()> {
     DirBuilder::new().mode(0o700).create(path)?;
     let itself = (OFlag::O_DIRECTORY | OFlag::O_NOFOLLOW).bits();

@@ -18,7 +18,7 @@ const CHUNK_BYTES: u64 = 1 << 20;
 
 /// Flags of `dev logs`.
 #[derive(Debug, Args)]
-pub(super) struct Logs {
+pub(super) struct DevLogsArgs {
     /// Name of the node
     node: String,
     /// Keep printing new lines until Ctrl-C
@@ -29,7 +29,11 @@ pub(super) struct Logs {
     tail: Option<usize>,
 }
 
-pub(super) async fn run(directory: &ClusterDir, options: Logs, app: &mut App<'_>) -> Result<Exit, CliError> {
+pub(super) async fn run(
+    directory: &ClusterDir,
+    options: DevLogsArgs,
+    app: &mut App<'_>,
+) -> Result<Exit, CliError> {
     let cluster = directory.cluster()?;
     let path = directory.log(cluster.node(&options.node)?);
     let failed = |e: std::io::Error| io_error(&path, &e);

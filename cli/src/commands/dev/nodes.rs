@@ -13,7 +13,7 @@ use crate::app::App;
 use crate::client::connection::Connection;
 use crate::client::daemon;
 use crate::error::{CliError, Code, Exit};
-use crate::output::{Filters, Listing, Row, text};
+use crate::output::{FilterArgs, Listing, Row, text};
 
 /// The node name that selects the current leader.
 const LEADER: &str = "leader";
@@ -25,7 +25,7 @@ const MAX_STARTUP_EXITS: usize = 3;
 /// Lists the nodes.
 pub(super) async fn status(
     directory: &ClusterDir,
-    filters: &Filters,
+    filters: &FilterArgs,
     app: &mut App<'_>,
 ) -> Result<Exit, CliError> {
     let cluster = directory.cluster()?;
@@ -145,7 +145,8 @@ pub(super) async fn wait_until_started(directory: &ClusterDir, node: &Node) -> R
     })
 }
 
-/// Awaits a condition on a node. `timeout_reason` describes the failure if it does not hold within `limit`.
+/// Waits until a condition holds for a development node. If the condition does not hold within `limit`, fails
+/// with `timeout_reason` as the error message.
 pub(super) async fn wait_for_node(
     limit: Duration,
     node: &Node,
@@ -246,8 +247,8 @@ pub(super) async fn down(directory: &ClusterDir, app: &mut App<'_>) -> Result<Ex
     Ok(Exit::Done)
 }
 
-/// Runs a worker's launcher so that it deletes its own data directory, cgroups and allocated IDs. The files belong to
-/// users that only the launcher can act as.
+/// Runs a worker's launcher (its privileged helper process) to delete the worker's data directory, cgroups
+/// and allocated IDs. The CLI cannot delete the files itself, because they belong to other user IDs.
 fn delete(data: &Path) -> Result<(), CliError> {
     let help = "fix the cause, and run 'bulkhead dev down' again";
     let failed = |reason: String| path_error(data, Code::DevFailed, reason, help);

@@ -28,14 +28,14 @@ const READY_TIMEOUT: Duration = Duration::from_secs(600);
 /// Number of extra uses allowed for a join token, because a failed batch of joins still consumes uses.
 const SPARE_TOKEN_USES: u32 = 200;
 
-/// Removes the ready marker before the simulated workers are restarted.
+/// Removes the file that marks the simulated workers as ready. Called before those workers are restarted.
 pub(super) fn clear_ready(directory: &ClusterDir, node: &Node) {
     if node.kind == Kind::Simulated {
         let _ = std::fs::remove_file(directory.data(node).join(READY_FILE)); // absent if they were never ready
     }
 }
 
-/// Returns whether every simulated worker has had a session since the process started.
+/// Returns whether every simulated worker has connected to a manager since the simulator process started.
 pub(super) fn is_ready(directory: &ClusterDir, node: &Node) -> bool {
     node.kind == Kind::Simulated && directory.data(node).join(READY_FILE).exists()
 }
@@ -61,7 +61,7 @@ pub(super) fn row(directory: &ClusterDir, cluster: &Cluster, node: &Node, is_run
     }
 }
 
-/// Creates join tokens, starts the simulated workers, and waits until each has a session.
+/// Creates join tokens, starts the simulated workers, and waits until each worker has connected to a manager.
 pub(super) async fn start_workers(
     directory: &ClusterDir,
     cluster: &Cluster,

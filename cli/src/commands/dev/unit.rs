@@ -40,7 +40,8 @@ pub(super) fn exit_history(log: &Path) -> (usize, String) {
     let last = log.lines().rfind(|line| !line.starts_with(EXIT_LOG_PREFIX));
     (
         exit_count,
-        last.unwrap_or("its daemon exits immediately").to_owned(),
+        last.unwrap_or("the node's daemon exits immediately after it starts")
+            .to_owned(),
     )
 }
 
@@ -137,7 +138,8 @@ async fn wait_for_exit(child: &mut Child, children: &mut Signal) -> std::io::Res
     }
 }
 
-/// Reaps adopted processes that have exited. `daemon_pid` is awaited elsewhere. Returns whether any child is left.
+/// Reaps orphaned processes that this supervisor has adopted and that have exited. Skips `daemon_pid`, which
+/// the caller waits for. Returns whether any child process remains.
 fn reap(daemon_pid: Option<u32>) -> bool {
     let flags = WaitPidFlag::WEXITED | WaitPidFlag::WNOHANG;
     loop {

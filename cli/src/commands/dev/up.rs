@@ -32,7 +32,7 @@ const MAX_WORKERS: i64 = 100;
 
 /// Flags of `dev up`.
 #[derive(Debug, Args)]
-pub(super) struct Up {
+pub(super) struct DevUpArgs {
     /// Number of managers; an odd number gives the best fault tolerance for its size
     #[arg(long, value_name = "COUNT", default_value_t = 3, value_parser = clap::value_parser!(u8).range(1..=9))]
     managers: u8,
@@ -62,7 +62,11 @@ pub(super) struct Up {
     subnet: [u8; 3],
 }
 
-pub(super) async fn run(directory: &ClusterDir, options: Up, app: &mut App<'_>) -> Result<Exit, CliError> {
+pub(super) async fn run(
+    directory: &ClusterDir,
+    options: DevUpArgs,
+    app: &mut App<'_>,
+) -> Result<Exit, CliError> {
     if let Some(running) = directory.load()? {
         return Err(already_exists_error(directory, &running));
     }
@@ -126,7 +130,7 @@ pub(super) async fn run(directory: &ClusterDir, options: Up, app: &mut App<'_>) 
             app.info(&format!("  {fallback}"));
         }
     }
-    nodes::status(directory, &crate::output::Filters::default(), app).await
+    nodes::status(directory, &crate::output::FilterArgs::default(), app).await
 }
 
 fn already_exists_error(directory: &ClusterDir, running: &Cluster) -> CliError {
@@ -183,7 +187,7 @@ async fn start_cluster(
         CliError::new(
             Code::Internal,
             "dev up",
-            "no manager was planned",
+            "the local cluster's configuration contains no manager",
             "report this bug",
         )
     })?;

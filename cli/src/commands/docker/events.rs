@@ -10,7 +10,8 @@ use crate::client::connection::{Connection, Control};
 use crate::error::CliError;
 use crate::output::text;
 
-/// Minimum duration of a stream. The retained events need this time to arrive if `until` is in the past.
+/// Minimum time for which an event stream stays open. If the client's `until` time is in the past, the
+/// manager still needs this long to send the past events.
 const MIN_STREAM_DURATION: Duration = Duration::from_millis(500);
 
 /// Streams new events until the time `until`. With `since`, the stream starts with the retained events.

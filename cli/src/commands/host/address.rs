@@ -125,7 +125,7 @@ mod tests {
     }
 
     #[test]
-    fn listen_address_follows_the_advertised_family_and_port() {
+    fn listen_address_uses_the_ip_version_and_port_of_the_advertise_address() {
         assert_eq!(listen_for("server1:9000"), "0.0.0.0:9000");
         assert_eq!(listen_for("[2001:db8::1]:7443"), "[::]:7443");
     }

@@ -41,7 +41,7 @@ enum Severity {
     Error,
 }
 
-/// The result of one check. Every result other than `Ok` has a fix.
+/// The result of one host check. Every result other than `Ok` includes a suggested fix.
 #[derive(Debug)]
 struct Finding {
     check: &'static str,
@@ -335,7 +335,7 @@ async fn check_time_sync() -> Finding {
     let fix = "enable an NTP client, for example with 'timedatectl set-ntp true'";
     Finding::warning(
         "clock",
-        "not known to be synchronized; certificates depend on the time",
+        "the clock may not be synchronized; certificate validation needs the correct time",
         fix,
     )
 }
@@ -403,7 +403,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn kernel_older_than_6_1_is_an_error() {
+    fn host_check_fails_on_linux_older_than_6_1() {
         for (release, severity) in [
             ("6.1.0-28-cloud-amd64", Severity::Ok),
             ("6.12.9+bpo", Severity::Ok),
@@ -417,7 +417,7 @@ mod tests {
     }
 
     #[test]
-    fn missing_cgroup_controller_is_named() {
+    fn host_check_names_the_missing_cgroup_controller() {
         assert_eq!(
             check_cgroups(Some("cpuset cpu io memory pids\n")).severity,
             Severity::Ok

@@ -18,7 +18,8 @@ use crate::commands::cluster::{self, join_token, read_join_token};
 use crate::error::{CliError, CliResultExt as _, Code};
 use crate::output::text;
 
-/// Number of uses of the join token that `init` prints. It admits the two machines that complete a cluster of three managers.
+/// Number of times that the join token printed by `init` can be used. Two more machines can join with it,
+/// which gives a cluster of three managers.
 const INITIAL_TOKEN_USES: u32 = 2;
 
 /// Flags that describe the node, for `init`, `join` and `node add`.
@@ -82,7 +83,7 @@ fn node_name(text: &str) -> Result<String, String> {
 }
 
 impl NodeOptions {
-    /// Returns the daemons of a machine that is a manager.
+    /// Returns the daemons to run on a manager machine.
     fn manager_daemons(&self) -> &'static [Daemon] {
         if self.no_worker {
             &[Daemon::Manager]
@@ -199,7 +200,8 @@ pub(crate) async fn join(options: JoinOptions, app: &mut App<'_>) -> Result<(), 
     Ok(())
 }
 
-/// Returns the daemons that a token of this role starts. The first one presents the token.
+/// Returns the daemons to start for a join token with this role. The first daemon in the list uses the token
+/// to join.
 fn daemons_for(role: Role, node: &NodeOptions) -> Result<&'static [Daemon], CliError> {
     let help =
         "create a token with 'bulkhead cluster join-token manager' or 'bulkhead cluster join-token worker'";
@@ -219,7 +221,8 @@ fn daemons_for(role: Role, node: &NodeOptions) -> Result<&'static [Daemon], CliE
     }
 }
 
-/// Waits for the manager, adds the worker to its machine unless `--no-worker` is set, and returns the node's name.
+/// Completes the setup of a manager host and returns the node's name. Waits until the manager is ready, and
+/// then adds a worker on the same host unless `--no-worker` is set.
 async fn finish_manager(node: &NodeOptions, app: &mut App<'_>) -> Result<String, CliError> {
     let manager = wait_ready(Daemon::Manager, node).await?;
     if !manager.role().is_raft_member() {
@@ -260,7 +263,7 @@ async fn finish_manager(node: &NodeOptions, app: &mut App<'_>) -> Result<String,
     let record: Node = connection.get(&text::id(&manager.node_id)).await?;
     if record.companion_id != worker.node_id {
         return Err(already_member(&format!(
-            "its worker '{}' and its manager are separate nodes",
+            "this host's worker '{}' and its manager are registered as separate nodes",
             worker.name
         )));
     }
@@ -289,7 +292,8 @@ async fn enroll(daemon: Daemon, request: JoinRequest, app: &mut App<'_>) -> Resu
     };
     let result = tokio::select! {
         joined = joined => joined.map(drop),
-        () = stalled => Err(daemon.not_ready("the manager was admitted, but the leader does not replicate to it")),
+        () = stalled => Err(daemon.not_ready("the manager joined the cluster, but the leader is not \
+            replicating the Raft log to it")),
     };
     if result.is_ok() {
         progress.set(daemon.name(), "joined");
@@ -344,7 +348,7 @@ fn already_member(reason: &str) -> CliError {
     )
 }
 
-/// Reads a join token and returns its text and its hints.
+/// Reads a join token. Returns the token's text and the connection details that are encoded in it.
 pub(super) fn read_token(path: &Path) -> Result<(Zeroizing<String>, JoinHints), CliError> {
     let text = read_join_token(path)?;
     let hints = token_hints(&text)?;

@@ -122,7 +122,7 @@ pub(crate) async fn add(options: AddOptions, app: &mut App<'_>) -> Result<(), Cl
     // Fails before anything is installed if the cluster is unreachable.
     connection.all::<Node>().await?;
     install(&options.destination, options.package.as_deref(), app).await?;
-    let token_options = join_token::Create::for_uses(options.role, 1);
+    let token_options = join_token::CreateJoinTokenArgs::for_uses(options.role, 1);
     join(
         &options.destination,
         &token_options,
@@ -150,7 +150,7 @@ pub(crate) async fn add_manager(
         let help = "pass the address of that node's machine to --ssh";
         return Err(CliError::new(Code::BadField, destination, reason, help));
     }
-    let token_options = join_token::Create::for_node_id(Role::Manager, &worker.id);
+    let token_options = join_token::CreateJoinTokenArgs::for_node_id(Role::Manager, &worker.id);
     join(destination, &token_options, None, connection, app).await
 }
 
@@ -159,7 +159,7 @@ pub(crate) async fn add_manager(
 /// The removal of a manager starts a rotation, so this is common when a server is replaced.
 async fn join(
     destination: &str,
-    token_options: &join_token::Create,
+    token_options: &join_token::CreateJoinTokenArgs,
     node: Option<&NodeOptions>,
     connection: &mut Connection,
     app: &mut App<'_>,
@@ -178,7 +178,7 @@ async fn join(
 /// Runs `join` on the server with a new single-use token.
 async fn join_once(
     destination: &str,
-    token_options: &join_token::Create,
+    token_options: &join_token::CreateJoinTokenArgs,
     node: Option<&NodeOptions>,
     connection: &mut Connection,
     app: &mut App<'_>,

@@ -23,12 +23,12 @@ use super::pack::{PackOptions, PackedImage, pack};
 use crate::app::App;
 use crate::args::input::{self, chunks};
 use crate::args::parsers::image_name;
-use crate::client::connection::{Control, Effect, RequestTimeouts};
+use crate::client::connection::{Control, RequestEffect, RequestTimeouts};
 use crate::commands::service;
 use crate::error::{CliError, CliResultExt as _, Code};
 use crate::output::new_file::parent_directory;
-use crate::output::{Filters, Progress, lines, text};
-use crate::resource::{self, Identify, Printable, Selectors};
+use crate::output::{FilterArgs, Progress, lines, text};
+use crate::resource::{self, Printable, RemovalOutput, SelectorArgs};
 
 /// Maximum size of a binary to pack; it is held in memory.
 const MAX_BINARY_BYTES: usize = 512 << 20;
@@ -42,7 +42,7 @@ const MAX_CONCURRENT_PUSHES: usize = 4;
 #[derive(Debug, Subcommand)]
 pub(crate) enum ImageCommand {
     /// Build an OCI image from a static binary and store it
-    Pack(Pack),
+    Pack(PackImageArgs),
     /// Load an image from a 'docker save' archive or an OCI layout (directory or tar)
     Load {
         /// The archive or the layout directory
@@ -78,19 +78,19 @@ pub(crate) enum ImageCommand {
     },
     /// List stored images
     #[command(visible_alias = "list")]
-    Ls(Filters),
+    Ls(FilterArgs),
     /// Show detailed information on images
-    Inspect(Selectors<Image>),
+    Inspect(SelectorArgs<Image>),
     /// Remove images that no service uses
     #[command(visible_alias = "remove")]
-    Rm(Selectors<Image>),
+    Rm(SelectorArgs<Image>),
     /// Remove all unused images
     Prune,
 }
 
 /// Flags of `image pack`.
 #[derive(Debug, Args)]
-pub(crate) struct Pack {
+pub(crate) struct PackImageArgs {
     /// The statically linked binary
     program: PathBuf,
     /// Name of the image, like web:1
@@ -125,7 +125,7 @@ pub(crate) async fn run(command: ImageCommand, app: &mut App<'_>) -> Result<(), 
         ImageCommand::Ls(filters) => resource::ls::<Image>(app, &filters).await,
         ImageCommand::Inspect(args) => resource::inspect::<Image>(app, &args.selectors).await,
         ImageCommand::Rm(args) => {
-            resource::rm(app, Image::ABOUT, &args.selectors, false, Identify::ById).await
+            resource::rm(app, Image::ABOUT, &args.selectors, false, RemovalOutput::ById).await
         }
         ImageCommand::Prune => {
             let mut connection = app.connect()?;
@@ -135,7 +135,7 @@ pub(crate) async fn run(command: ImageCommand, app: &mut App<'_>) -> Result<(), 
     }
 }
 
-async fn pack_and_store(options: &Pack, app: &mut App<'_>) -> Result<(), CliError> {
+async fn pack_and_store(options: &PackImageArgs, app: &mut App<'_>) -> Result<(), CliError> {
     let binary = input::read_required(&options.program, MAX_BINARY_BYTES)?;
     let name = options.program.file_name().unwrap_or_default();
     let pack_options = PackOptions {
@@ -184,7 +184,7 @@ async fn load(path: &Path, tag: Option<&str>, app: &mut App<'_>) -> Result<Vec<u
     let send = async |control| push(&control, &layout, &image, &progress).await;
     let mut pushes = 0;
     loop {
-        let pushed = connection.call(Effect::Change, RequestTimeouts::BLOBS, &subject, &send);
+        let pushed = connection.call(RequestEffect::Change, RequestTimeouts::BLOBS, &subject, &send);
         match layer_check.take() {
             Some(layer_check) => drop(tokio::try_join!(layer_check, pushed)?),
             None => pushed.await?,
@@ -206,9 +206,9 @@ async fn load(path: &Path, tag: Option<&str>, app: &mut App<'_>) -> Result<Vec<u
     }
 }
 
-/// Returns the image's name in the cluster.
+/// Returns the name under which the cluster will store the image.
 fn name_of(image: &LayoutImage, tag: Option<&str>, path: &Path) -> Result<String, CliError> {
-    let help = "name it with -t";
+    let help = "specify the image name with -t";
     match (tag, image.reference.as_deref()) {
         (Some(tag), _) => Ok(tag.to_owned()),
         (None, Some(name)) => image_name(name).or_cli_error(Code::BadField, format!("name '{name}'"), help),

@@ -28,14 +28,16 @@ pub(super) fn static_architecture(file: &[u8]) -> Result<&'static str, &'static 
         _ => return Err("unsupported architecture; expected amd64 or arm64"),
     };
     if usize::from(half(54)) != PROGRAM_HEADER_BYTES {
-        return Err("its program headers have an unknown size");
+        return Err("the binary's ELF program headers have an unknown size");
     }
     let start = usize::try_from(word(32)).ok();
     let headers = start.and_then(|start| file.get(start..)).unwrap_or_default();
     let mut headers = headers.chunks(PROGRAM_HEADER_BYTES);
     for _ in 0..half(56) {
         let kind = headers.next().and_then(|header| header.first_chunk());
-        if u32::from_le_bytes(*kind.ok_or("its program headers lie outside the file")?) == INTERPRETER {
+        if u32::from_le_bytes(*kind.ok_or("the binary's ELF program headers lie outside the file")?)
+            == INTERPRETER
+        {
             return Err("the binary is dynamically linked and would not find its libraries in the image");
         }
     }

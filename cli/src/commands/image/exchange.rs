@@ -7,7 +7,7 @@ use tonic::{Response, Status, Streaming};
 
 use super::command::{MAX_PUSH_ATTEMPTS, digest};
 use crate::app::App;
-use crate::client::connection::{Connection, Control, Effect, RequestTimeouts};
+use crate::client::connection::{Connection, Control, RequestEffect, RequestTimeouts};
 use crate::error::{CliError, Code, from_status};
 use crate::output::{Progress, ProgressKind, text};
 
@@ -38,8 +38,13 @@ pub(super) async fn push_to_registry(
     let found: Result<Image, CliError> = connection.get(&image).await;
     let found = found.map_err(|error| {
         if Path::new(&image).exists() {
-            let why = "it is a local file, not an image stored in the cluster";
-            CliError::new(error.code(), &image, why, "store it with 'bulkhead image load'")
+            let why = "this name refers to a local file, not to an image stored in the cluster";
+            CliError::new(
+                error.code(),
+                &image,
+                why,
+                "load the file into the cluster with 'bulkhead image load'",
+            )
         } else {
             error
         }
@@ -64,7 +69,7 @@ async fn follow_transfer(
 ) -> Result<Vec<u8>, CliError> {
     let mut tries = 0;
     loop {
-        let started = connection.call(Effect::Change, RequestTimeouts::BLOBS, subject, &call);
+        let started = connection.call(RequestEffect::Change, RequestTimeouts::BLOBS, subject, &call);
         let mut parts = started.await?;
         let broken = loop {
             match parts.message().await {
@@ -78,7 +83,7 @@ async fn follow_transfer(
                     break CliError::new(
                         Code::Unreachable,
                         subject,
-                        "the manager closed the stream early",
+                        "the manager closed the stream before the image transfer was complete",
                         "try again",
                     );
                 }
@@ -124,7 +129,7 @@ pub(crate) async fn pull_if_missing(
     pulled.map(drop).map_err(|error| match error.code() {
         Code::RegistryFailed => {
             let why = format!("the image is not in the cluster, and {}", error.reason());
-            let help = "correct its name, or load it from an archive with 'bulkhead image load'";
+            let help = "correct the image name, or load the image from an archive with 'bulkhead image load'";
             CliError::new(Code::UnknownReference, format!("image {name}"), why, help)
         }
         _ => error,

@@ -31,19 +31,25 @@ pub(super) fn to_cli_error(error: LayoutError) -> CliError {
             name_list = format!("one of: {}", names.join(", "));
             (Code::AmbiguousImage, name_list.as_str())
         }
-        Kind::InvalidLayer(_) => (Code::UnsupportedImage, "rebuild the image without that entry"),
-        Kind::UnsupportedDigest(_) => (Code::UnsupportedImage, "build it with SHA-256 digests"),
+        Kind::InvalidLayer(_) => (
+            Code::UnsupportedImage,
+            "rebuild the image without the invalid layer entry",
+        ),
+        Kind::UnsupportedDigest(_) => (Code::UnsupportedImage, "build the image with SHA-256 digests"),
         Kind::UnsupportedManifestType(_) => (
             Code::UnsupportedImage,
-            "convert it to OCI format: skopeo copy … oci:DIR:NAME",
+            "convert the image to OCI format: skopeo copy … oci:DIR:NAME",
         ),
         Kind::UnsupportedConfigType(_) => (
             Code::UnsupportedImage,
             "load a container image in OCI format; convert it with: skopeo copy … oci:DIR:NAME",
         ),
-        Kind::UnsupportedLayerType(_) => (Code::UnsupportedImage, "layers are tar, tar+gzip or tar+zstd"),
+        Kind::UnsupportedLayerType(_) => (
+            Code::UnsupportedImage,
+            "use an image whose layers are tar, tar+gzip or tar+zstd",
+        ),
         Kind::UnsupportedPlatform(_) => (Code::UnsupportedImage, "load an image for linux/amd64"),
-        Kind::MissingPlatform => (Code::UnsupportedImage, "build it for linux/amd64"),
+        Kind::MissingPlatform => (Code::UnsupportedImage, "build the image for linux/amd64"),
         Kind::MissingDiffIds | Kind::DocumentTooLarge { .. } => {
             (Code::UnsupportedImage, "build the image again")
         }
@@ -97,7 +103,7 @@ mod tests {
     }
 
     #[test]
-    fn image_with_another_name_is_not_selected() {
+    fn image_in_archive_is_not_selected_if_its_name_differs_from_the_requested_name() {
         assert_eq!(read(&packed(), Some("db:1")), Err(Code::AmbiguousImage));
     }
 

@@ -13,7 +13,8 @@ use super::elf;
 use crate::args::parsers::{numeric_user, variable};
 use crate::error::{CliError, CliResultExt as _, Code};
 
-/// The default, unprivileged user. Unlike `nobody`, this id is not shared with other software.
+/// The unprivileged user that a packed image runs as by default. Unlike the ID of `nobody`, this ID is not
+/// shared with other software.
 const DEFAULT_USER: &str = "65532:65532";
 /// The binary's directory in the image.
 const BINARY_DIR: &str = "bin";
@@ -50,7 +51,7 @@ pub(crate) struct PackedImage {
 /// Packs `binary` into an image. Rejects a binary that is not self-contained.
 pub(crate) fn pack(binary: &[u8], options: &PackOptions) -> Result<PackedImage, CliError> {
     let name = &options.binary_name;
-    let help = "link it statically: a musl target, or -C target-feature=+crt-static";
+    let help = "link the binary statically: a musl target, or -C target-feature=+crt-static";
     let architecture = elf::static_architecture(binary).or_cli_error(Code::NotStaticBinary, name, help)?;
     if name.is_empty() || name.len() > 90 || name.contains(['/', '\0']) || matches!(name.as_str(), "." | "..")
     {

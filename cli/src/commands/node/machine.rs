@@ -65,7 +65,7 @@ impl Machine {
                 Code::Invalid,
                 "--worker-only",
                 reason,
-                "omit the flag",
+                "omit --worker-only",
             ));
         }
         let companion = self.companion.filter(|_| !worker_only);
@@ -80,7 +80,7 @@ impl Machine {
         self.companion.as_ref().unwrap_or(&self.node)
     }
 
-    /// Returns the machine's node objects, the manager's first.
+    /// Returns the node objects of the machine's daemons. The manager's node object comes first.
     pub(crate) fn records(&self) -> impl Iterator<Item = &Node> {
         self.companion.iter().chain([&self.node])
     }
@@ -99,8 +99,8 @@ impl Machine {
         }
     }
 
-    /// Returns the machine's JSON representation. The field `manager` has the keys and state of a second
-    /// role.
+    /// Returns the machine's JSON representation. If the machine runs both a worker and a manager, the field
+    /// `manager` holds the manager's keys and state.
     pub(crate) fn json(&self, status: &ClusterStatus) -> Value {
         let mut json = super::json(&self.node, status);
         json["roles"] = self.roles().into();

@@ -30,7 +30,7 @@ pub(super) async fn promote(
         return Err(CliError::new(
             Code::BadField,
             "--ssh",
-            "the flag applies to a single node",
+            "--ssh can be used with only one node at a time",
             "run the command once for each node",
         ));
     }
@@ -54,7 +54,8 @@ pub(super) async fn promote(
     Ok(())
 }
 
-/// Returns the step that a promotion is at, or `None` if it is complete.
+/// Describes the current step of a node's promotion to manager, or returns `None` if the promotion is
+/// complete.
 fn promotion_step(node: &Node, votes: bool) -> Option<&'static str> {
     match node.role() {
         Role::Manager if votes => None,
@@ -65,7 +66,7 @@ fn promotion_step(node: &Node, votes: bool) -> Option<&'static str> {
     }
 }
 
-/// Returns the step that a demotion is at, or `None` if it is complete.
+/// Describes the current step of a manager's demotion, or returns `None` if the demotion is complete.
 fn demotion_step(node: &Node, votes: bool) -> Option<&'static str> {
     match node.role() {
         // The node connects as a standby only after it has wiped its store.
@@ -108,7 +109,10 @@ pub(super) async fn demote(
         }
     }
     if clean {
-        app.info("no keys are rotated: the machine is trusted to have kept no copy of what it could decrypt")
+        app.info(
+            "no keys are rotated: the cluster assumes that the demoted manager kept no copy of the \
+            secrets and keys",
+        )
     } else {
         report_manager_exposure(&mut connection, app).await?
     }
@@ -145,7 +149,8 @@ pub(super) async fn leave_quorum(
         ))
     } else if volumes.iter().any(|volume| volume.node_id == machine.node.id) {
         let help = format!(
-            "remove its volumes, or run 'bulkhead node demote {name}' and repeat with --force to lose them"
+            "remove the node's volumes, or run 'bulkhead node demote {name}' and repeat with --force \
+             to lose them"
         );
         Some(("the node has the only copy of a volume", help))
     } else {

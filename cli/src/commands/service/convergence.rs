@@ -20,7 +20,8 @@ use crate::output::Progress;
 /// Interval at which the CLI asks the cluster why a pending service replica has not been scheduled.
 const EXPLAIN_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Maximum number of replicas that get their own progress line. Above it, counts per state are shown.
+/// Maximum number of replicas for which the CLI prints one progress line each. For a larger service, the CLI
+/// prints the number of replicas in each state.
 const MAX_REPLICA_LINES: usize = 50;
 
 /// The result of polling a service once.
@@ -28,11 +29,11 @@ const MAX_REPLICA_LINES: usize = 50;
 struct ServiceProgress<'a> {
     /// A line for each replica.
     lines: Vec<(u32, String)>,
-    verdict: Verdict<'a>,
+    verdict: ConvergenceState<'a>,
 }
 
 #[derive(Debug, PartialEq)]
-enum Verdict<'a> {
+enum ConvergenceState<'a> {
     /// All replicas are running and have stayed up.
     Converged,
     /// Some replicas are not ready yet. `pending` is set if one has not been scheduled.
@@ -54,9 +55,9 @@ struct ServiceWatcher {
     initially_exited: Option<BTreeSet<Vec<u8>>>,
     /// Whether an update was seen in progress.
     updating: bool,
-    /// Since when a replica has been unschedulable on every node.
+    /// The time since which a replica could not be scheduled on any node.
     pending_since: Option<Instant>,
-    /// When the last explanation was requested.
+    /// When the CLI last asked a manager why a replica is not scheduled.
     explained_at: Option<Instant>,
 }
 
@@ -136,26 +137,26 @@ fn evaluate<'a>(
     let has_surplus = !spec.global && all.any(|task| is_alive(task) && task.slot > spec.replicas);
     let update = service.update.unwrap_or_default();
     let verdict = match update.state() {
-        UpdateState::Paused => Verdict::Paused(update.message),
+        UpdateState::Paused => ConvergenceState::Paused(update.message),
         // Ignore a rollback that happened before this command started.
-        UpdateState::RolledBack if seen.updating => Verdict::RolledBack(update.message),
+        UpdateState::RolledBack if seen.updating => ConvergenceState::RolledBack(update.message),
         UpdateState::Updating => {
             seen.updating = true;
-            Verdict::Waiting { pending }
+            ConvergenceState::Waiting { pending }
         }
-        _ if spec.schedule.is_some() => Verdict::Converged, // runs on its schedule
+        _ if spec.schedule.is_some() => ConvergenceState::Converged, // runs on its schedule
         UpdateState::Unspecified | UpdateState::Completed | UpdateState::RolledBack => match fails {
-            Some(end) => Verdict::Failing(end),
+            Some(end) => ConvergenceState::Failing(end),
             // The global service's nodes have not been counted yet, or there are none.
-            None if spec.global && spec.replicas == 0 => Verdict::Waiting { pending: true },
-            None if settled == spec.replicas && !has_surplus => Verdict::Converged,
-            None => Verdict::Waiting { pending },
+            None if spec.global && spec.replicas == 0 => ConvergenceState::Waiting { pending: true },
+            None if settled == spec.replicas && !has_surplus => ConvergenceState::Converged,
+            None => ConvergenceState::Waiting { pending },
         },
     };
     ServiceProgress { lines, verdict }
 }
 
-/// Returns whether the newest of the tasks that were created for one service replica should be running.
+/// Returns whether a replica's newest task is supposed to be running.
 fn is_wanted(attempts: &[(&Task, &ListItem)]) -> bool {
     let newest = attempts.last();
     newest.is_some_and(|(task, _)| task.desired() <= DesiredState::Running)
@@ -227,20 +228,21 @@ impl ServiceWatcher {
             _ => progress.set(name, &summarize_states(&current.lines)),
         }
         match current.verdict {
-            Verdict::Converged => return Ok(true),
-            Verdict::Paused(reason) => {
-                let help = format!("inspect it with 'bulkhead service ps {name}', then update again");
+            ConvergenceState::Converged => return Ok(true),
+            ConvergenceState::Paused(reason) => {
+                let help =
+                    format!("inspect the service with 'bulkhead service ps {name}', then update again");
                 return Err(CliError::new(Code::UpdatePaused, subject, reason, help));
             }
-            Verdict::RolledBack(reason) => {
+            ConvergenceState::RolledBack(reason) => {
                 let help = format!(
                     "the service runs its previous spec; inspect it with 'bulkhead service ps {name}'"
                 );
                 return Err(CliError::new(Code::RolledBack, subject, reason, help));
             }
-            Verdict::Failing(end) => return Err(end.report(connection, name, progress).await),
-            Verdict::Waiting { pending: false } => self.pending_since = None,
-            Verdict::Waiting { pending: true } => {
+            ConvergenceState::Failing(end) => return Err(end.report(connection, name, progress).await),
+            ConvergenceState::Waiting { pending: false } => self.pending_since = None,
+            ConvergenceState::Waiting { pending: true } => {
                 let since = *self.pending_since.get_or_insert(now);
                 if self.explained_at.is_none_or(|at| now - at >= EXPLAIN_INTERVAL) {
                     self.explained_at = Some(now);
@@ -359,7 +361,7 @@ mod tests {
         }
     }
 
-    fn after<'a>(summary: &ListItem, tasks: &'a [ListItem], waited: Duration) -> Verdict<'a> {
+    fn after<'a>(summary: &ListItem, tasks: &'a [ListItem], waited: Duration) -> ConvergenceState<'a> {
         let (mut seen, start) = (ServiceWatcher::default(), Instant::now());
         evaluate(summary, tasks, &mut seen, start);
         evaluate(summary, tasks, &mut seen, start + waited).verdict
@@ -369,13 +371,13 @@ mod tests {
     async fn service_converges_when_all_replicas_stay_up() {
         use TaskState::{Failed, Pending, Running, Starting};
         let two = service(spec("a", 2), UpdateState::Unspecified);
-        let waiting = |pending| Verdict::Waiting { pending };
+        let waiting = |pending| ConvergenceState::Waiting { pending };
         let cases = [
             (
                 "both stayed",
                 vec![task(1, 1, Running, "a"), task(2, 1, Running, "a")],
                 MONITOR,
-                Verdict::Converged,
+                ConvergenceState::Converged,
             ),
             (
                 "too early",
@@ -409,7 +411,7 @@ mod tests {
                     task(2, 2, Running, "a"),
                 ],
                 MONITOR,
-                Verdict::Converged,
+                ConvergenceState::Converged,
             ),
             (
                 "an old one still runs",
@@ -432,11 +434,11 @@ mod tests {
             assert_eq!(after(&two, &tasks, waited), want, "{name}");
         }
         let none = service(spec("a", 0), UpdateState::Unspecified);
-        assert_eq!(after(&none, &[], Duration::ZERO), Verdict::Converged);
+        assert_eq!(after(&none, &[], Duration::ZERO), ConvergenceState::Converged);
     }
 
     #[test]
-    fn many_replicas_are_summarized_by_state() {
+    fn progress_of_a_large_service_shows_replica_counts_per_state() {
         let lines = [
             "running on w1, monitoring",
             "assigned on w2",
@@ -453,12 +455,12 @@ mod tests {
         let paused = service(spec("a", 1), UpdateState::Paused);
         assert_eq!(
             after(&paused, &up, MONITOR),
-            Verdict::Paused("web.1 failed".into())
+            ConvergenceState::Paused("web.1 failed".into())
         );
         let updating = service(spec("a", 1), UpdateState::Updating);
         assert_eq!(
             after(&updating, &up, MONITOR),
-            Verdict::Waiting { pending: false }
+            ConvergenceState::Waiting { pending: false }
         );
     }
 

@@ -17,7 +17,7 @@ use crate::output::{Progress, text};
 const CRASH_LOOP_EXITS: usize = 3;
 /// Number of log lines shown for a failed task.
 const LOG_TAIL_LINES: u64 = 5;
-/// Time limit for fetching those lines.
+/// Time limit for fetching the last log lines of a failed task.
 const LOG_TAIL_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Whether a service replica has completed, keeps failing, or may still start.
@@ -36,7 +36,7 @@ pub(super) enum ReplicaOutcome<'a> {
 pub(super) struct LastExit<'a> {
     last: &'a ListItem,
     exit_count: usize,
-    /// Whether the cluster will restart the replica anyway.
+    /// Whether the cluster will restart the replica after this exit.
     will_restart: bool,
 }
 
@@ -133,10 +133,12 @@ impl LastExit<'_> {
         let state = self.last.of::<Task>().and_then(|task| task.status.as_ref());
         let succeeded = state.is_some_and(|status| status.state() == TaskState::Complete);
         let next = match (self.will_restart, succeeded) {
-            (true, true) => "if it is meant to exit, prevent restarts with '--restart-condition on-failure'",
-            (true, false) => "it is restarted until you update or remove it",
+            (true, true) => {
+                "if the task is meant to exit, prevent restarts with '--restart-condition on-failure'"
+            }
+            (true, false) => "the task is restarted until you update or remove the service",
             (false, _) => {
-                "it will not be restarted: use 'bulkhead service update' to change its image or command"
+                "the task will not be restarted: use 'bulkhead service update' to change its image or command"
             }
         };
         format!("'bulkhead service logs {service}' shows its full log; {next}")
@@ -165,7 +167,7 @@ mod tests {
 
     use super::*;
 
-    /// Returns attempts of slot 1 in these states.
+    /// Returns one task for each of the given states. All tasks belong to replica 1.
     fn attempts(states: &[TaskState]) -> Vec<ListItem> {
         let task = |(state, attempt): (&TaskState, u32)| ListItem {
             object: Some(
@@ -231,7 +233,7 @@ mod tests {
     }
 
     #[test]
-    fn task_exits_before_the_command_started_do_not_count_as_a_crash_loop() {
+    fn crash_loop_detection_ignores_tasks_that_exited_before_the_cli_started_waiting() {
         let tasks = attempts(&[
             TaskState::Failed,
             TaskState::Failed,

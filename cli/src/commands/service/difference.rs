@@ -25,7 +25,7 @@ pub(super) fn print(
     let Some((from, to)) = from.zip(to) else {
         let subject = format!("service {}", super::newest(service).name);
         let help = "'bulkhead service history' lists the retained specs";
-        let reason = "the service does not have both of the specs to compare";
+        let reason = "one of the two specs to compare is not in the service's history";
         return Err(CliError::new(Code::NotFound, subject, reason, help));
     };
     let spec = |version: &ServiceVersion| version.spec.clone().unwrap_or_default();

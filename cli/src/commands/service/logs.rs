@@ -12,14 +12,14 @@ use serde_json::json;
 
 use crate::app::App;
 use crate::args::quantity::{Since, since};
-use crate::client::connection::{Connection, Control, Effect, RequestTimeouts};
+use crate::client::connection::{Connection, Control, RequestEffect, RequestTimeouts};
 use crate::commands::task;
 use crate::error::{CliError, Exit, from_status};
 use crate::output::{Format, json_line, text};
 
 /// Flags of `service logs`.
 #[derive(Debug, Args)]
-pub(crate) struct Logs {
+pub(crate) struct ServiceLogsArgs {
     /// The service's name or ID; the first 12 characters of an ID are enough
     service: String,
     #[command(flatten)]
@@ -28,7 +28,7 @@ pub(crate) struct Logs {
 
 /// Flags of `stack logs`.
 #[derive(Debug, Args)]
-pub(crate) struct StackLogs {
+pub(crate) struct StackLogsArgs {
     /// Name of the stack
     stack: String,
     #[command(flatten)]
@@ -61,12 +61,12 @@ struct LogOptions {
     timestamps: bool,
 }
 
-pub(super) async fn run(logs: Logs, app: &mut App<'_>) -> Result<Exit, CliError> {
+pub(super) async fn run(logs: ServiceLogsArgs, app: &mut App<'_>) -> Result<Exit, CliError> {
     follow(logs.service, String::new(), logs.lines, app).await
 }
 
 /// Prints the logs of all services of a stack.
-pub(crate) async fn of_stack(logs: StackLogs, app: &mut App<'_>) -> Result<Exit, CliError> {
+pub(crate) async fn of_stack(logs: StackLogsArgs, app: &mut App<'_>) -> Result<Exit, CliError> {
     follow(String::new(), logs.stack, logs.lines, app).await
 }
 
@@ -106,7 +106,9 @@ async fn follow(
     };
     loop {
         let logs_of = async |mut control: Control| control.logs(request.clone()).await;
-        let mut stream = connection.call(Effect::Read, timeouts, &subject, logs_of).await?;
+        let mut stream = connection
+            .call(RequestEffect::Read, timeouts, &subject, logs_of)
+            .await?;
         let broken = loop {
             let response = tokio::select! {
                 biased;

@@ -13,7 +13,7 @@ use crate::output::text;
 
 /// Flags of `service rebalance`.
 #[derive(Debug, Args)]
-pub(crate) struct Rebalance {
+pub(crate) struct RebalanceArgs {
     /// Names or IDs of services; the first 12 characters of an ID are enough [default: all services]
     #[arg(value_name = "SERVICE")]
     services: Vec<String>,
@@ -24,7 +24,7 @@ pub(crate) struct Rebalance {
     waiting: WaitOptions,
 }
 
-pub(super) async fn run(options: Rebalance, app: &mut App<'_>) -> Result<Exit, CliError> {
+pub(super) async fn run(options: RebalanceArgs, app: &mut App<'_>) -> Result<Exit, CliError> {
     let mut connection = app.connect()?;
     let services = if options.services.is_empty() {
         vec![String::new()]

@@ -20,7 +20,7 @@ use crate::output::text;
 
 /// All groups of settings.
 #[derive(Debug, Args)]
-pub(super) struct Settings {
+pub(super) struct ServiceSettingsArgs {
     /// Run as USER[:GROUP], by name or ID. An empty value restores the image's user
     #[arg(short, long)]
     user: Option<String>,
@@ -44,7 +44,7 @@ pub(super) struct Settings {
     process: ProcessFlags,
 }
 
-impl Settings {
+impl ServiceSettingsArgs {
     /// Applies the flags to a spec.
     pub(super) fn apply(&self, spec: &mut ServiceSpec) {
         if let Some(user) = &self.user {
@@ -198,7 +198,8 @@ struct RollbackFlags {
 }
 
 impl RollbackFlags {
-    /// Converts the flags to their update equivalents. Returns `None` if none is set.
+    /// Converts the `--rollback-*` flags to the equivalent `--update-*` flags. Returns `None` if no flag is
+    /// set.
     fn as_update_flags(&self) -> Option<UpdateFlags> {
         let flags = UpdateFlags {
             update_parallelism: self.rollback_parallelism,
@@ -212,7 +213,8 @@ impl RollbackFlags {
     }
 }
 
-/// Returns the stored value of an explicit duration. In a spec 0 selects the default, so 0 is stored as 1 ms.
+/// Converts a duration that the user specified to milliseconds for a service spec. In a spec, 0 means "use
+/// the default", so an explicit 0 is stored as 1 ms.
 fn explicit_millis(time: u64) -> u64 {
     time.max(1)
 }
@@ -523,18 +525,18 @@ mod tests {
     use super::*;
 
     #[derive(Debug, clap::Parser)]
-    struct Line {
+    struct HealthCommandLine {
         #[command(flatten)]
         health: HealthFlags,
     }
 
     fn applied(flags: &str, spec: &mut ServiceSpec) {
-        let line = Line::try_parse_from(["x"].into_iter().chain(flags.split_whitespace()));
+        let line = HealthCommandLine::try_parse_from(["x"].into_iter().chain(flags.split_whitespace()));
         line.expect("valid flags").health.apply(spec);
     }
 
     #[test]
-    fn health_flags_change_only_their_fields() {
+    fn health_check_flag_leaves_other_health_check_settings_unchanged() {
         let mut spec = ServiceSpec::default();
         applied("", &mut spec);
         assert_eq!(spec.health, None);

@@ -12,7 +12,7 @@ use bulkhead_proto::wire::{
 use bulkhead_proto::{constraint, limits, policy};
 use clap::Args;
 
-use super::settings::Settings;
+use super::settings::ServiceSettingsArgs;
 use super::{WaitOptions, file_refs, value};
 use crate::args::field::{self, clap_parser};
 use crate::args::input;
@@ -23,7 +23,7 @@ use crate::error::{CliError, Code};
 
 /// Flags of `service create`.
 #[derive(Debug, Args)]
-pub(crate) struct Create {
+pub(crate) struct CreateServiceArgs {
     /// The image to run. It is pulled from its registry unless 'bulkhead image ls' lists it
     #[arg(value_parser = image_name)]
     image: String,
@@ -87,7 +87,7 @@ pub(crate) struct Create {
     #[arg(short, long, value_name = "KEY=VALUE", value_parser = field::label_value)]
     label: Vec<Label>,
     #[command(flatten)]
-    settings: Settings,
+    settings: ServiceSettingsArgs,
     /// Mount a volume, which outlives its tasks: NAME:/path, or NAME:/path:ro for read-only. It is created if
     /// it does not exist; with {{.Task.Slot}} in its name, each replica gets its own. /srv/media:/media is a
     /// bind mount, which requires an entry in the host's allowlist and a grant ('bulkhead grant --help')
@@ -114,7 +114,7 @@ pub(crate) struct Create {
 
 /// Flags of `service update` that change the spec.
 #[derive(Debug, Args)]
-pub(crate) struct Changes {
+pub(crate) struct SpecChangeArgs {
     /// Change the image
     #[arg(long, value_parser = image_name)]
     pub(super) image: Option<String>,
@@ -176,7 +176,7 @@ pub(crate) struct Changes {
     #[arg(long)]
     force: bool,
     #[command(flatten)]
-    settings: Settings,
+    settings: ServiceSettingsArgs,
     /// Publish a port, replacing the previous target of that host port; see --publish of 'service create'
     #[arg(long, value_name = "PORT:TASK_PORT", value_parser = clap_parser(field::published_ports))]
     publish_add: Vec<value::Ports>,
@@ -228,7 +228,7 @@ fn mode(text: &str) -> Result<Mode, String> {
     Ok(Mode { global, job })
 }
 
-impl Create {
+impl CreateServiceArgs {
     /// Builds a spec from the flags. Unset values are left to the cluster's defaults.
     pub(super) fn spec(self) -> Result<ServiceSpec, CliError> {
         let mode = self.mode.unwrap_or_default();
@@ -276,9 +276,9 @@ impl Create {
     }
 }
 
-impl Changes {
-    /// Returns the services that were removed from --allow-from but can still connect through a permission of
-    /// the policy.
+impl SpecChangeArgs {
+    /// Returns the client services that were removed from `--allow-from` but can still connect, because the
+    /// service's policy has a permission for them.
     pub(super) fn still_permitted(&self, spec: &ServiceSpec) -> impl Iterator<Item = &String> {
         let is_named = |name: &&String| policy::callers(spec).any(|client| client == *name);
         self.allow_from_rm.iter().filter(is_named)
@@ -439,20 +439,20 @@ mod tests {
     use serde_json::json;
 
     #[derive(Debug, Parser)]
-    struct CreateLine {
+    struct CreateCommandLine {
         #[command(flatten)]
-        create: Create,
+        create: CreateServiceArgs,
     }
 
     #[derive(Debug, Parser)]
-    struct UpdateLine {
+    struct UpdateCommandLine {
         #[command(flatten)]
-        changes: Changes,
+        changes: SpecChangeArgs,
     }
 
     fn created(line: &str) -> Result<ServiceSpec, String> {
         let words = std::iter::once("create").chain(line.split_whitespace());
-        let line = CreateLine::try_parse_from(words).map_err(|e| e.to_string())?;
+        let line = CreateCommandLine::try_parse_from(words).map_err(|e| e.to_string())?;
         line.create.spec().map_err(|e| e.to_string())
     }
 
@@ -514,7 +514,7 @@ mod tests {
     }
 
     #[test]
-    fn trailing_arguments_are_a_command_or_entrypoint_options() {
+    fn arguments_after_the_image_are_parsed_as_a_command_or_as_entrypoint_options() {
         for (line, command, arguments) in [
             ("-- /bin/sh -c x", "/bin/sh -c x", ""),
             ("-- -c fast=on", "", "-c fast=on"),
@@ -575,7 +575,7 @@ mod tests {
         };
         let update = |line: &str| {
             let words = std::iter::once("update").chain(line.split_whitespace());
-            let line = UpdateLine::try_parse_from(words).map_err(|e| e.to_string())?;
+            let line = UpdateCommandLine::try_parse_from(words).map_err(|e| e.to_string())?;
             let mut spec = before.clone();
             line.changes.apply(&mut spec).map_err(|e| e.to_string())?;
             Ok::<_, String>(spec)

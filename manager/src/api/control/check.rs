@@ -94,7 +94,7 @@ mod tests {
     }
 
     #[test]
-    fn all_validation_errors_are_reported_together() {
+    fn all_errors_in_a_policy_file_are_reported_together() {
         let invalid_spec = ServiceSpec {
             name: "Not A Name".into(),
             replicas: limits::MAX_REPLICAS + 1,
