@@ -13,10 +13,10 @@ cd "$repository"
 # The CPU is emulated, so --quick selects the tests that depend most on the kernel version and on cgroup v2.
 QUICK_TESTS=(
     "kernel"
-    "sandbox task_starts_with_exactly dangerous_system_calls secrets_are_read_only memory_hog_and task_connects_only"
+    "sandbox task_starts_with_exactly dangerous_system_calls secrets_are_read_only memory_and_pids task_connects_only"
     "exec exec_stops_on_disconnect"
     "volumes new_volume_is_initialized"
-    "start three_capabilities"
+    "start three_linux_capabilities"
     "restart task_survives_launcher_crash"
 )
 # This limit only stops a guest that hangs. It is far above the duration on a busy host.

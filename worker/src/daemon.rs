@@ -154,7 +154,7 @@ async fn run_node(
 /// Stops the proxy and removes all tasks and records. A node outside a cluster must run nothing.
 async fn clear_previous_membership(config: &Config, runtime: &LauncherClient) -> Result<(), CleanupError> {
     if let Err(error) = runtime.execute(Request::EndProxy).await {
-        tracing::debug!(%error, "there is no proxy to stop"); // as in simulations
+        tracing::debug!(%error, "did not stop the proxy; it may not be running"); // as in simulations
     }
     match std::fs::remove_dir_all(config.records()) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(CleanupError::Records(error)),
@@ -173,7 +173,7 @@ async fn remove_all_tasks(runtime: &LauncherClient) -> Result<(), CleanupError> 
             }
             for status in tasks {
                 let task = status.task.clone();
-                tracing::warn!(task.id = %task, "removing a task that belongs to no cluster");
+                tracing::warn!(task.id = %task, "removing a leftover task because this node is not in a cluster");
                 if !status.is_alive() {
                     runtime.execute(Request::Remove { task }).await?;
                 } else {
@@ -188,8 +188,8 @@ async fn remove_all_tasks(runtime: &LauncherClient) -> Result<(), CleanupError> 
     cleared.await?
 }
 
-/// Waits until the node is enrolled. Also returns the progress sender if an operator requested the join, so that the
-/// first session with a manager can be reported too.
+/// Waits until the node has joined a cluster. If an operator requested the join, also returns the sender of
+/// progress updates, so that the caller can report when the first manager session is established.
 async fn wait_for_join(
     node: &NodeContext,
     phase: &watch::Sender<NodePhase>,
@@ -197,7 +197,7 @@ async fn wait_for_join(
 ) -> Result<(KeyStore, Option<ProgressSender>), WorkerError> {
     let config = &node.config;
     tracing::info!(socket = %config.socket().display(), "not in a cluster; waiting for `bulkhead cluster join` on the local socket");
-    let joiner = Joiner {
+    let joiner = ClusterJoiner {
         node,
         attempts: JoinAttempts::persistent(&config.joining_file(), Role::Worker),
         phase,
@@ -212,7 +212,7 @@ async fn wait_for_join(
         };
         let Command::Join { request, steps } = command else {
             let message = "this worker is not in a cluster";
-            let hint = "there is nothing to leave";
+            let hint = "no action is needed; only a node in a cluster can leave it";
             command.reject(Code::NotMember, message, hint).await;
             continue;
         };
@@ -239,13 +239,13 @@ async fn reject_commands(commands: &mut mpsc::Receiver<Command>) {
 }
 
 /// The state needed to join a cluster.
-struct Joiner<'a> {
+struct ClusterJoiner<'a> {
     node: &'a NodeContext,
     attempts: JoinAttempts,
     phase: &'a watch::Sender<NodePhase>,
 }
 
-impl Joiner<'_> {
+impl ClusterJoiner<'_> {
     /// Makes one attempt to join. On failure, reports the error through `steps` and returns `None`.
     async fn enroll(
         &self,

@@ -75,9 +75,9 @@ impl BlobStore {
         File::open(self.path(digest)).map_err(disk_error)
     }
 
-    /// Starts receiving a blob. Nothing is stored until [`Ingest::finish`], and dropping the `Ingest` deletes
-    /// the partial data.
-    pub fn receive(&self, digest: Digest, size: u64) -> io::Result<Ingest> {
+    /// Starts receiving a blob. Nothing is stored until [`BlobWriter::finish`], and dropping the writer
+    /// deletes the partial data.
+    pub fn receive(&self, digest: Digest, size: u64) -> io::Result<BlobWriter> {
         let limit = limits::MAX_BLOB_BYTES;
         if size > limit {
             let reason = format!("blob {digest} is too large: {size} bytes (the limit is {limit})");
@@ -95,7 +95,7 @@ impl BlobStore {
         let temporary = self.ingest.join(digest.hex());
         // Truncating is safe, because a blob has at most one download at a time.
         let file = File::create(&temporary).map_err(disk_error)?;
-        Ok(Ingest {
+        Ok(BlobWriter {
             file,
             temporary,
             destination: self.path(digest),
@@ -118,7 +118,7 @@ impl BlobStore {
 
 /// A blob that is being received.
 #[derive(Debug)]
-pub struct Ingest {
+pub struct BlobWriter {
     file: File,
     temporary: PathBuf,
     destination: PathBuf,
@@ -128,7 +128,7 @@ pub struct Ingest {
     hash: Sha256,
 }
 
-impl Ingest {
+impl BlobWriter {
     /// Appends bytes. Data beyond the expected size is rejected before it reaches the disk.
     pub fn write(&mut self, bytes: &[u8]) -> io::Result<()> {
         let written = self.written.saturating_add(bytes.len() as u64);
@@ -173,7 +173,7 @@ impl Ingest {
     }
 }
 
-impl Drop for Ingest {
+impl Drop for BlobWriter {
     fn drop(&mut self) {
         // After `finish` the file has been renamed. If the removal fails, the next start deletes the file.
         let _ = fs::remove_file(&self.temporary);

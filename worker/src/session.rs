@@ -45,8 +45,8 @@ use tonic::transport::Channel;
 /// Range of heartbeat intervals that a manager may request.
 const HEARTBEAT_INTERVALS: std::ops::RangeInclusive<Duration> =
     Duration::from_millis(50)..=limits::WORKER_HEARTBEAT_INTERVAL;
-/// Capacity of the queue of messages to the manager. A full queue delays reports, but never the heartbeats of a stream
-/// that is making progress.
+/// Capacity of the queue of messages to the manager. A full queue delays task status reports. It does not
+/// delay heartbeats, as long as the manager keeps reading the stream.
 const SEND_QUEUE_CAPACITY: usize = 16;
 /// Maximum number of managers in a cluster.
 const MAX_MANAGERS: usize = 64;
@@ -94,7 +94,7 @@ enum SessionError {
     Rekeyed,
     #[error("the host is shutting down")]
     HostShutdown,
-    #[error("the agent has exited")]
+    #[error("the worker's task agent has exited")]
     AgentExited,
 }
 
@@ -134,7 +134,7 @@ impl Session {
         let mut retry = ReconnectPolicy::new(seed);
         let directory = ManagerDirectory::default();
         // Exec commands survive a reconnect.
-        let mut execs = SideStreams::new();
+        let mut execs = LogAndExecStreams::new();
         let mut node_timeout = Timeouts::DEFAULT.node;
         loop {
             let Some(TrustedManagers { managers, expect }) = self.trusted_managers(&directory).await else {
@@ -159,11 +159,13 @@ impl Session {
                 match end {
                     SessionError::AgentExited => return,
                     SessionError::Rekeyed | SessionError::HostShutdown => {
-                        tracing::info!(reason = %end, "starting a new session");
+                        tracing::info!(reason = %end, "starting a new session with a manager");
                         retry.repeat_last();
                         continue;
                     }
-                    end => tracing::warn!(manager, error = %error_chain(&end), "the session closed"),
+                    end => {
+                        tracing::warn!(manager, error = %error_chain(&end), "the session with a manager closed")
+                    }
                 }
             }
             let wait = sleep(retry.next_delay(was_connected, managers.len()));
@@ -251,11 +253,13 @@ impl Session {
             .map_err(|_| SessionError::OpenTimeout)??;
         let Some(Down::Welcome(welcome)) = first.message else {
             return Err(SessionError::UnexpectedMessage(
-                "a first message that is not a welcome",
+                "a first message other than the Welcome message",
             ));
         };
         if welcome.node_id != self.identity.subject().node.as_bytes() {
-            return Err(SessionError::UnexpectedMessage("another node's welcome"));
+            return Err(SessionError::UnexpectedMessage(
+                "a Welcome message that is addressed to another node",
+            ));
         }
         let (seen, got) = (self.agent_summary.borrow().seen, seen(&welcome));
         if got < seen {
@@ -277,7 +281,7 @@ impl Session {
         &mut self,
         manager: &str,
         mut stream: SessionStream,
-        execs: &mut SideStreams,
+        execs: &mut LogAndExecStreams,
         node_timeout: &mut Duration,
     ) -> Result<Infallible, SessionError> {
         let up = stream.up;
@@ -289,7 +293,7 @@ impl Session {
             node.name = welcome.name,
             "established a session with a manager"
         );
-        let mut log_streams = SideStreams::new();
+        let mut log_streams = LogAndExecStreams::new();
         let logs = Arc::new(LogStreams {
             runtime: self.runtime.clone(),
             stats_requests: self.stats_requests.clone(),
@@ -353,7 +357,7 @@ impl Session {
                         Some(Down::Exec(request)) => spawn_stream(execs, request.stream, |others| {
                             exec_streams::serve(request, others, self.runtime.clone(), channel.clone())
                         }),
-                        Some(Down::Welcome(_)) => return Err(SessionError::UnexpectedMessage("a second welcome")),
+                        Some(Down::Welcome(_)) => return Err(SessionError::UnexpectedMessage("a second Welcome message in one session")),
                         None => return Err(SessionError::UnexpectedMessage("a message of an unknown type")),
                     }
                 }
@@ -372,7 +376,7 @@ impl Session {
         }
         let fits = |root: &Vec<u8>| root.len() <= MAX_CERTIFICATE_BYTES;
         if message.roots.len() > MAX_ROOTS || !message.roots.iter().all(fits) {
-            return Err(SessionError::UnexpectedMessage("an oversized list of roots"));
+            return Err(SessionError::UnexpectedMessage("an oversized list of root CAs"));
         }
         send_if_changed(&self.managers, message);
         Ok(())
@@ -408,11 +412,11 @@ struct SessionStream {
 }
 
 /// The log and exec streams that run in addition to the session stream. Dropping the set closes them.
-type SideStreams = JoinSet<()>;
+type LogAndExecStreams = JoinSet<()>;
 
 /// Spawns a log or exec stream, which the manager identifies by `stream`. `serve` receives the number of
 /// other open streams.
-fn spawn_stream<F>(streams: &mut SideStreams, stream: u64, serve: impl FnOnce(usize) -> F)
+fn spawn_stream<F>(streams: &mut LogAndExecStreams, stream: u64, serve: impl FnOnce(usize) -> F)
 where
     F: Future<Output = Result<(), tonic::Status>> + Send + 'static,
 {

@@ -273,7 +273,7 @@ async fn worker_rejects_welcome_message_addressed_to_another_node() {
 }
 
 #[tokio::test]
-async fn manager_of_another_cluster_receives_nothing() {
+async fn worker_sends_no_session_data_to_a_manager_of_another_cluster() {
     let (cluster, foreign) = (Cluster::new(), Cluster::new());
     let (mut manager, mut foreign_manager) = (Manager::start(&cluster).await, Manager::start(&foreign).await);
     let mut worker = Worker::start(&cluster, &[&foreign_manager, &manager], AgentSummary::default());
@@ -326,7 +326,7 @@ async fn updated_manager_list_is_used_for_reconnect() {
 }
 
 #[tokio::test]
-async fn new_certificate_starts_new_session() {
+async fn worker_starts_a_new_manager_session_after_its_certificate_is_renewed() {
     let cluster = Cluster::new();
     let mut manager = Manager::start(&cluster).await;
     // Simulates a partitioned manager: it accepts connections but never responds.
@@ -360,7 +360,7 @@ async fn new_certificate_starts_new_session() {
 /// The manager sees only the certificate that opened the session, and a root CA rotation waits until the node uses its
 /// new certificate.
 #[tokio::test]
-async fn renewal_during_session_setup_starts_new_session() {
+async fn certificate_renewal_during_session_setup_starts_a_new_manager_session() {
     let cluster = Cluster::new();
     let mut manager = Manager::start(&cluster).await;
     let worker = Worker::start(&cluster, &[&manager], AgentSummary::default());

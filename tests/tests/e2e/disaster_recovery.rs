@@ -330,7 +330,10 @@ fn cluster_recovers_from_one_surviving_manager() {
     });
     // The worker backs off: after five rounds over all three managers, it waits for seconds.
     eventually("the worker has backed off", || {
-        let tries = cluster.log("worker-1").matches("the session closed").count();
+        let tries = cluster
+            .log("worker-1")
+            .matches("the session with a manager closed")
+            .count();
         (tries >= 15).then_some(()).ok_or(format!("{tries} times"))
     });
     cluster.run(&recover).assert_error(2, "BH-E0130");

@@ -6,7 +6,7 @@ pub(crate) mod detached_proxy;
 
 use crate::clock;
 use crate::error::{Context, HostError};
-use crate::role::{self, RoleSpawner};
+use crate::role::{self, HelperSpawner};
 use crate::sandbox::capabilities;
 use crate::sandbox::process::Process;
 use bulkhead_launcher_protocol::connection::Connection;
@@ -28,7 +28,8 @@ use std::time::Duration;
 const RESTART_BACKOFF: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(5));
 /// The uptime after which the restart backoff of the worker or proxy is reset.
 const STABLE_UPTIME: Duration = Duration::from_secs(10);
-/// Maximum number of queued messages for a child that is not reading. Beyond that the child is restarted.
+/// Maximum number of queued messages for the worker or the proxy. If the queue is full because the process is
+/// not reading, the launcher restarts the process.
 const MAX_OUTGOING: usize = 4_096;
 
 /// The only environment variables that the worker and the proxy inherit. The proxy variables configure the
@@ -42,8 +43,8 @@ const INHERITED_ENV_VARS: &[&str] = &[
     "BULKHEAD_MUTANT",
 ];
 
-/// An absolute path to the working directory, as the worker's libraries require. It works even if a parent
-/// directory is inaccessible.
+/// An absolute path that refers to the process's working directory. The worker's libraries require absolute
+/// paths, and this one works even if a parent directory is inaccessible.
 const CWD_PATH: &str = "/proc/self/cwd/.";
 
 /// The flag that gives a child's data directory.
@@ -138,8 +139,8 @@ pub(crate) struct Child {
     start_at: Duration,
     connection: Option<Connection>,
     outgoing: VecDeque<(FromLauncher, Vec<OwnedFd>)>,
-    /// The child's pending request for a socket between worker and proxy, until the other side requests one
-    /// too.
+    /// This child's pending `ConnectWorkerAndProxy` request. The launcher replies once both the worker and
+    /// the proxy have sent that request.
     pub peer_request: Option<Requester>,
     /// A proxy's pending request for a connection to the proxy that it replaces, or to its own replacement.
     pub handover: Option<Requester>,
@@ -175,7 +176,7 @@ impl Child {
 
     /// Starts the child process if `is_wanted` is set and its restart delay has passed. Kills a child that has closed
     /// its socket or sent an invalid message.
-    pub(crate) fn supervise(&mut self, is_wanted: bool, roles: &RoleSpawner) -> Result<(), HostError> {
+    pub(crate) fn supervise(&mut self, is_wanted: bool, roles: &HelperSpawner) -> Result<(), HostError> {
         let kind = self.name();
         let now = clock::monotonic();
         if is_wanted && self.due_at().is_some_and(|at| now >= at) {
@@ -247,7 +248,7 @@ impl Child {
                 next_start(self.restart_delay, now.saturating_sub(since), now);
             match self.kind {
                 ChildKind::Worker | ChildKind::Proxy => tracing::warn!(kind = %self.name(), pid, "exited"),
-                ChildKind::PreviousProxy => tracing::info!(pid, "the previous proxy has exited"),
+                ChildKind::PreviousProxy => tracing::info!(pid, "the outdated proxy process has exited"),
             }
             self.disconnect();
         }
@@ -271,8 +272,8 @@ impl Child {
         self.outgoing.clear();
     }
 
-    /// Returns the descriptor to poll: the socket, for requests and for space for unsent messages. After a
-    /// disconnect, returns the pidfd of an adopted process.
+    /// Returns the descriptor to poll for this child process. While the child is connected, that is its
+    /// socket. After a disconnect, it is the pidfd if an earlier launcher started the process.
     pub(crate) fn poll_fd(&self) -> Option<PollFd<'_>> {
         let Some(connection) = &self.connection else {
             return Some(PollFd::new(&self.adopted_process()?.pidfd, PollFlags::IN));
@@ -319,7 +320,7 @@ impl Child {
                 Ok(()) => drop(self.outgoing.pop_front()),
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock && may_wait => return,
                 Err(error) => {
-                    tracing::warn!(kind = %self.name(), %error, "the process is not accepting messages and will be restarted");
+                    tracing::warn!(kind = %self.name(), %error, "a child process is not reading the launcher's messages; restarting it");
                     self.disconnect();
                 }
             }

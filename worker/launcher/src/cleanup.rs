@@ -22,8 +22,8 @@ use std::time::Duration;
 /// Maximum time killed processes may take to exit.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Records the paths of the task cgroups, in addition to earlier ones: a launcher may be restarted in another
-/// cgroup.
+/// Saves the paths of the tasks' cgroups in the state directory. Paths that were saved earlier are kept,
+/// because a launcher may be restarted in a different cgroup.
 pub(crate) fn record_cgroups(state: &Path, cgroups: &CgroupSet) -> io::Result<()> {
     let now = cgroups.directories().map(Path::to_owned);
     let before = recorded_cgroups(state)?
@@ -47,12 +47,12 @@ pub(crate) fn release_host_state(data: &Path, cgroups: &CgroupSet) {
         .remove()
         .and_then(|_| release_claims(Path::new(CLAIMS_DIR), data))
     {
-        tracing::warn!(%error, "could not remove the empty cgroups and id claims");
+        tracing::warn!(%error, "could not remove the empty task cgroups or release the reserved uid ranges");
     }
 }
 
-/// Kills the tasks of a data directory, and removes their records, cgroups and id claims. Layers, volumes and
-/// the worker's key are kept unless `delete` is set.
+/// Kills the tasks of a data directory, removes their records and cgroups, and releases their reserved uid
+/// ranges. Layers, volumes and the worker's key are kept unless `delete` is set.
 pub fn clean_up(data: &Path, worker_uid: u32, delete: bool) -> Result<(), DaemonError> {
     // Check first: opening a directory restricts its permissions, which must not happen to a mistyped path.
     if !data.join("launcher").is_dir() {
@@ -71,12 +71,13 @@ pub fn clean_up(data: &Path, worker_uid: u32, delete: bool) -> Result<(), Daemon
         wait_for(removed).with_context(|| format!("could not remove {}", group.display()))?;
     }
     let kill = |gone, record: &TaskRecord| Ok(record.kill()? && gone);
-    wait_for(|| records.iter().try_fold(true, kill)).context("a task did not exit")?;
+    wait_for(|| records.iter().try_fold(true, kill)).context("a task did not exit after it was killed")?;
     // Supervisors exit with their tasks, and write exit records to the directories that are removed next.
     let supervisors_exited = || Ok(records.iter().all(|record| record.live_supervisor().is_none()));
-    wait_for(supervisors_exited).context("a supervisor did not exit")?;
+    wait_for(supervisors_exited).context("a task's supervisor process did not exit in time")?;
     fs::remove_dir_all(&tasks).with_context(|| format!("could not remove {}", tasks.display()))?;
-    release_claims(Path::new(CLAIMS_DIR), &data).context("could not release the claimed id ranges")?;
+    release_claims(Path::new(CLAIMS_DIR), &data)
+        .context("could not release the host uid ranges reserved for tasks")?;
     if delete {
         for directory in [data.join("worker"), state] {
             safe_fs::remove_all(&directory)

@@ -30,5 +30,6 @@ pub fn run_role(name: &OsStr) -> Option<io::Result<()>> {
 }
 
 fn channel() -> io::Result<Connection> {
-    take_channel().ok_or_else(|| io::Error::other("this role can only be started by a launcher"))
+    take_channel()
+        .ok_or_else(|| io::Error::other("this helper process can only be started by bulkhead-launcher"))
 }

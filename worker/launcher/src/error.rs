@@ -4,7 +4,7 @@ use bulkhead_launcher_protocol::message::{LauncherError, LauncherErrorCode};
 use std::error::Error;
 use std::io;
 
-/// A failed operation on the host, outside any request.
+/// An error from a system operation that the launcher performs for itself, rather than for a request.
 #[derive(Debug, thiserror::Error)]
 #[error("{context}")]
 pub struct HostError {

@@ -34,15 +34,16 @@ use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 use std::time::Duration;
 
-/// Maximum time an exec command's process may take to reach `execve`. Other processes of the task can stop or slow the
-/// child before that, and the monitor must not wait for them.
+/// Maximum time an exec command's process may take to reach `execve`. The task's other processes can stop or
+/// slow that process, and must not be able to block the helper that monitors it.
 const START_TIMEOUT: Duration = Duration::from_secs(30);
 /// The time from SIGHUP to SIGKILL after the worker disconnects.
 const KILL_GRACE_PERIOD: Duration = Duration::from_secs(5);
 
-/// The launcher's request to the monitor. The attached descriptors are: the worker's socket, the task's
-/// seccomp filters, the monitor's filters, the task's pidfd or the volume's directory, and, for a volume with
-/// its own file system, that mount and a pipe with its key.
+/// The launcher's request to the exec monitor, the helper process that runs one exec command or file copy.
+/// The attached descriptors are, in order: the socket to the worker, the task's seccomp filters, the
+/// monitor's seccomp filters, and the task's pidfd or the volume's directory. For a volume with its own file
+/// system, the mount and a pipe with the encryption key follow.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum ExecRequest {
     /// Runs a command in a task.
@@ -111,7 +112,7 @@ fn start_in_task(
     let namespace_dir = File::open("/proc/self/ns").step("inspect the network namespace")?;
     let network = || statat(&namespace_dir, "net", AtFlags::empty()).step("inspect the network namespace");
     let outside = network()?.st_ino;
-    join(task).step("join the task, which may have exited")?;
+    join(task).step("enter the namespaces of the task, which may have exited")?;
     // Check the actual namespace rather than the request, whose sender could claim more access than the task
     // has.
     let ipc_scope = if network()?.st_ino == outside {
@@ -121,7 +122,7 @@ fn start_in_task(
     };
     // Switch only part of the credentials for now: a non-root user cannot set the cgroups of a process that
     // has changed its user.
-    confine::act_as_namespace_root().step("become root of the namespace")?;
+    confine::act_as_namespace_root().step("switch to uid 0 in the user namespace")?;
     let (ours, theirs) = create_streams(spec.terminal).step("create the standard streams")?;
     let (process, ()) = child::start(0, Some(START_TIMEOUT), enter_groups, |report| {
         confine::become_namespace_root()?;
@@ -140,7 +141,8 @@ fn start_in_task(
     Ok((process, ours))
 }
 
-/// Reads or fills a volume in a process that sees only the volume and runs as root of the volume's id range.
+/// Starts a process that copies files from or to a volume. The process sees only that volume, and runs as uid
+/// 0 of the uid range that owns the volume's files.
 fn start_copy(
     copy: &CopyOperation,
     directory: &OwnedFd,
@@ -151,13 +153,13 @@ fn start_copy(
     let disk = disk.map(|(mount, key)| EncryptedDisk::new("root".to_owned(), mount, File::from(key)));
     let disk = disk.transpose().step("receive the volume's key")?;
     // Use the working directory, because unlike a descriptor it carries over into a new mount namespace.
-    rustix::process::fchdir(directory).step("enter the volume")?;
+    rustix::process::fchdir(directory).step("enter the volume's directory")?;
     mounts::enter_volume(disk.as_ref())?;
     drop(disk);
     let (ours, theirs) = create_streams(None).step("create the standard streams")?;
     let map_ids = |process: &Process| map_ids(process, IMAGE_RANGE);
     let (process, ()) = child::start(TASK_NAMESPACES, Some(START_TIMEOUT), map_ids, |report| {
-        rustix::process::setsid().step("start a session")?;
+        rustix::process::setsid().step("create a process session with setsid")?;
         confine::redirect_stdio(theirs.each_ref().map(AsFd::as_fd))?;
         sys::close_all_but(report).step("close descriptors")?;
         unpack::confine(filters, None)?;
@@ -173,9 +175,9 @@ fn join(task: &OwnedFd) -> io::Result<()> {
     Ok(setns(task, CloneFlags::from_bits_retain(all))?)
 }
 
-/// Returns the worker's ends and the command's stdin, stdout and stderr. A terminal is allocated from the
-/// task's own devpts, so that the command can find it by name. The worker then has one end for all three
-/// streams.
+/// Creates the standard streams of an exec command, and returns both the worker's ends and the command's
+/// ends. A terminal is allocated from the task's own devpts, so that the command can find it by name. With a
+/// terminal, the worker has one descriptor for all three streams.
 fn create_streams(terminal: Option<WindowSize>) -> io::Result<(Vec<OwnedFd>, [OwnedFd; 3])> {
     let Some(window) = terminal else {
         let (input_end, input) = io::pipe()?;

@@ -58,16 +58,16 @@ pub(crate) fn probe(
 /// Logs and records the fallback for each missing feature.
 fn note_fallbacks(host_info: &mut HostInfo, is_root: bool, wants_network: bool) {
     let mut note = |fallback: &str| {
-        tracing::warn!(%fallback, "a kernel feature is missing");
+        tracing::warn!(%fallback, "this host lacks a feature; using a fallback");
         host_info.fallbacks.push(fallback.to_owned());
     };
     if host_info.landlock_abi == 0 {
-        note("no Landlock: files are protected by mounts and ids alone");
+        note("the kernel has no Landlock: only mounts and user ids protect files from tasks");
     } else if host_info.landlock_abi < ABSTRACT_SOCKET_ABI {
         note("Landlock before version 6: signals and abstract sockets are confined by namespaces alone");
     }
     if !host_info.tmpfs_noswap {
-        note("no tmpfs noswap: secrets are kept in a sealed ramfs");
+        note("tmpfs lacks the noswap option: secrets are kept in a read-only ramfs instead");
     }
     if !host_info.tmpfs_xattrs {
         note(if host_info.volume_sizes {
@@ -78,7 +78,9 @@ fn note_fallbacks(host_info: &mut HostInfo, is_root: bool, wants_network: bool) 
     }
     for name in LIMIT_CONTROLLERS {
         if !host_info.controllers.iter().any(|controller| controller == name) {
-            note(&format!("no {name} controller: that limit is not enforced"));
+            note(&format!(
+                "no {name} cgroup controller: {name} limits of tasks are not enforced"
+            ));
         }
     }
     if !is_root {

@@ -34,15 +34,16 @@ const RANGES_PER_BLOCK: u32 = 32;
 /// end at uid 0x7800_0000.
 const BLOCK_COUNT: u32 = 64;
 
-/// The range of host uids and gids that owns the files of unpacked layers. Only the unpacker runs with these ids,
-/// except under a rootless launcher, which has no other range and uses it for all tasks.
+/// The range of host uids and gids that owns the files of unpacked layers. Normally only the process that
+/// unpacks layers runs with these ids. A rootless launcher has no other range, so it also uses this one for
+/// all tasks.
 pub(crate) const IMAGE_RANGE: IdRange = IdRange(0);
 
 /// The host uid range of the test sandbox that the launcher starts at startup. It lies above all ranges for tasks, so
 /// it need not be reserved.
 pub(crate) const CHECK_RANGE: IdRange = IdRange(BLOCK_COUNT * RANGES_PER_BLOCK);
 
-/// A range of 65,536 consecutive host ids, identified by its index.
+/// A range of 65,536 consecutive host uids and gids, identified by its index.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub(crate) struct IdRange(u32);
 
@@ -57,7 +58,7 @@ impl IdRange {
     }
 }
 
-/// The id range allocator of one launcher.
+/// The allocator that gives each task of one launcher its own range of host uids and gids.
 #[derive(Debug)]
 pub(crate) struct IdRangeAllocator {
     claims: PathBuf,
@@ -97,10 +98,13 @@ impl IdRangeAllocator {
     /// Allocates an unused range of host uids and gids for a task. The caller must persist it before using it.
     pub(crate) fn allocate(&mut self) -> Result<IdRange, LauncherError> {
         if self.free.is_empty() {
-            self.grow()
-                .step_as(LauncherErrorCode::Internal, "claim an id range")?;
+            self.grow().step_as(
+                LauncherErrorCode::Internal,
+                "reserve a host uid range for the task",
+            )?;
         }
-        let none = || LauncherError::busy("all id ranges of this host are in use; remove exited tasks");
+        let none =
+            || LauncherError::busy("all uid ranges for tasks on this host are in use; remove exited tasks");
         self.free.pop_front().ok_or_else(none)
     }
 
@@ -278,7 +282,7 @@ mod tests {
     }
 
     #[test]
-    fn ids_of_host_accounts_are_never_allocated() {
+    fn uids_of_host_accounts_are_never_allocated_to_tasks() {
         let dir = tempfile::tempdir().expect("temporary directory");
         let taken = taken_by_accounts("x:x:1879113000:0::/:/bin/sh\n", "y:1879200000:4000000\nbad\n");
         assert_eq!(taken, [(1_879_113_000, 1), (1_879_200_000, 4_000_000)]);

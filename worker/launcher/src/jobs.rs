@@ -15,13 +15,14 @@ use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::time::Duration;
 
-/// Maximum number of concurrent jobs on layers, and on volumes. Decompression uses one CPU per job, removal
-/// is disk-bound, and the node also has tasks to run.
+/// Maximum number of concurrent layer jobs, and separately of concurrent volume jobs. The limit is low
+/// because decompression uses one CPU per job, removal is disk-bound, and the node also runs tasks.
 const MAX_CONCURRENT_JOBS: usize = 2;
 /// Maximum number of queued layer jobs. A worker requests the layers of a few images at a time.
 const MAX_QUEUED_LAYER_JOBS: usize = 512;
-/// Maximum duration of a job that unpacks, verifies or removes a layer or volume. A job that runs longer is stuck,
-/// because the byte and CPU time limits stop it much earlier. A removal that times out keeps its progress.
+/// Maximum duration of a job that unpacks, verifies or removes a layer or volume. Only a stuck job reaches
+/// this timeout, because the limits on bytes and CPU time stop other jobs much earlier. If a removal times
+/// out, the files that it has deleted stay deleted.
 const JOB_TIMEOUT: Duration = Duration::from_secs(900);
 /// The delay before retrying a job that could not start.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
@@ -80,7 +81,9 @@ impl JobQueue {
         // would retry that.
         let layers = self.waiting.iter().filter(|queued| queued.target.is_layer());
         if layers.count() >= MAX_QUEUED_LAYER_JOBS && job_request.job != Job::Remove {
-            return Err(LauncherError::busy("too many layers are queued; try again later"));
+            return Err(LauncherError::busy(
+                "too many image layers are waiting to be unpacked; try again later",
+            ));
         }
         self.waiting.push_back(job_request);
         Ok(())
@@ -124,7 +127,8 @@ impl JobQueue {
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock && now < running.deadline => continue,
                 _ => {
                     running.process.signal(Signal::KILL);
-                    let over = "the unpacker stopped: the layer exceeds the limits";
+                    let over =
+                        "the unpacker process was stopped: the image layer exceeds its resource limits";
                     Err(match running.job_request.target {
                         JobTarget::Layer(_) => LauncherError::new(LauncherErrorCode::HostileLayer, over),
                         JobTarget::Volume(_) => LauncherError::busy("timed out removing the volume"),

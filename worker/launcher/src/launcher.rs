@@ -10,7 +10,7 @@ use crate::id_range::{CLAIMS_DIR, IdRangeAllocator, taken_by_accounts};
 use crate::jobs::JobQueue;
 use crate::own_cgroups::{OWN_CGROUPS, find_cgroups, own_memory_limit};
 use crate::reconcile::reconcile;
-use crate::role::RoleSpawner;
+use crate::role::HelperSpawner;
 use crate::rootless::{self, IdMapMode};
 use crate::sandbox::cgroup::{CgroupSet, prepare_leaves};
 use crate::sandbox::options::set_limit;
@@ -37,7 +37,7 @@ const DEFAULT_PROXY_UID: u32 = DEFAULT_WORKER_UID + 1;
 /// Start an unprivileged worker, and unpack images and run sandboxed tasks for it
 #[derive(Debug, Parser)]
 #[command(name = "bulkhead-launcher", version)]
-pub struct Options {
+pub struct LauncherArgs {
     /// Directory for layers, tasks and the worker's data
     #[arg(long, value_name = "DIR")]
     pub data: PathBuf,
@@ -77,7 +77,7 @@ pub struct Options {
 }
 
 /// Runs until SIGTERM or SIGINT, which leave the tasks running, or until SIGUSR1, which stops them.
-pub fn run(options: &Options) -> Result<(), DaemonError> {
+pub fn run(options: &LauncherArgs) -> Result<(), DaemonError> {
     // Hundreds of task sockets pass through this process, and service managers default to 1,024 open files.
     set_limit(Resource::Nofile, u64::MAX, u64::MAX).context("could not raise the open file limit")?;
     let id_map_mode = rootless::enter(&options.data, options.worker_uid)?;
@@ -101,7 +101,7 @@ pub fn run(options: &Options) -> Result<(), DaemonError> {
 
 /// Returns the start configuration of the worker and the proxy.
 fn configure_children(
-    options: &Options,
+    options: &LauncherArgs,
     data: &Path,
     id_map_mode: IdMapMode,
     cgroups: &[PathBuf],
@@ -138,14 +138,14 @@ fn configure_children(
     ])
 }
 
-fn open_server(options: &Options, data: &Path, id_map_mode: IdMapMode) -> Result<Server, DaemonError> {
+fn open_server(options: &LauncherArgs, data: &Path, id_map_mode: IdMapMode) -> Result<Server, DaemonError> {
     let host_allowlist = allowlist::read(&options.allowlist)?;
     let state = data.join("launcher");
     safe_fs::create_private_dirs(&state.join("stage"))?;
     let directories = TaskStore::open(state.join("tasks"))?;
     let records = directories.load().context("could not read the tasks' records")?;
-    let layers = LayerStore::open(state.join("layers")).context("could not open the layers")?;
-    let volumes = VolumeStore::open(state.join("volumes")).context("could not open the volumes")?;
+    let layers = LayerStore::open(state.join("layers")).context("could not open the image layer store")?;
+    let volumes = VolumeStore::open(state.join("volumes")).context("could not open the volume store")?;
     let cgroup_file = options.task_cgroup.as_deref();
     let hierarchies = find_cgroups(cgroup_file.unwrap_or(Path::new(OWN_CGROUPS)), id_map_mode)?;
     let supervisor_cgroups = match cgroup_file {
@@ -154,14 +154,16 @@ fn open_server(options: &Options, data: &Path, id_map_mode: IdMapMode) -> Result
     };
     let cgroups = CgroupSet::prepare(&hierarchies, &group_name(data));
     let cgroups = cgroups.context("could not create cgroups")?;
-    cleanup::record_cgroups(&state, &cgroups).context("could not record the cgroups")?;
+    cleanup::record_cgroups(&state, &cgroups).context("could not save the paths of the task cgroups")?;
     let ids = match id_map_mode {
-        IdMapMode::Root => Some(claim_ids(data, &records).context("could not claim id ranges")?),
+        IdMapMode::Root => {
+            Some(claim_ids(data, &records).context("could not reserve host uid ranges for tasks")?)
+        }
         IdMapMode::Rootless => None,
     };
     let children = configure_children(options, data, id_map_mode, &supervisor_cgroups)?;
     let mut server = Server {
-        roles: RoleSpawner::new()?,
+        roles: HelperSpawner::new()?,
         state: File::open(&state)?.into(),
         host_info: host_info::probe(
             &cgroups,
@@ -183,7 +185,7 @@ fn open_server(options: &Options, data: &Path, id_map_mode: IdMapMode) -> Result
         handover: HandoverDeadlines::default(),
         shutdown_reported: false,
     };
-    reconcile(&mut server, records).context("could not take over the existing tasks")?;
+    reconcile(&mut server, records).context("could not adopt the tasks that an earlier launcher started")?;
     server.host_info.sandbox_error = sandbox_check::find_error(&server, &state);
     adopt_proxy(&mut server, &state).context("could not stop the proxy of an earlier launcher")?;
     Ok(server)

@@ -3,7 +3,7 @@
 //! and the proxy.
 
 use bulkhead_launcher::cleanup::clean_up;
-use bulkhead_launcher::launcher::{Options, run};
+use bulkhead_launcher::launcher::{LauncherArgs, run};
 use bulkhead_launcher::{entrypoint, task_cgroup};
 use clap::Parser;
 use std::process::ExitCode;
@@ -25,7 +25,7 @@ fn main() -> ExitCode {
 }
 
 fn run_launcher() -> anyhow::Result<()> {
-    let options = Options::parse();
+    let options = LauncherArgs::parse();
     tracing_subscriber::fmt()
         .with_writer(std::io::stderr)
         .with_env_filter(EnvFilter::try_from_default_env().unwrap_or_else(|_| "info".into()))

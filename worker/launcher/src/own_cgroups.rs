@@ -15,9 +15,9 @@ use std::path::Path;
 /// The file that lists the cgroups of this process.
 pub(crate) const OWN_CGROUPS: &str = "/proc/self/cgroup";
 
-/// Finds the cgroups that `cgroup_file` lists. In rootless mode, those that were not delegated to the user
-/// are left out. In a container they are mounted read-only, and are remounted writable in a private mount
-/// namespace, where only the container's own subtree is visible.
+/// Finds the cgroups that `cgroup_file` lists. In rootless mode, cgroups that were not delegated to the user
+/// are omitted. If the launcher runs in a container, the cgroup file systems are read-only. This function
+/// then remounts them as writable in a private mount namespace, which shows only the container's own subtree.
 pub(crate) fn find_cgroups(
     cgroup_file: &Path,
     id_map_mode: IdMapMode,

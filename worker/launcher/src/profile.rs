@@ -81,7 +81,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn proc_files_are_parsed() {
+    fn proc_files_are_parsed_into_sandbox_profile_fields() {
         let text = "Name:\tx\nUid:\t0\t0\t0\t0\nCapEff:\t0000000000000000\nSeccomp:\t2\n";
         let rows = parse_status(text);
         assert_eq!(rows[0], ("Uid".to_owned(), "0 0 0 0".to_owned()));

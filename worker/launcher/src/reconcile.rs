@@ -10,8 +10,9 @@ use bulkhead_launcher_protocol::connection::Connection;
 use bulkhead_launcher_protocol::message::TaskState;
 use std::io;
 
-/// Returns whether a task is still running: it has no exit record, it is from this boot, and its own
-/// supervisor accepted the connection.
+/// Returns whether a task from an earlier launcher is still running. That requires that the task has no exit
+/// record, that it started in the current boot, and that the process listening on its supervisor socket is
+/// the recorded supervisor.
 fn is_still_running(record: &TaskRecord, boot_id: &str, has_exited: bool, peer: Option<ProcessId>) -> bool {
     // A launcher may have died between starting a supervisor and recording it. The socket in the root-only
     // directory then identifies it.
@@ -36,9 +37,9 @@ pub(crate) fn reconcile(server: &mut Server, records: Vec<TaskRecord>) -> io::Re
         }
         let end = recorded_exit.unwrap_or_else(|| {
             if record.boot_id == server.boot_id {
-                lost_exit_record("its supervisor exited without recording the exit status")
+                lost_exit_record("the task's supervisor exited without recording the exit status")
             } else {
-                lost_exit_record("the machine was restarted")
+                lost_exit_record("the host rebooted while the task was running")
             }
         });
         record.kill()?;

@@ -17,18 +17,19 @@ use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::os::unix::process::CommandExt;
 use std::process::Command;
 
-/// The launcher binary and the seccomp filters of the helper processes that it runs as, as sealed memfds that not even
-/// root can modify. Supervisors run within reach of hostile tasks (CVE-2019-5736).
+/// A spawner for the launcher's helper processes, such as supervisors. It keeps the launcher binary and the
+/// helpers' seccomp filters in sealed memfds, which not even root can modify. A malicious task therefore
+/// cannot overwrite the binary through its supervisor (CVE-2019-5736).
 #[derive(Debug)]
-pub(crate) struct RoleSpawner {
+pub(crate) struct HelperSpawner {
     binary: OwnedFd,
     /// The filters for tasks.
     pub task_filters: OwnedFd,
     /// The filters for supervisors.
     pub supervisor_filters: OwnedFd,
-    /// The filters for unpackers.
+    /// The seccomp filters for the helper processes that unpack image layers.
     pub unpacker_filters: OwnedFd,
-    /// The filters for exec monitors.
+    /// The seccomp filters for the helper processes that run and monitor exec commands.
     pub exec_filters: OwnedFd,
 }
 
@@ -42,12 +43,12 @@ pub enum SpawnerError {
     Filters(#[from] io::Error),
 }
 
-impl RoleSpawner {
+impl HelperSpawner {
     /// Copies the launcher binary into sealed memory and compiles the seccomp filters.
-    pub(crate) fn new() -> Result<RoleSpawner, SpawnerError> {
+    pub(crate) fn new() -> Result<HelperSpawner, SpawnerError> {
         let filters = |name, calls: &str| sealed_memfd(name, &SeccompFilters::from_list(calls)?.to_bytes());
         let sealed_binary = fs::read("/proc/self/exe").and_then(|bytes| sealed_memfd("bulkhead", &bytes));
-        Ok(RoleSpawner {
+        Ok(HelperSpawner {
             binary: sealed_binary.context("could not copy the launcher binary into memory")?,
             task_filters: sealed_memfd("task-filters", &SeccompFilters::for_tasks()?.to_bytes())?,
             supervisor_filters: filters("supervisor-filters", supervisor::SYSTEM_CALLS)?,

@@ -160,8 +160,8 @@ fn map_ids(process: u32, worker_uid: u32) -> Result<(), RootlessError> {
     Ok(())
 }
 
-/// Returns the (inside, outside, count) triples of the id map: the user as root, the range for images and
-/// tasks, and the worker's id.
+/// Returns the id map of a rootless launcher's user namespace, as (inside, outside, count) triples. It maps
+/// the current user to root, and subordinate ids to the range for images and tasks and to the worker's uid.
 fn id_map(own_id: u32, first: u32, worker: u32) -> [u32; 9] {
     [
         0,

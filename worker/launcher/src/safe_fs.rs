@@ -179,7 +179,7 @@ mod tests {
     }
 
     #[test]
-    fn directory_for_another_user_is_private() {
+    fn directory_created_for_another_user_is_accessible_only_to_that_user() {
         if !rustix::process::geteuid().is_root() {
             eprintln!("skipped: it needs root");
             return;

@@ -9,7 +9,7 @@ use crate::id_range::{CHECK_RANGE, IMAGE_RANGE};
 use crate::sandbox::cgroup::CgroupSet;
 use crate::server::Server;
 use crate::storage::layers;
-use crate::supervisor::protocol::{Assignment, FromSupervisor};
+use crate::supervisor::protocol::{Assignment, SupervisorMessage};
 use crate::tasks::TaskRecord;
 use crate::{clock, safe_fs};
 use bulkhead_launcher_protocol::message::{
@@ -28,7 +28,8 @@ const NAME: &str = "sandbox.check";
 /// a hung kernel call from blocking the launcher.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// Returns what failed and how to fix it, or `None` if a sandbox starts. `state` is the launcher's state directory.
+/// Starts a test sandbox to check that this host can run tasks. Returns `None` on success, or a message that
+/// says what failed and how to fix it. `state` is the launcher's state directory.
 pub(crate) fn find_error(server: &Server, state: &Path) -> Option<String> {
     let directory = state.join(NAME);
     let cgroups = server.cgroups.for_task(NAME);
@@ -69,12 +70,12 @@ fn start_sandbox(server: &Server, directory: &Path, cgroups: &CgroupSet) -> Resu
     // The server's loop reaps the supervisor.
     supervisor.signal(Signal::KILL);
     match response.step("receive the supervisor's response")? {
-        Some((FromSupervisor::Started(Err(failure)), _))
+        Some((SupervisorMessage::Started(Err(failure)), _))
             if failure.code == LauncherErrorCode::NotExecutable =>
         {
             Ok(())
         }
-        Some((FromSupervisor::Started(Err(failure)), _)) => Err(failure),
+        Some((SupervisorMessage::Started(Err(failure)), _)) => Err(failure),
         Some(_) | None => Err(LauncherError::new(
             LauncherErrorCode::StartFailed,
             "the supervisor exited before the sandbox was complete",
@@ -134,10 +135,14 @@ fn assignment(server: &Server, cgroups: &CgroupSet) -> Assignment {
 }
 
 fn clean_up(directory: &Path, cgroups: &CgroupSet) -> io::Result<()> {
-    clock::poll_until(CHECK_TIMEOUT, "the cgroup still has processes", || {
-        cgroups.kill()?;
-        cgroups.remove()
-    })?;
+    clock::poll_until(
+        CHECK_TIMEOUT,
+        "the cgroup of the test sandbox still has processes",
+        || {
+            cgroups.kill()?;
+            cgroups.remove()
+        },
+    )?;
     safe_fs::remove_all(directory)
 }
 

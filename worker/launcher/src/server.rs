@@ -11,12 +11,12 @@ use crate::error::Context;
 use crate::error::StepContext;
 use crate::id_range::{IMAGE_RANGE, IdRange, IdRangeAllocator};
 use crate::jobs::{JobQueue, JobRequest, JobTarget};
-use crate::role::RoleSpawner;
+use crate::role::HelperSpawner;
 use crate::sandbox::cgroup::CgroupSet;
 use crate::spec;
 use crate::storage::layers::LayerStore;
 use crate::storage::volumes::{self, VolumeStore};
-use crate::supervisor::protocol::{Assignment, FromSupervisor};
+use crate::supervisor::protocol::{Assignment, SupervisorMessage};
 use crate::tasks::{ProcessId, TaskRecord, TaskStore};
 use crate::unpack::{Job, JobResult};
 use bulkhead_launcher_protocol::connection::Connection;
@@ -39,8 +39,8 @@ use std::time::Duration;
 
 /// Maximum number of tasks on one node, as limited by the id ranges and the worker's lists.
 const MAX_TASKS: usize = 2_000;
-/// Maximum number of requests handled for one child per loop iteration, and of pending requests to one
-/// supervisor.
+/// Maximum number of requests that the launcher handles from the worker or the proxy in one loop iteration.
+/// It also limits the pending requests to one supervisor.
 const REQUEST_BATCH_SIZE: usize = 64;
 /// The interval for checking whether a killed cgroup is empty. cgroup v1 has no notification for that.
 const CLEANUP_INTERVAL: Duration = Duration::from_millis(20);
@@ -52,7 +52,7 @@ mod supervised;
 mod work;
 
 pub(crate) use handover::HandoverDeadlines;
-use shutdown::Phase;
+use shutdown::LauncherPhase;
 use starts::PendingStart;
 
 /// The result of handling a request to the launcher. `Ok(None)` means that the reply is deferred or was already sent.
@@ -102,7 +102,7 @@ impl Task {
 /// The launcher's state. [`crate::reconcile`] restores the existing tasks.
 #[derive(Debug)]
 pub(crate) struct Server {
-    pub(crate) roles: RoleSpawner,
+    pub(crate) roles: HelperSpawner,
     /// The launcher's state directory.
     pub(crate) state: OwnedFd,
     pub(crate) directories: TaskStore,
@@ -111,7 +111,8 @@ pub(crate) struct Server {
     pub(crate) cgroups: CgroupSet,
     /// The cgroups that supervisors move to. Empty if they stay in the cgroups of the launcher.
     pub(crate) supervisor_cgroups: Vec<PathBuf>,
-    /// The allocator of host id ranges. `None` in rootless mode, where all tasks share the image range.
+    /// The allocator of host uid ranges for tasks. `None` in rootless mode, where all tasks share the uid
+    /// range that owns the image files.
     pub(crate) ids: Option<IdRangeAllocator>,
     pub(crate) boot_id: String,
     pub(crate) host_info: HostInfo,
@@ -128,9 +129,9 @@ pub(crate) struct Server {
 impl Server {
     /// Serves until a signal requests shutdown and the worker has exited or timed out.
     pub(crate) fn run(&mut self, signals: &SignalFd) -> Result<(), DaemonError> {
-        let mut phase = Phase::Serving;
+        let mut phase = LauncherPhase::Serving;
         loop {
-            if phase == Phase::Serving {
+            if phase == LauncherPhase::Serving {
                 for kind in ChildKind::ALL {
                     let is_wanted = self.should_run(kind);
                     self.children[kind as usize].supervise(is_wanted, &self.roles)?;
@@ -138,7 +139,7 @@ impl Server {
             }
             self.run_once();
             phase = self.advance(phase);
-            if phase == Phase::Done {
+            if phase == LauncherPhase::Done {
                 self.children.iter_mut().for_each(Child::release);
                 return Ok(());
             }
@@ -171,7 +172,7 @@ impl Server {
     }
 
     /// Waits for a signal, a message or the next deadline.
-    fn wait(&self, signals: &SignalFd, phase: Phase) -> io::Result<bool> {
+    fn wait(&self, signals: &SignalFd, phase: LauncherPhase) -> io::Result<bool> {
         let cleaning = self
             .tasks
             .values()
@@ -179,9 +180,11 @@ impl Server {
         let cleanup = cleaning.then(|| clock::monotonic() + CLEANUP_INTERVAL);
         let wanted = self.children.iter().filter(|child| self.should_run(child.kind));
         let start_or_stop = match phase {
-            Phase::Serving => wanted.filter_map(Child::due_at).min(),
-            Phase::StoppingTasks | Phase::Done => None,
-            Phase::Reporting { deadline } | Phase::StoppingWorker { deadline } => Some(deadline),
+            LauncherPhase::Serving => wanted.filter_map(Child::due_at).min(),
+            LauncherPhase::StoppingTasks | LauncherPhase::Done => None,
+            LauncherPhase::Reporting { deadline } | LauncherPhase::StoppingWorker { deadline } => {
+                Some(deadline)
+            }
         };
         let deadlines = [
             cleanup,

@@ -30,7 +30,7 @@ const RESERVED_PATHS: [&str; 5] = ["/proc", "/sys", "/dev", "/run/secrets", WORK
 pub(crate) fn validate(spec: &TaskSpec) -> Result<(), LauncherError> {
     require(
         !spec.layers.is_empty() && spec.layers.len() <= MAX_LAYERS,
-        "a task needs 1 to 128 layers",
+        "a task's image must have 1 to 128 layers",
     )?;
     validate_command(spec)?;
     validate_mounts(spec)?;
@@ -59,7 +59,7 @@ fn validate_command(spec: &TaskSpec) -> Result<(), LauncherError> {
     let bytes: usize = texts.iter().map(|text| text.len() + 9).sum();
     require(
         spec.argv.first().is_some_and(|executable| !executable.is_empty()),
-        "there is no command to run",
+        "the task spec has no command to run",
     )?;
     require(
         bytes <= MAX_ARGUMENT_BYTES,
@@ -226,7 +226,7 @@ fn validate_network(network: &Network) -> Result<(), LauncherError> {
         && is_usable(&network.address);
     require(
         fits,
-        "an upstream name or address is invalid, or there are too many",
+        "the task has too many upstreams, or an upstream's name or address is invalid",
     )
 }
 

@@ -26,7 +26,7 @@ use bulkhead_launcher_protocol::log_file::LogWriter;
 use bulkhead_launcher_protocol::message::{LauncherError, TaskSpec};
 use nix::sys::signal::{SigSet, Signal};
 use nix::sys::signalfd::{SfdFlags, SignalFd};
-use protocol::{Assignment, FromSupervisor};
+use protocol::{Assignment, SupervisorMessage};
 use rustix::event::{EventfdFlags, eventfd};
 use rustix::fs::Mode;
 use rustix::net::SocketType;
@@ -65,11 +65,12 @@ struct Supervisor {
     memory: OomMonitor,
     pids_events: Option<File>,
     network: Option<TaskNetwork>,
-    /// The connection to the launcher, and briefly also to the previous launcher.
+    /// The supervisor's connections to launchers. There is normally one, but after a launcher restart the old
+    /// connection may stay open briefly.
     connections: Vec<Connection>,
     /// The end of the grace period, once the task has been asked to stop.
     kill_at: Option<Duration>,
-    /// Receives SIGTERM, by which the host stops the task.
+    /// The signalfd for SIGTERM. The host sends that signal to the supervisor to stop the task.
     signals: SignalFd,
     stopped_by_host: bool,
 }
@@ -93,12 +94,12 @@ pub(crate) fn run(channel: Connection) -> io::Result<()> {
         Ok(mut supervisor) => {
             // The launcher may have exited by now. The next one finds the task through the supervisor's
             // socket.
-            let _ = channel.send(&FromSupervisor::Started(Ok(supervisor.process.pid)), &[]);
+            let _ = channel.send(&SupervisorMessage::Started(Ok(supervisor.process.pid)), &[]);
             supervisor.connections.push(channel);
             while !supervisor.run_once()? {}
             supervisor.finish()
         }
-        Err(error) => channel.send(&FromSupervisor::Started(Err(error)), &[]),
+        Err(error) => channel.send(&SupervisorMessage::Started(Err(error)), &[]),
     }
 }
 
@@ -127,11 +128,11 @@ fn start(assignment: Assignment, descriptors: Vec<OwnedFd>) -> Result<Supervisor
     };
 
     rustix::process::umask(Mode::empty());
-    rustix::process::setsid().step("start a session")?;
+    rustix::process::setsid().step("create a process session with setsid")?;
     raise_oom_score()?;
     let log = directory.try_clone();
     let log = log.and_then(|directory| LogWriter::create(directory, spec.limits.log_bytes));
-    let log = log.step("start the log")?;
+    let log = log.step("create the task's log")?;
     let control = socket_path(directory.as_fd());
     let listener = listen(&control, SocketType::SEQPACKET, 0o600).step("open the supervisor's socket")?;
     let memory = OomMonitor::watch(&record.groups).step("watch for OOM kills")?;
@@ -140,8 +141,8 @@ fn start(assignment: Assignment, descriptors: Vec<OwnedFd>) -> Result<Supervisor
     let enter_groups = record.groups.open_for_attach()?;
 
     let mapping = namespaces::layer_mapping(record.range)?;
-    let disks =
-        receive_disks(&assignment, descriptors, values.as_ref()).step("receive the keys of volumes")?;
+    let disks = receive_disks(&assignment, descriptors, values.as_ref())
+        .step("receive the encryption keys of the task's volumes")?;
     let mounts = TaskMounts {
         spec: &assignment.spec,
         range: record.range,
@@ -213,7 +214,8 @@ fn open_secret_stream(stream: OwnedFd) -> io::Result<UnixStream> {
     Ok(stream)
 }
 
-/// Pairs the file systems of size-limited volumes with their keys, which come first in the stream.
+/// Reads the encryption key of each size-limited volume from the start of the secret stream, and pairs the
+/// key with the volume's file system.
 fn receive_disks(
     assignment: &Assignment,
     mounts: impl Iterator<Item = OwnedFd>,
@@ -234,7 +236,8 @@ pub(crate) fn raise_oom_score() -> Result<(), LauncherError> {
 }
 
 impl OomMonitor {
-    /// Starts monitoring. cgroup v2 kills the whole cgroup on OOM, while v1 needs an eventfd notification.
+    /// Starts monitoring a task's cgroups for OOM kills. With cgroup v2, the kernel kills the whole cgroup.
+    /// With cgroup v1, the supervisor must do that, so it registers an eventfd for notifications.
     fn watch(groups: &CgroupSet) -> io::Result<OomMonitor> {
         let mut memory = OomMonitor::default();
         if let Some(path) = groups.memory_events() {

@@ -16,8 +16,9 @@ use std::fs;
 use std::io;
 use std::path::Path;
 
-/// Publishes this process's cgroup to a launcher through `cgroup_file` and waits for SIGTERM or SIGINT. Then
-/// stops the tasks of the data directory and waits for them.
+/// Implements `--hold-cgroup`. Writes this process's cgroup to `cgroup_file`, so that a launcher can run
+/// tasks in it, and waits for SIGTERM or SIGINT. Then stops the tasks of the data directory and waits for
+/// them to exit.
 pub fn hold(data: &Path, cgroup_file: &Path) -> Result<(), DaemonError> {
     let signals = SigSet::from_iter([Signal::SIGTERM, Signal::SIGINT]);
     signals.thread_block().context("could not block signals")?;

@@ -24,7 +24,8 @@ use std::time::Duration;
 pub(crate) struct TaskRecord {
     /// The task's id.
     pub task: TaskId,
-    /// The fencing epoch that the task was started with.
+    /// The fencing epoch of the task's assignment, which distinguishes this run of the task from a stale
+    /// copy.
     pub epoch: u64,
     /// The task's layers, base first. They must not be removed while the task exists.
     pub layers: Vec<DiffId>,
@@ -34,7 +35,8 @@ pub(crate) struct TaskRecord {
     pub range: IdRange,
     /// The task's cgroups.
     pub groups: CgroupSet,
-    /// The boot in which the task started. After a reboot only the task's directory remains.
+    /// The kernel's boot id at the time the task started. If the current boot id differs, only the task's
+    /// directory still exists.
     pub boot_id: String,
     /// The start time, in milliseconds since the Unix epoch.
     pub started_at_ms: u64,
@@ -140,8 +142,8 @@ impl TaskStore {
         safe_fs::write_atomic(&directory.join("record"), &serde_json::to_vec(record)?)
     }
 
-    /// Loads all records. A directory without a readable record is from a start that had created nothing yet,
-    /// and is removed.
+    /// Loads the records of all tasks. A task directory without a readable record is removed: it was left by
+    /// a start that was interrupted before it created any other resource.
     pub(crate) fn load(&self) -> io::Result<Vec<TaskRecord>> {
         let mut records = Vec::new();
         for entry in fs::read_dir(&self.directory)? {
@@ -232,7 +234,7 @@ mod tests {
 
     /// After a reboot, the same pid and start time can belong to an unrelated process.
     #[test]
-    fn process_from_earlier_boot_is_ignored() {
+    fn task_process_recorded_before_a_reboot_is_not_treated_as_running() {
         let this_process = ProcessId::from_pid(std::process::id()).expect("this process exists");
         let mut record = TaskRecord {
             task: TaskId::try_from("t".to_owned()).expect("an id"),

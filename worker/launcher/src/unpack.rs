@@ -99,13 +99,13 @@ fn run_isolated(channel: &Connection, job: &Job, descriptors: Vec<OwnedFd>) -> R
     process.reap().map(drop).step("wait for the unpacker to exit")
 }
 
-/// Makes the current directory the root of the file system, then drops privileges. `limits` is `None` for a
-/// user's own data, which is not limited.
+/// Makes the current directory the root of the file system, then drops privileges. `limits` is `None` when
+/// the process works on user data, such as a volume, and then size, CPU and memory are not limited.
 pub(crate) fn confine(filters: &SeccompFilters, limits: Option<&Limits>) -> Result<(), LauncherError> {
     become_namespace_root()?;
-    let directory = clone_tree(".").step("enter the directory")?;
-    attach(&directory, ".").step("enter the directory")?;
-    change_root(&directory).step("leave the host's tree")?;
+    let directory = clone_tree(".").step("enter the layer or volume directory")?;
+    attach(&directory, ".").step("enter the layer or volume directory")?;
+    change_root(&directory).step("pivot out of the host's root file system")?;
     drop(directory);
     rustix::process::umask(Mode::empty());
     let limit = |resource, max| set_limit(resource, max, max).step("set resource limits");
@@ -130,8 +130,10 @@ fn run_job(job: &Job, blob: Option<File>, limits: &Limits) -> JobResult {
         for name in ["root", "mask"] {
             match open(name) {
                 Err(Errno::NOENT) => {} // a volume has no mask
-                directory => tree::remove_contents(directory.step("open the directory")?.as_fd())
-                    .step("empty the directory")?,
+                directory => {
+                    tree::remove_contents(directory.step("open the layer or volume directory")?.as_fd())
+                        .step("empty the layer or volume directory")?
+                }
             }
         }
         return Ok(JobSummary::default());
@@ -140,7 +142,8 @@ fn run_job(job: &Job, blob: Option<File>, limits: &Limits) -> JobResult {
     let mask = open("mask").step("open the layer")?;
     let mut totals = JobSummary::default();
     if let Job::Unpack(request) = job {
-        let blob = blob.ok_or_else(|| LauncherError::invalid("the request has no blob"))?;
+        let blob =
+            blob.ok_or_else(|| LauncherError::invalid("the unpack request has no layer blob attached"))?;
         let unpacked = unpack(blob, request, [root.as_fd(), mask.as_fd()], limits);
         if unpacked.is_err() {
             // Clean up here rather than as root, so that only ids of the image range touch files from an
@@ -152,7 +155,7 @@ fn run_job(job: &Job, blob: Option<File>, limits: &Limits) -> JobResult {
         totals = unpacked?;
     }
     let digest = tree::digest(&[root.as_fd(), mask.as_fd()], limits.depth);
-    totals.tree_digest = digest.step("compute the tree digest")?;
+    totals.tree_digest = digest.step("compute the digest of the unpacked layer")?;
     Ok(totals)
 }
 

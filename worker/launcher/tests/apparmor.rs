@@ -51,7 +51,7 @@ fn launcher_error(setting: &'static str) -> String {
 }
 
 #[test]
-fn denied_capability_names_the_sysctl_only_if_it_is_enabled() {
+fn rootless_error_suggests_the_apparmor_sysctl_only_if_that_restriction_is_enabled() {
     if !rustix::process::geteuid().is_root() {
         eprintln!("SKIPPED: creating the non-root user needs root");
         return;

@@ -18,7 +18,7 @@ use std::os::unix::net::{SocketAddr, UnixListener, UnixStream};
 use support::{Layer, Node, is_root, rootless};
 
 #[test]
-fn rootless_launcher_passes_the_same_tests() {
+fn tests_in_this_file_also_pass_with_a_rootless_launcher() {
     rootless::repeat(&[
         "exec_has_same_sandbox_as_main_process",
         "exec_stops_on_disconnect_and_task_keeps_running",
@@ -145,7 +145,7 @@ fn exec_has_same_sandbox_as_main_process() {
 }
 
 #[test]
-fn exec_uses_task_network_regardless_of_request() {
+fn exec_joins_the_task_network_even_if_the_request_specifies_another() {
     if !is_root() {
         return;
     }

@@ -8,16 +8,16 @@ use std::fs;
 use support::{Layer, Node, is_root, rootless};
 
 #[test]
-fn rootless_launcher_passes_the_same_tests() {
+fn tests_in_this_file_also_pass_with_a_rootless_launcher() {
     rootless::repeat(&[
-        "main_process_creates_threads",
-        "sandbox_check_passes_and_leaves_nothing",
+        "main_process_of_a_task_can_create_threads",
+        "startup_sandbox_check_passes_and_cleans_up_after_itself",
         "writable_root_allows_replacing_an_image_directory",
     ]);
 }
 
 #[test]
-fn main_process_creates_threads() {
+fn main_process_of_a_task_can_create_threads() {
     if !is_root() {
         return;
     }
@@ -109,7 +109,7 @@ fn supervisor_has_a_process_name() {
 }
 
 #[test]
-fn sandbox_check_passes_and_leaves_nothing() {
+fn startup_sandbox_check_passes_and_cleans_up_after_itself() {
     if !is_root() {
         return;
     }
@@ -137,7 +137,7 @@ fn sandbox_check_reports_a_data_directory_without_id_mapped_mounts() {
 
 #[test]
 #[ignore = "the root must be an initramfs; tests/guest/kernel-init runs this test"]
-fn sandbox_check_reports_a_root_on_an_initramfs() {
+fn startup_sandbox_check_fails_if_the_host_root_is_an_initramfs() {
     let error = Node::start().host_info().sandbox_error.expect("the check fails");
     assert!(error.contains("the root file system is an initramfs"), "{error}");
 }

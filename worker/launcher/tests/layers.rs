@@ -9,7 +9,7 @@ use std::os::unix::fs::MetadataExt;
 use support::{Layer, Node, diff_id, is_root, rootless};
 
 #[test]
-fn rootless_launcher_passes_the_same_tests() {
+fn tests_in_this_file_also_pass_with_a_rootless_launcher() {
     rootless::repeat(&[
         "hostile_archives_are_rejected_and_cleaned_up",
         "unusual_but_valid_archives_are_unpacked",

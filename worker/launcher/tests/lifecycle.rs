@@ -181,7 +181,7 @@ fn task_that_exits_before_its_supervisor_reads_sigterm_counts_as_stopped_by_the_
 }
 
 #[test]
-fn task_that_the_worker_stops_is_not_stopped_by_the_host() {
+fn task_stopped_by_the_worker_is_not_reported_as_stopped_by_the_host() {
     if !is_root() {
         return;
     }
@@ -192,7 +192,7 @@ fn task_that_the_worker_stops_is_not_stopped_by_the_host() {
 }
 
 #[test]
-fn stopping_the_tasks_unit_waits_for_each_task_and_enforces_the_grace_period() {
+fn stopping_the_systemd_unit_for_tasks_waits_for_each_task_up_to_its_grace_period() {
     if !is_root() {
         return;
     }

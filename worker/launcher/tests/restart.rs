@@ -8,12 +8,12 @@ use std::os::unix::fs::MetadataExt;
 use support::{Layer, Node, is_root, launcher_command, rootless};
 
 #[test]
-fn rootless_launcher_passes_the_same_tests() {
+fn tests_in_this_file_also_pass_with_a_rootless_launcher() {
     rootless::repeat(&[
         "task_survives_launcher_crash_and_is_adopted",
-        "exit_while_launcher_is_down_is_recorded",
+        "task_exit_is_recorded_while_the_launcher_is_not_running",
         "worker_is_unprivileged_and_finds_tasks_after_restart",
-        "forget_cleans_up_after_crashed_launcher",
+        "forget_flag_removes_the_tasks_of_a_crashed_launcher",
     ]);
 }
 
@@ -54,7 +54,7 @@ fn task_survives_launcher_crash_and_is_adopted() {
 }
 
 #[test]
-fn exit_while_launcher_is_down_is_recorded() {
+fn task_exit_is_recorded_while_the_launcher_is_not_running() {
     if !is_root() {
         return;
     }
@@ -139,7 +139,7 @@ fn second_launcher_on_same_data_directory_fails() {
 }
 
 #[test]
-fn forget_cleans_up_after_crashed_launcher() {
+fn forget_flag_removes_the_tasks_of_a_crashed_launcher() {
     if !is_root() {
         return;
     }

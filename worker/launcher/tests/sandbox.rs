@@ -15,22 +15,22 @@ use support::{Layer, Node, is_root, rootless};
 
 /// A task under a rootless launcher is isolated from the host's users in the same way.
 #[test]
-fn rootless_launcher_passes_the_same_tests() {
+fn tests_in_this_file_also_pass_with_a_rootless_launcher() {
     rootless::repeat(&[
         "task_starts_with_exactly_the_specified_environment",
         "mounts_and_devices_leak_no_host_path",
         "only_declared_paths_are_writable",
-        "baseline_root_has_privileges_only_inside_task",
+        "root_in_baseline_sandbox_has_privileges_only_inside_its_task",
         "dangerous_system_calls_are_denied_in_every_sandbox",
         "secrets_are_read_only_files_owned_by_task_user",
         "configs_are_mounted_read_only_at_requested_paths",
         "secret_stream_of_wrong_length_fails_the_start",
         "image_symlinks_at_mount_points_are_hidden",
-        "escaping_user_or_workdir_is_rejected",
-        "memory_hog_and_fork_bomb_are_contained_and_name_the_flag",
-        "streams_can_be_reopened_and_logs_stay_bounded",
+        "user_or_working_directory_that_would_escape_the_sandbox_is_rejected",
+        "memory_and_pids_limits_are_enforced_and_the_exit_message_names_the_flag_to_raise",
+        "task_can_reopen_its_standard_streams_and_its_log_stays_within_the_size_limit",
         "inspect_reports_effective_sandbox_profile",
-        "sockets_connect_inside_task_network",
+        "sockets_from_the_launcher_connect_inside_the_network_namespace_of_the_task",
     ]);
 }
 
@@ -202,7 +202,7 @@ fn assert_isolated(report: &Value, writable: &[&str]) {
 }
 
 #[test]
-fn baseline_root_has_privileges_only_inside_task() {
+fn root_in_baseline_sandbox_has_privileges_only_inside_its_task() {
     if !is_root() {
         return;
     }
@@ -421,7 +421,7 @@ fn image_symlinks_at_mount_points_are_hidden() {
 }
 
 #[test]
-fn escaping_user_or_workdir_is_rejected() {
+fn user_or_working_directory_that_would_escape_the_sandbox_is_rejected() {
     if !is_root() {
         return;
     }
@@ -458,7 +458,7 @@ fn escaping_user_or_workdir_is_rejected() {
 }
 
 #[test]
-fn memory_hog_and_fork_bomb_are_contained_and_name_the_flag() {
+fn memory_and_pids_limits_are_enforced_and_the_exit_message_names_the_flag_to_raise() {
     if !is_root() {
         return;
     }
@@ -481,7 +481,7 @@ fn memory_hog_and_fork_bomb_are_contained_and_name_the_flag() {
 }
 
 #[test]
-fn streams_can_be_reopened_and_logs_stay_bounded() {
+fn task_can_reopen_its_standard_streams_and_its_log_stays_within_the_size_limit() {
     if !is_root() {
         return;
     }
@@ -556,7 +556,7 @@ fn inspect_reports_effective_sandbox_profile() {
 }
 
 #[test]
-fn sockets_connect_inside_task_network() {
+fn sockets_from_the_launcher_connect_inside_the_network_namespace_of_the_task() {
     if !is_root() {
         return;
     }

@@ -15,12 +15,12 @@ use bulkhead_launcher_protocol::message::{
 use support::{Layer, Node, is_root, rootless, task};
 
 #[test]
-fn rootless_launcher_passes_the_same_tests() {
+fn tests_in_this_file_also_pass_with_a_rootless_launcher() {
     rootless::repeat(&[
         "scratch_image_runs_and_output_is_logged",
         "exit_codes_and_signals_are_reported",
         "task_is_listed_stopped_and_removed",
-        "exec_failure_is_explained_and_cleaned_up",
+        "task_whose_command_cannot_be_executed_gets_an_explanation_and_is_removed",
     ]);
 }
 
@@ -95,7 +95,7 @@ fn task_is_listed_stopped_and_removed() {
 }
 
 #[test]
-fn exec_failure_is_explained_and_cleaned_up() {
+fn task_whose_command_cannot_be_executed_gets_an_explanation_and_is_removed() {
     if !is_root() {
         return;
     }
@@ -143,7 +143,7 @@ fn exec_failure_is_explained_and_cleaned_up() {
 /// A task without volumes or `exec` needs a launcher with only three capabilities. chaos/compose adds two for those
 /// features.
 #[test]
-fn three_capabilities_are_enough_for_the_launcher() {
+fn launcher_runs_tasks_with_only_three_linux_capabilities() {
     if !is_root() {
         return;
     }

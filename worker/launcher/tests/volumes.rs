@@ -11,11 +11,11 @@ use std::os::unix::fs::{MetadataExt, chown, symlink};
 use support::{Layer, Node, is_root, rootless};
 
 #[test]
-fn rootless_launcher_passes_the_same_tests() {
+fn tests_in_this_file_also_pass_with_a_rootless_launcher() {
     rootless::repeat(&[
         "new_volume_is_initialized_from_image_and_persists",
-        "volume_mounts_over_any_image_content",
-        "mounts_can_be_nested",
+        "volume_can_be_mounted_regardless_of_what_the_image_has_at_its_path",
+        "task_mounts_can_be_nested_inside_each_other",
         "volume_is_removed_on_request_unless_in_use",
         "image_symlink_cannot_redirect_volume_over_sandbox_mounts",
     ]);
@@ -97,7 +97,7 @@ fn new_volume_is_initialized_from_image_and_persists() {
 }
 
 #[test]
-fn volume_mounts_over_any_image_content() {
+fn volume_can_be_mounted_regardless_of_what_the_image_has_at_its_path() {
     if !is_root() {
         return;
     }
@@ -160,7 +160,7 @@ fn volume_mounts_over_any_image_content() {
 }
 
 #[test]
-fn mounts_can_be_nested() {
+fn task_mounts_can_be_nested_inside_each_other() {
     if !is_root() {
         return;
     }
@@ -301,7 +301,10 @@ fn sized_volume_is_limited_encrypted_and_persistent() {
     let mut other = node.spec("other", vec![Layer::scratch()], &["keep", "/data", ""]);
     other.volumes = vec![sized("/data")];
     let key_error = node.start_task(&other).unwrap_err();
-    assert!(key_error.message.contains("a different key"), "{key_error}");
+    assert!(
+        key_error.message.contains("a different encryption key"),
+        "{key_error}"
+    );
     node.volume_key -= 1;
 
     let mut full = node.spec("full", vec![Layer::scratch()], &["fill", "/data/more"]);
@@ -455,7 +458,7 @@ fn mount_inside_bind_mount_does_not_propagate_to_host() {
 }
 
 #[test]
-fn host_devices_and_network_require_request_and_allowlist() {
+fn task_gets_host_devices_and_host_network_only_if_requested_and_allowlisted() {
     if !is_root() {
         return;
     }

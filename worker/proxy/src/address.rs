@@ -22,8 +22,8 @@ pub fn of_task(task: TaskId) -> Ipv4Addr {
     Ipv4Addr::from_bits(FIRST_TASK_ADDRESS + hash_offset(task.as_bytes()))
 }
 
-/// Returns the virtual IP address for a name that a task resolves. A name almost always has the same address
-/// everywhere, and addresses are unique within one task.
+/// Returns the virtual IP address for a DNS name that a task resolves. Within one task, no two names share an
+/// address. A name gets the same address in every task, unless it collides with another name.
 pub(crate) fn of_name(name: &str, is_taken: impl Fn(Ipv4Addr) -> bool) -> Ipv4Addr {
     let first = hash_offset(name.as_bytes());
     let mut all = (first..RANGE_SIZE)
@@ -33,7 +33,7 @@ pub(crate) fn of_name(name: &str, is_taken: impl Fn(Ipv4Addr) -> bool) -> Ipv4Ad
         .expect("a task has far fewer names than there are addresses")
 }
 
-/// Assigns virtual IP addresses to the names that a task can resolve from its start.
+/// Assigns virtual IP addresses to the DNS names that are known when a task starts.
 pub(crate) fn of_names<'a>(names: impl Iterator<Item = &'a str>) -> BTreeMap<String, Ipv4Addr> {
     let mut taken = BTreeSet::new();
     let names: BTreeSet<&str> = names.collect();

@@ -18,11 +18,11 @@ pub(crate) struct Backend {
 struct Replica {
     backend: Backend,
     open: usize,
-    /// The value of the balancer's counter of picks when this backend was last picked or last failed. It breaks ties
-    /// round-robin.
+    /// The sequence number of the load balancing decision at which this backend was last chosen or last
+    /// failed. Among equally loaded backends, the one with the lowest number is chosen.
     last_picked: u64,
-    /// After a failed connection, other backends are preferred until the balancer's counter of picks reaches this
-    /// value.
+    /// The sequence number of the load balancing decision until which this backend is avoided, because a
+    /// connection to it failed.
     penalized_until: u64,
 }
 

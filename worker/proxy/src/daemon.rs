@@ -130,10 +130,11 @@ async fn run_proxy(runtime: LauncherClient, forward_proxy: ForwardProxy) -> Resu
 /// State of the proxy's main loop, which applies the worker's configuration to the mesh and the published
 /// ports.
 struct ProxyState {
-    /// Cancelled as a signal that the worker has sent the first configuration.
+    /// A one-time signal that the worker has sent its first configuration. The token is canceled to send the
+    /// signal.
     configured: CancellationToken,
-    /// Cancelled as a signal that this proxy may open ports, once it has the listening sockets of the proxy that it
-    /// replaces.
+    /// A one-time signal that this proxy may open ports. The token is canceled once this proxy has inherited
+    /// the listening sockets of the proxy that it replaces, if any.
     started: CancellationToken,
     is_publishing: bool,
     member: Membership,
@@ -179,7 +180,8 @@ impl ProxyState {
         }
     }
 
-    /// Handles one message. The inner error means that the worker has disconnected.
+    /// Handles one message from the worker. An error in the inner `Result` means that the worker has
+    /// disconnected.
     async fn handle_message(
         &mut self,
         message: ToProxy,
@@ -261,8 +263,9 @@ async fn notify_worker(worker: &mut WorkerChannel, message: From) -> io::Result<
     worker.send(&FromProxy { number, message }).await
 }
 
-/// Removes the port reserved for mesh tunnels from `wanted`, and returns an error for it if it was present. Otherwise
-/// whichever listener bound first would block the other.
+/// Removes the port for node-to-node mesh connections from the published ports in `wanted`, and returns a
+/// port error if a service tried to publish it. Otherwise the mesh listener and the published port would
+/// compete for the same port.
 fn take_reserved<T>(wanted: &mut BTreeMap<BindAddress, T>, mesh_port: u32) -> Option<(HostPort, String)> {
     let port = HostPort::new(u16::try_from(mesh_port).ok()?, false);
     let reason = "this node uses it for mesh connections from other nodes; publish another port, or start the worker \

@@ -55,11 +55,11 @@ pub(crate) struct Listeners {
 }
 
 /// A shared handle that keeps a listening socket open, so that it can be handed to a new proxy during an upgrade.
-pub(crate) type Registration = Arc<OwnedFd>;
+pub(crate) type ListenerHandle = Arc<OwnedFd>;
 
 impl Listeners {
     /// Returns the inherited TCP listener for `address`, or binds a new one.
-    pub(crate) async fn bind_tcp(&self, address: SocketAddr) -> io::Result<(TcpListener, Registration)> {
+    pub(crate) async fn bind_tcp(&self, address: SocketAddr) -> io::Result<(TcpListener, ListenerHandle)> {
         let listener = match self.claim(address, false) {
             Some(socket) => TcpListener::from_std(socket.into())?,
             None => TcpListener::bind(address).await?,
@@ -69,7 +69,7 @@ impl Listeners {
     }
 
     /// Returns the inherited UDP socket for `address`, or binds a new one.
-    pub(crate) async fn bind_udp(&self, address: SocketAddr) -> io::Result<(UdpSocket, Registration)> {
+    pub(crate) async fn bind_udp(&self, address: SocketAddr) -> io::Result<(UdpSocket, ListenerHandle)> {
         let socket = match self.claim(address, true) {
             Some(socket) => UdpSocket::from_std(socket.into())?,
             None => UdpSocket::bind(address).await?,
@@ -88,7 +88,7 @@ impl Listeners {
         lock(&self.inherited).remove(&(address, is_udp))
     }
 
-    fn register(&self, socket: OwnedFd) -> Registration {
+    fn register(&self, socket: OwnedFd) -> ListenerHandle {
         let registration = Arc::new(socket);
         let mut open = lock(&self.open);
         open.retain(|socket| socket.strong_count() > 0);
@@ -142,7 +142,7 @@ impl Listeners {
             let connections = self.connections.len();
             tracing::warn!(
                 connections,
-                "closing connections that outlasted the drain timeout"
+                "closing connections that are still open after the drain timeout"
             );
         }
     }
@@ -157,9 +157,10 @@ pub enum HandoverError {
     Register(#[from] io::Error),
 }
 
-/// Prepares this proxy and inherits the sockets of its predecessor. Returns immediately if there is no predecessor.
+/// Prepares this proxy to replace an outdated proxy process, and inherits that process's listening sockets.
+/// Returns immediately if there is no outdated proxy.
 ///
-/// If the transfer fails, the proxy binds its ports after the launcher has killed the predecessor.
+/// If the transfer fails, this proxy binds the ports itself after the launcher has killed the outdated one.
 pub(crate) async fn take_over(mesh: &Mesh, node: NodeId) -> Result<(), HandoverError> {
     let Some(predecessor) = mesh.runtime.handover_socket(Request::Predecessor).await? else {
         return Ok(());
@@ -171,7 +172,9 @@ pub(crate) async fn take_over(mesh: &Mesh, node: NodeId) -> Result<(), HandoverE
             match mesh.identities.reconcile(wanted).await {
                 // A manager withholds certificates only from tasks that are no longer assigned here.
                 Ok(_) => return,
-                Err(error) => tracing::debug!(error = %error_chain(&error), "no certificates yet"),
+                Err(error) => {
+                    tracing::debug!(error = %error_chain(&error), "the new proxy has no task certificates yet; will retry")
+                }
             }
             sleep(CERTIFICATE_RETRY_DELAY).await;
         }

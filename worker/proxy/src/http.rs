@@ -69,10 +69,11 @@ fn is_settings(greeting: &[u8]) -> bool {
     matches!(greeting, [_, _, _, 4, 0, 0, 0, 0, 0])
 }
 
-/// Waits until one side sends data, ignoring an HTTP/2 server preface.
+/// Waits until the client or the application sends data. An HTTP/2 server preface does not count.
 ///
 /// If the policy is `enforced`, reads enough of the client's data to determine the HTTP version. In audit
-/// mode the client may send a single byte and wait. The returned connection replays the bytes that were read.
+/// mode it does not wait for more data, because a non-HTTP client may send one byte and then wait for a
+/// response. The returned connection replays the bytes that were read.
 async fn detect_protocol<C: Duplex>(
     mut client: C,
     server: &TcpStream,

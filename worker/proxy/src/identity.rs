@@ -17,14 +17,14 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// Time for which a replaced issuing CA of task certificates stays trusted. Other nodes learn of a new issuer slightly
-/// later, and present certificates from the previous one until then.
+/// Time for which the previous issuing CA of task certificates stays trusted after a rotation. Other nodes
+/// may learn of the new CA slightly later, and present certificates from the previous CA until then.
 const PREVIOUS_ISSUER_GRACE: Duration = Duration::from_secs(60);
 
 /// The reason why the proxy could not obtain certificates.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum CertifyError {
-    #[error("could not generate a key")]
+    #[error("could not generate a private key for a task certificate")]
     GenerateKey(#[source] KeyError),
     #[error("could not obtain certificates from a manager: {0}")]
     Manager(String),
@@ -52,10 +52,10 @@ struct CachedSvid {
 }
 
 #[derive(Debug, Default)]
-struct Inner {
+struct IdentityState {
     svids: BTreeMap<SourceTask, CachedSvid>,
-    /// Issuer certificates (DER). Those that the managers no longer list have a deadline until which they
-    /// stay trusted.
+    /// The certificates (DER) of the trusted issuing CAs. A CA that the managers no longer list has a
+    /// deadline, and stays trusted until then.
     issuers: Vec<(Vec<u8>, Option<Instant>)>,
     verifier: Option<Issuers>,
 }
@@ -72,7 +72,7 @@ pub(crate) struct Identities {
     /// Serializes certificate requests for the Workload API. It is a separate lock, so that they cannot delay the
     /// proxy's own certificate requests.
     workload_api_requests: RequestLock,
-    inner: Mutex<Inner>,
+    inner: Mutex<IdentityState>,
 }
 
 impl Identities {
@@ -116,8 +116,8 @@ impl Identities {
             .min()
     }
 
-    /// Obtains or renews the certificates for `wanted` and drops all others. Returns whether every entry has
-    /// a certificate.
+    /// Obtains or renews a certificate for each identity in `wanted`, and drops all other certificates.
+    /// Returns whether every identity in `wanted` now has a certificate.
     pub(crate) async fn reconcile(
         &self,
         wanted: BTreeMap<SourceTask, WorkloadPath>,

@@ -5,7 +5,7 @@
 //! task's network namespace, so the proxy never enters one.
 
 use crate::balancer::{Backend, Balancer};
-use crate::handover::Registration;
+use crate::handover::ListenerHandle;
 use crate::inbound::connect::ExternalClient;
 use crate::ipc::PortErrors;
 use crate::mesh::{Mesh, accept_loop};
@@ -41,10 +41,10 @@ pub(crate) struct BindAddress {
 fn describe_bind_error(error: &io::Error) -> String {
     match error.kind() {
         io::ErrorKind::AddrInUse => {
-            "another process on this node is using it; stop that process or publish another port".into()
+            "another process on this node is using the port; stop that process or publish another port".into()
         }
         io::ErrorKind::PermissionDenied => "ports below 1024 need the capability NET_BIND_SERVICE".into(),
-        io::ErrorKind::AddrNotAvailable => "this node does not have that address".into(),
+        io::ErrorKind::AddrNotAvailable => "the IP address to bind is not assigned to this node".into(),
         _ => error.to_string(),
     }
 }
@@ -62,7 +62,7 @@ struct OpenPort {
     /// Closes the listener when dropped. Open connections continue, because the last replica may still be
     /// finishing requests.
     _open: DropGuard,
-    _registration: Registration,
+    _registration: ListenerHandle,
 }
 
 impl IngressProxy {

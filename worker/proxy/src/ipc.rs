@@ -18,10 +18,12 @@ use tokio_util::codec::{Framed, LengthDelimitedCodec};
 /// The host ports that could not be bound, with the reasons.
 pub type PortErrors = BTreeMap<HostPort, String>;
 
-/// Maximum message size in bytes. The service data that a node receives has the same limit.
+/// Maximum size of a message between the worker and the proxy, in bytes. It equals the limit on the service
+/// data that a node receives from a manager.
 const MAX_MESSAGE_BYTES: usize = 64 << 20;
 
-/// One end of the channel, which sends `S` and receives `R`.
+/// One end of the IPC channel between the worker and the proxy. It sends messages of type `S` and receives
+/// messages of type `R`.
 #[derive(Debug)]
 pub struct IpcChannel<S, R>(Framed<UnixStream, LengthDelimitedCodec>, PhantomData<(S, R)>);
 

@@ -15,7 +15,7 @@ static ALLOCATOR: zeroizing_alloc::ZeroAlloc<std::alloc::System> =
 /// Proxy for the traffic of a node's tasks and published ports; started by bulkhead-launcher
 #[derive(Debug, Parser)]
 #[command(name = "bulkhead-proxy", version)]
-struct Arguments {
+struct ProxyArgs {
     /// HTTP proxy for the egress connections of tasks, for example http://proxy.example.com:3128
     #[arg(long, env = "HTTPS_PROXY", hide_env_values = true, value_name = "URL")]
     https_proxy: Option<String>,
@@ -27,7 +27,7 @@ struct Arguments {
 fn main() -> ExitCode {
     // Take the launcher's descriptor before opening anything else, so that nothing else can own it.
     let launcher = bulkhead_launcher_protocol::take_channel();
-    let arguments = Arguments::parse();
+    let arguments = ProxyArgs::parse();
     let forward_proxy = ForwardProxy::new(arguments.https_proxy.as_deref(), arguments.no_proxy.as_deref());
     startup::run(DaemonKind::Proxy, launcher, |launcher| {
         Box::pin(bulkhead_proxy::run(launcher, forward_proxy))

@@ -121,8 +121,8 @@ impl Mesh {
         self.stats.retain(|task| table.local_tasks.contains_key(&task));
     }
 
-    /// Returns the load balancer for a destination. It chooses among all replicas of the service, or has only one
-    /// specific task.
+    /// Returns the load balancer for a destination. For a service address, the balancer chooses among all
+    /// replicas. For a task address, that task is its only backend.
     pub(crate) fn balancer(&self, target: &Target<'_>) -> Arc<Mutex<Balancer>> {
         let Some(only) = target.backend else {
             return self.service_balancer(target.service);
@@ -197,8 +197,8 @@ pub(crate) async fn run(mesh: Arc<Mesh>, node: NodeId, listen_address: SocketAdd
     }
 }
 
-/// Returns the identities that need a certificate: tasks that open or accept mesh connections, and the node's
-/// ingress identity if published ports route to other nodes.
+/// Returns the identities that need an mTLS certificate. Each task that opens or accepts mesh connections
+/// needs one. The node itself needs one if it forwards traffic from its published ports to other nodes.
 pub(crate) fn required_identities(
     table: &RoutingTable,
     node: NodeId,
@@ -274,7 +274,7 @@ async fn apply_table(
                 let local = LocalTask::new(*task, mesh.clone());
                 tokio::spawn(async move {
                     if let Err(error) = local.serve(sockets).await {
-                        tracing::warn!(task.id = %local.id, %error, "stopped accepting outbound connections of a task");
+                        tracing::warn!(task.id = %local.id, %error, "the proxy stopped serving a task's outbound connections");
                     }
                 })
             }
@@ -290,7 +290,9 @@ async fn apply_table(
         let serving = AbortOnDropHandle::new(serving);
         outbound.insert(*task, OutboundListener { serving, open });
     }
-    failed.inspect_err(|error| tracing::debug!(%error, "cannot accept outbound connections of a task yet"))
+    failed.inspect_err(
+        |error| tracing::debug!(%error, "the proxy cannot serve a task's outbound connections yet"),
+    )
 }
 
 /// Accepts and serves connections until the future is dropped. At most `max_connections` are served
@@ -332,7 +334,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn mesh_loop_wakes_at_the_earliest_timed_event_but_is_rate_limited() {
+    fn mesh_loop_wakes_at_its_earliest_deadline_but_keeps_a_minimum_interval() {
         let now = Instant::now();
         let in_time = |time| Some(now + time);
         assert_eq!(

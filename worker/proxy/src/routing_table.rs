@@ -21,20 +21,23 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr, SocketAddrV4};
 /// Host name and port of the discovery API. No service can have this name.
 pub const DISCOVERY_API: (&str, u16) = ("cluster.internal", 2375);
 
-/// A service that has tasks on this node or is an upstream of one.
+/// The routing data for a service that either has tasks on this node, or that a task on this node connects
+/// to.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ServiceRoutes {
     /// The service's inbound policy. Set only if it has tasks on this node.
     pub inbound_policy: InboundPolicy,
-    /// The services with local tasks that may connect to this service.
+    /// The names of the services that have tasks on this node and may connect to this service.
     pub allowed_sources: BTreeSet<String>,
     /// The service's ready tasks, with the mesh addresses of their nodes. Empty if no local task connects to it.
     pub(crate) tasks: BTreeMap<TaskId, SocketAddr>,
-    /// The services with local tasks that share a network with this service, and the names by which each resolves it.
+    /// The DNS aliases of this service, keyed by client service. A client service is listed if it has tasks
+    /// on this node and shares a network with this service.
     pub(crate) aliases: BTreeMap<String, Vec<String>>,
 }
 
-/// The services that have tasks on this node or are upstreams of one, by name.
+/// The routing data, by service name, for the services that have tasks on this node or that those tasks
+/// connect to.
 pub type Services = BTreeMap<String, ServiceRoutes>;
 
 /// Converts the services from their wire form, skipping malformed entries.
@@ -90,8 +93,8 @@ pub struct TaskRoutes {
     pub(crate) ingress_certs: BTreeMap<u16, Option<IngressCertificate>>,
     /// The host ports on which the task is published.
     host_ports: BTreeSet<u32>,
-    /// The names of upstreams and egress hosts that the task has from the start, with their virtual
-    /// addresses.
+    /// The DNS names that are known when the task starts, with their virtual IP addresses. They name the
+    /// services and external hosts that the task may connect to.
     pub names: BTreeMap<String, Ipv4Addr>,
 }
 
@@ -244,7 +247,8 @@ impl TaskRoutes {
     }
 }
 
-/// Returns the upstreams that a service has through its networks, one for each alias.
+/// Returns the services that a service can connect to because it shares a network with them. The result has
+/// one entry for each DNS alias.
 fn network_upstreams<'a>(service: &'a str, services: &'a Services) -> impl Iterator<Item = Upstream> + 'a {
     let known = services
         .iter()
@@ -269,7 +273,8 @@ fn names_of(upstream: &Upstream) -> impl Iterator<Item = &str> {
 pub(crate) struct Target<'a> {
     /// The destination service.
     pub(crate) service: &'a str,
-    /// The specific task, if the address is a task's and not the service's.
+    /// The destination task if the virtual address belongs to one task, or `None` if it belongs to the whole
+    /// service.
     pub(crate) backend: Option<Backend>,
 }
 
@@ -287,11 +292,11 @@ pub(crate) struct RoutingTable {
 }
 
 impl RoutingTable {
-    /// Builds the next table from the worker's configuration, skipping malformed entries.
+    /// Builds a new routing table from the worker's configuration, skipping malformed entries.
     ///
-    /// Ingress certificates that are unchanged are not parsed again. They are also kept if the worker no
-    /// longer has them, because it drops the secrets of a stopping task that is still serving its last
-    /// clients.
+    /// Unchanged TLS certificates of published ports are reused from this table. A certificate is also kept
+    /// if it is missing from the configuration. The worker drops the secrets of a stopping task, but that
+    /// task may still be serving its last clients.
     pub(crate) fn updated(&self, config: &ProxyConfig) -> Self {
         let ProxyConfig {
             tasks,
@@ -474,8 +479,8 @@ mod tests {
         text.parse().expect("a valid egress rule")
     }
 
-    /// Returns a table in which task 1 belongs to web and task 2 to api. web has the upstreams api and
-    /// db:5432, but db does not allow it.
+    /// Returns a routing table in which task 1 belongs to the service `web` and task 2 to `api`. `web`
+    /// declares the upstreams `api` and `db:5432`, but the policy of `db` does not allow `web`.
     fn table() -> RoutingTable {
         let peer = |callers: &[&str], at: Option<u8>| ServiceRoutes {
             inbound_policy: InboundPolicy::new(

@@ -70,13 +70,13 @@ pub(crate) struct TrafficCounters {
 
 /// A guard that counts a connection or request as open until it is dropped.
 #[derive(Debug)]
-pub(crate) struct OpenGuard {
+pub(crate) struct OpenConnectionGuard {
     counters: TrafficCounters,
     edge: Edge,
     since: Instant,
 }
 
-impl Drop for OpenGuard {
+impl Drop for OpenConnectionGuard {
     fn drop(&mut self) {
         let duration = self.since.elapsed();
         self.counters.update(&self.edge, |count| {
@@ -115,8 +115,9 @@ impl TrafficCounters {
         change(edges.entry(edge).or_default());
     }
 
-    /// Records an allowed connection or request. `listed` is false if only audit mode let it through.
-    pub(crate) fn record_allowed(&self, edge: Edge, listed: bool) -> OpenGuard {
+    /// Counts an allowed connection or request. `listed` is false if the policy has no rule for it, and it
+    /// was allowed only because the service is in audit mode.
+    pub(crate) fn record_allowed(&self, edge: Edge, listed: bool) -> OpenConnectionGuard {
         self.update(&edge, |count| {
             count.stats.allowed += 1;
             count.stats.unlisted += u64::from(!listed);
@@ -124,7 +125,7 @@ impl TrafficCounters {
             count.last_seen = Some(Instant::now());
         });
         let (seen, since) = (self.clone(), Instant::now());
-        OpenGuard {
+        OpenConnectionGuard {
             counters: seen,
             edge,
             since,

@@ -43,8 +43,9 @@ use tokio_rustls::{TlsAcceptor, TlsConnector};
 /// application that does not read, so larger windows trade memory for throughput between distant nodes.
 const STREAM_WINDOW: u32 = 256 << 10;
 const CONNECTION_WINDOW: u32 = 16 << 20;
-/// The stream and connection windows for ingress tunnels. Unrelated clients share such a tunnel, so the
-/// connection window is large enough that stalled clients do not block the others.
+/// The HTTP/2 flow control windows, per stream and per connection, of tunnels that forward external clients
+/// to other nodes. Unrelated clients share such a tunnel, so the connection window is large enough that
+/// stalled clients do not block the others.
 const INGRESS_WINDOWS: (u32, u32) = (64 << 10, (64 << 10) * 1_024);
 /// Maximum frame size in bytes. Larger frames make bulk transfers cheaper but delay other streams for longer.
 const MAX_FRAME_SIZE: u32 = 64 << 10;

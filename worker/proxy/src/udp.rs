@@ -249,8 +249,8 @@ pub(crate) struct ReplySockets {
 }
 
 impl ReplySockets {
-    /// Sends an application a reply from the address that it sent to. The reply is dropped if the send buffer
-    /// is full.
+    /// Sends a UDP reply to an application, with the application's original destination as the source
+    /// address. The reply is dropped if the send buffer is full.
     pub(crate) fn send(&self, from: SocketAddr, to: SocketAddr, datagram: &[u8]) {
         let (socket, packet) = match (from, to, &self.v6) {
             (SocketAddr::V4(from), SocketAddr::V4(to), _) => (&self.v4, packet_v4(from, to, datagram)),

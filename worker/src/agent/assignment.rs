@@ -19,7 +19,8 @@ pub struct Assignment {
     pub service_name: String,
     /// The replica's slot number.
     pub slot: u32,
-    /// The fencing epoch with which the task is started.
+    /// The fencing epoch of this assignment. A local copy of the task with a different epoch is stale and is
+    /// killed.
     pub fence: u64,
     /// The desired state. At [`DesiredState::Shutdown`] or any later state, the task is stopped, and its record and log
     /// are kept for as long as it is assigned to this node.
@@ -35,7 +36,7 @@ pub struct Assignment {
     /// The secrets that terminate TLS on published ports, with their ports. The task itself does not get
     /// them.
     pub tls_secrets: Vec<(SecretId, u32)>,
-    /// The volumes of the spec's named volume mounts, in order.
+    /// The volume for each named volume mount in the service spec, in the same order.
     pub volumes: Vec<Volume>,
     /// The rest of the user's spec, which is read once to build the launcher's task spec.
     pub spec: wire::ServiceSpec,

@@ -11,8 +11,9 @@ use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use zeroize::Zeroizing;
 
-/// A position in the cluster's history: an epoch and a Raft commit index. The node remembers the newest one, because a
-/// manager that lags behind it, or one from before a restore, would restart tasks that have moved elsewhere.
+/// A position in the cluster's history: an epoch and a Raft commit index. The node remembers the newest
+/// position that it has seen, and rejects managers with an older one. Such a manager is lagging or predates a
+/// restore, and would restart tasks that have moved to other nodes.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct ClusterPosition {
     /// The cluster's epoch, a counter that increases when the cluster is restored or recovered.
@@ -21,7 +22,8 @@ pub struct ClusterPosition {
     pub index: u64,
 }
 
-/// The reason why an update was rejected. Each closes the session, and no part of the update is applied.
+/// The reason why the worker rejected an assignment update from a manager. The worker then closes the session
+/// and applies no part of the update.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum AssignmentError {
     /// The manager is behind this node. The worker should try another manager, or the same one later.
@@ -41,7 +43,7 @@ pub enum AssignmentError {
         got: u64,
     },
     /// An incremental update arrived before the full set of assignments.
-    #[error("the session's first assignments are not complete")]
+    #[error("the session's first assignment update is incremental instead of the full set")]
     NotComplete,
     /// The update is invalid. A correct manager never sends this.
     #[error(transparent)]
@@ -64,8 +66,8 @@ pub struct Assignments {
     /// The newest cluster epoch and commit index received from a manager. It is persisted and sent in the first message
     /// of the next session.
     pub(super) seen: ClusterPosition,
-    /// Whether the full set of assignments has arrived since the worker started. Until then, no task may be stopped as
-    /// unknown.
+    /// Whether the full set of assignments has arrived since the worker started. Until then, the worker must
+    /// not stop a running task merely because it has no assignment.
     pub(super) has_full_set: bool,
     sequence: Option<u64>,
     /// The first parts of an update that does not fit one message.
@@ -111,7 +113,9 @@ impl Assignments {
         }
         if update.more {
             if update.encoded_len() > MAX_UPDATE_BYTES {
-                return Err(MalformedAssignmentError("an update exceeds the size limit".into()).into());
+                return Err(
+                    MalformedAssignmentError("an assignment update exceeds the size limit".into()).into(),
+                );
             }
             self.sequence = Some(update.sequence);
             self.partial_update = Some(update);

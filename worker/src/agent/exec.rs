@@ -33,7 +33,7 @@ const OUTPUT_DRAIN_TIMEOUT: Duration = Duration::from_millis(500);
 /// The reason why an exec command could not start.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ExecError {
-    #[error("the request has no {0}")]
+    #[error("the exec request has no {0}")]
     Missing(&'static str),
     #[error("the request does not specify a copy direction")]
     NoCopyDirection,

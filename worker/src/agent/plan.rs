@@ -45,8 +45,8 @@ pub struct AgentState {
     pub assignments: Assignments,
     /// The last observed status of each task.
     pub observed: BTreeMap<TaskId, Observed>,
-    /// The launcher's tasks. Must be listed after the last update of `observed`: with an older list, a task
-    /// that was just started would appear to have vanished.
+    /// The tasks that the launcher reports. This list must be fetched after the last update of `observed`. In
+    /// an older list, a task that has just started would be missing and would be treated as lost.
     pub launched: Vec<TaskStatus>,
     /// Blobs in the local store.
     pub blobs: BTreeSet<Digest>,
@@ -133,8 +133,8 @@ pub fn plan(agent_state: &AgentState) -> Plan {
     plan
 }
 
-/// Returns the assignment of a task that the launcher has. A task with a different fencing epoch is a stale copy and
-/// has none.
+/// Returns the assignment for a task that the launcher reports. Returns `None` if the task's fencing epoch
+/// differs from the assignment's, because the task is then a stale copy.
 fn find_assignment<'a>(assignments: &'a Assignments, status: &TaskStatus) -> Option<&'a Assignment> {
     let assignment = assignments.task_by_launcher_id(&status.task);
     assignment.filter(|assignment| assignment.fence == status.epoch)

@@ -52,7 +52,8 @@ impl TaskRecords {
         &self.statuses
     }
 
-    /// Loads the most advanced status of each task, skipping corrupt records.
+    /// Loads the stored status of each task, skipping corrupt records. If a task has several, the one
+    /// furthest along in the task lifecycle is used.
     pub fn tasks(&self) -> io::Result<BTreeMap<TaskId, Observed>> {
         let mut found: BTreeMap<TaskId, Observed> = BTreeMap::new();
         let mut add = |task: TaskId, bytes: &[u8]| match Observed::decode(bytes) {
@@ -81,7 +82,8 @@ impl TaskRecords {
         Ok(found)
     }
 
-    /// Stores a task's status. `Starting` survives a power cut, and later states survive a crash of the worker.
+    /// Stores a task's status. The `Starting` state is synced to disk, so it survives a power failure. Later
+    /// states are only guaranteed to survive a crash of the worker process.
     pub fn put(&self, task: TaskId, status: &Observed) -> io::Result<()> {
         if status.state() == State::Starting {
             return replace(&self.directory.join(task.to_string()), &status.encode_to_vec());

@@ -14,7 +14,7 @@ use super::start::{expand_template, has_network, task_spec};
 use super::{Assignment, Layer};
 use crate::agent::records::TaskRecords;
 use crate::agent::task_state::{self, Event, Observed, State};
-use crate::images::{BlobStore, ImageIndex, Ingest};
+use crate::images::{BlobStore, BlobWriter, ImageIndex};
 use crate::logs::forward::LogSource;
 use bulkhead_identity::tls::ingress_cert::IngressCertificate;
 use bulkhead_launcher_client::LauncherClient;
@@ -46,7 +46,7 @@ const RESYNC_INTERVAL: Duration = Duration::from_secs(10);
 /// Fetches blobs from a manager.
 pub trait BlobFetcher: Send + Sync + 'static {
     /// Writes the layer's blob to `ingest` and returns `ingest`, which the caller must still finish.
-    fn fetch(&self, layer: Layer, ingest: Ingest) -> impl Future<Output = io::Result<Ingest>> + Send;
+    fn fetch(&self, layer: Layer, ingest: BlobWriter) -> impl Future<Output = io::Result<BlobWriter>> + Send;
 }
 
 /// A message from the manager session to the agent.
@@ -98,7 +98,8 @@ pub enum AgentError {
     Launcher(#[from] bulkhead_launcher_client::RuntimeError),
 }
 
-/// The agent of one node.
+/// The worker component that starts and stops tasks to match this node's assignments, and reports their
+/// status to the managers.
 #[derive(Debug)]
 pub struct Agent<F, N> {
     runtime: LauncherClient,
@@ -168,8 +169,8 @@ impl<F: BlobFetcher, N: Fn() -> i64> Agent<F, N> {
         Ok(agent)
     }
 
-    /// Runs until `inputs` closes, the launcher disconnects or a disk operation fails. The launcher then
-    /// restarts the worker.
+    /// Runs the agent until `inputs` closes, the launcher disconnects or a disk operation fails. The worker
+    /// then exits and the launcher restarts it.
     pub async fn run(
         mut self,
         mut inputs: mpsc::Receiver<AgentInput>,
@@ -407,8 +408,9 @@ impl<F: BlobFetcher, N: Fn() -> i64> Agent<F, N> {
         send_if_changed(&self.log_sources, Arc::new(sources.collect()));
     }
 
-    /// Clears stop and kill actions whose task has exited, and deletes the records of unassigned tasks. Such
-    /// an action stays in flight until the exit, so that the signal is sent only once.
+    /// Removes the in-flight stop and kill actions of tasks that have exited, and deletes the records of
+    /// tasks that are no longer assigned. A stop or kill action counts as in flight until the task exits, so
+    /// that its signal is sent only once.
     fn prune_state(&mut self) -> io::Result<()> {
         let world = &mut self.world;
         let alive = || world.launched.iter().filter(|status| status.is_alive());
@@ -557,7 +559,11 @@ impl<F: BlobFetcher, N: Fn() -> i64> Agent<F, N> {
     /// Schedules a retry after a transient failure, and reports the reason in the status of the waiting
     /// tasks. The action stays in flight until the retry delay expires.
     fn schedule_retry(&mut self, action: &Action, reason: &str) -> io::Result<()> {
-        tracing::warn!(?action, reason, "action failed; will retry");
+        tracing::warn!(
+            ?action,
+            reason,
+            "an operation on a task, image or volume failed; will retry"
+        );
         for task in self.waiting_for(action) {
             let seen = self.world.observed.get(&task);
             let prepared =

@@ -324,8 +324,8 @@ pub(crate) fn or_default<T: Default + PartialEq>(value: T, default: T) -> T {
     if value == T::default() { default } else { value }
 }
 
-/// Returns whether `user` is root. Such images, for example databases and web servers, usually switch to
-/// another user themselves.
+/// Returns whether a task with this `user` starts as root. Images that start as root, such as databases and
+/// web servers, usually switch to another user themselves.
 fn starts_as_root(user: &str) -> bool {
     matches!(user.split(':').next(), Some("" | "0" | "root"))
 }
@@ -506,7 +506,7 @@ mod tests {
     }
 
     #[test]
-    fn uncovered_image_volume_becomes_anonymous_volume() {
+    fn image_volume_without_a_matching_mount_becomes_an_anonymous_volume() {
         let mount = |source: &str, path: &str| wire::VolumeMount {
             source: source.into(),
             path: path.into(),

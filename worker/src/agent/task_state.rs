@@ -66,9 +66,10 @@ pub(crate) fn next_state(state: State, event: &Event) -> Option<State> {
     (state < State::Complete && after > state).then_some(after)
 }
 
-/// Returns the terminal state for an exit. A task that was asked to stop is never *failed*: most processes
-/// exit by the signal, and a restart policy would otherwise restart what an operator has just stopped. A task
-/// that its host stopped is not *complete* either, whatever its exit code, so that the managers replace it.
+/// Returns the terminal state of a task that has exited. A task that was asked to stop never counts as
+/// *failed*: most processes die from the stop signal, and a restart policy would then restart a task that an
+/// operator has just stopped. A task that was stopped by its host never counts as *complete*, regardless of
+/// its exit code, so that the managers replace it.
 fn exit_state(exit: &ExitRecord, stop_requested: bool) -> State {
     match exit.cause {
         _ if stop_requested || exit.stopped_by_host => State::Shutdown,

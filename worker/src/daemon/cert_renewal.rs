@@ -53,7 +53,7 @@ async fn persist_updates(key_store: &KeyStore, mut updates: watch::Receiver<Mana
     loop {
         let now = updates.borrow_and_update().clone();
         if let Err(error) = key_store.update_managers(&now) {
-            tracing::error!(error = %error_chain(&error), "could not store the managers' addresses and roots");
+            tracing::error!(error = %error_chain(&error), "could not store the managers' addresses and the trusted root CAs");
             sleep(RETRY_DELAY).await;
         } else if updates.changed().await.is_err() {
             return;

@@ -13,7 +13,7 @@ use tokio::time::error::Elapsed;
 pub enum WorkerError {
     #[error("could not open the local socket")]
     OpenLocalSocket(#[source] io::Error),
-    #[error("the local socket failed")]
+    #[error("the API server on the worker's local socket failed")]
     LocalSocket(#[source] tonic::transport::Error),
     #[error("the connection to the launcher failed")]
     LauncherConnection(#[source] io::Error),
@@ -22,7 +22,7 @@ pub enum WorkerError {
     /// A component that should run forever has returned or panicked.
     #[error("a component of the worker exited unexpectedly; please report this bug and include this log")]
     ComponentExited(#[source] Option<JoinError>),
-    #[error("could not remove the state of a previous membership")]
+    #[error("could not remove the tasks and records left from a previous cluster")]
     ClearMembership(#[source] CleanupError),
     #[error("could not remove the key file")]
     RemoveKeyFile(#[source] io::Error),

@@ -34,8 +34,9 @@ pub(crate) struct KeyStore {
     pub(crate) identity: Identity,
     /// The node's name.
     pub(crate) name: String,
-    /// Serializes requesting and installing credentials. With concurrent renewals, the one that was committed
-    /// first could be installed last, and the cluster treats a node that uses an outdated key as a clone.
+    /// A lock that is held while credentials are requested and installed. Without it, two concurrent renewals
+    /// could be installed in the wrong order. The node would then use an outdated key, and the cluster would
+    /// treat it as a cloned node.
     pub(crate) renewal_lock: tokio::sync::Mutex<()>,
 }
 

@@ -84,7 +84,9 @@ mod tests {
             tmpfs_noswap: false,
             memory_bytes: 1,
             cpu_millis: 2_000,
-            fallbacks: vec!["no tmpfs noswap: secrets are kept in a sealed ramfs".into()],
+            fallbacks: vec![
+                "tmpfs lacks the noswap option: secrets are kept in a read-only ramfs instead".into(),
+            ],
             first_port: 1_024,
             volume_sizes: false,
             supports_mesh: false,
@@ -103,7 +105,7 @@ mod tests {
                 "controllers=memory pids",
                 "landlock=absent",
                 "tmpfs-noswap=absent",
-                "fallback=no tmpfs noswap: secrets are kept in a sealed ramfs",
+                "fallback=tmpfs lacks the noswap option: secrets are kept in a read-only ramfs instead",
             ]
         );
         assert_eq!(

@@ -31,7 +31,8 @@ use tonic::Status;
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Maximum time to wait for a manager's response.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Maximum number of concurrent requests from the proxy, which times out its own requests.
+/// Maximum number of requests from the proxy that the worker forwards to a manager concurrently. The proxy
+/// enforces its own timeouts on these requests.
 const MAX_PENDING_REQUESTS: usize = 64;
 
 /// Keeps the proxy configured for as long as the agent publishes configurations. Bind errors are published to
@@ -162,7 +163,9 @@ async fn forward_to_manager(connected: Option<ManagerConnection>, message: From)
             }
             From::Discovery(request) => request,
             From::FailedPorts(_) | From::Stats(_) => {
-                return Err(Status::internal("not a request"));
+                return Err(Status::internal(
+                    "the proxy's message is not a request for a manager",
+                ));
             }
         };
         let mut client = DiscoveryClient::new(channel).max_decoding_message_size(limits::MAX_MESSAGE_BYTES);

@@ -100,7 +100,7 @@ mod tests {
     }
 
     #[test]
-    fn blob_deletion_grace_period_continues_after_index_reload_unless_blob_was_used_again() {
+    fn deletion_timer_of_unused_blob_survives_index_reload_and_resets_when_blob_is_used() {
         let database = temporary_database();
         let (idle, reused) = (Digest::of(b"idle"), Digest::of(b"reused"));
         let (stored, none) = (BTreeSet::from([idle, reused]), BTreeSet::new());
@@ -113,7 +113,7 @@ mod tests {
     }
 
     #[test]
-    fn corrupt_or_future_index_entries_restart_the_blob_deletion_grace_period() {
+    fn corrupt_or_future_timestamp_in_image_index_resets_the_deletion_timer_of_the_blob() {
         let database = temporary_database();
         let (truncated, future) = (Digest::of(b"truncated"), Digest::of(b"future"));
         let tree = database.open_tree("blobs").expect("tree");

@@ -7,8 +7,8 @@ use std::sync::Mutex;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// The combined rate limit of the log streams. The log of a task that writes faster falls behind, and loses the lines that rotation
-/// overwrites meanwhile.
+/// The combined rate limit of all log streams to the manager. If a task writes faster, its stream falls
+/// behind, and lines that log rotation overwrites before they are read are lost.
 const BYTES_PER_SECOND: u32 = 8 << 20;
 /// The burst allowance after an idle period: 250 ms at the full rate.
 const BURST_BYTES: u64 = 2 << 20;

@@ -2,7 +2,7 @@
 
 use super::ManagerConnection;
 use crate::agent::{BlobFetcher, Layer};
-use crate::images::Ingest;
+use crate::images::BlobWriter;
 use bulkhead_proto::wire::dispatcher_client::DispatcherClient;
 use bulkhead_proto::{limits, wire};
 use std::io;
@@ -38,7 +38,7 @@ impl ManagerBlobFetcher {
     }
 
     /// Makes one download attempt. Received data stays in `ingest`. An `InvalidData` error is permanent.
-    async fn try_download(&self, layer: Layer, ingest: &mut Ingest) -> io::Result<()> {
+    async fn try_download(&self, layer: Layer, ingest: &mut BlobWriter) -> io::Result<()> {
         let session = timeout(SESSION_TIMEOUT, ManagerConnection::wait(self.connected.clone())).await;
         let session = session.map_err(|_| io::Error::other("there is no session with a manager"))?;
         let request = wire::FetchBlobRequest {
@@ -61,7 +61,7 @@ impl ManagerBlobFetcher {
 }
 
 impl BlobFetcher for ManagerBlobFetcher {
-    async fn fetch(&self, layer: Layer, mut ingest: Ingest) -> io::Result<Ingest> {
+    async fn fetch(&self, layer: Layer, mut ingest: BlobWriter) -> io::Result<BlobWriter> {
         let _permit = self.permits.acquire().await.map_err(io::Error::other)?;
         let mut stalled_attempts = 0;
         while ingest.written() < layer.size {

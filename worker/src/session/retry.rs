@@ -12,7 +12,7 @@ const RECONNECT_BACKOFF: BackoffPolicy = BackoffPolicy {
     initial: Duration::from_millis(150),
     max: limits::MAX_WORKER_RETRY_DELAY,
 };
-/// Minimum timeout for opening a session once every manager has failed.
+/// Minimum timeout for opening a session, which applies after one attempt to each manager has failed.
 const MIN_LATER_OPEN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Tries the managers round-robin, and backs off exponentially after each failed round.
@@ -46,11 +46,11 @@ impl ReconnectPolicy {
         self.turn -= 1;
     }
 
-    /// Returns the time allowed from dialing a manager to its first message.
+    /// Returns the timeout for connecting to a manager and receiving its first message.
     ///
-    /// In the first round of attempts over all managers, the limit is 24% of the node timeout. A silent session closes
-    /// after 60% of the node timeout, so the worker can skip one unreachable manager and reach another before the node
-    /// is marked down.
+    /// In the first round of attempts over all managers, the timeout is 24% of the node timeout, after which
+    /// the managers mark a silent node as down. The worker abandons a silent session after 60% of the node
+    /// timeout. It therefore has time to skip one unreachable manager and reach another.
     pub(super) fn open_timeout(&self, managers: usize, node_timeout: Duration) -> Duration {
         let first_round = node_timeout * 24 / 100;
         if self.failures < managers {

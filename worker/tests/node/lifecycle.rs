@@ -184,7 +184,7 @@ async fn node_joins_and_task_survives_restarts() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn forced_leave_kills_the_tasks_before_it_returns() {
+async fn forced_cluster_leave_kills_all_tasks_before_the_command_returns() {
     if !is_root() {
         return;
     }

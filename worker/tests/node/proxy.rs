@@ -68,7 +68,7 @@ impl RequestLoop {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn launcher_restart_fails_no_request_to_a_published_port() {
+async fn requests_to_a_published_port_keep_succeeding_during_a_launcher_restart() {
     if !is_root() {
         return;
     }
@@ -110,7 +110,7 @@ async fn launcher_restart_fails_no_request_to_a_published_port() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn proxy_upgrade_fails_no_request_and_unneeded_proxy_exits() {
+async fn requests_keep_succeeding_during_a_proxy_upgrade_and_proxy_exits_when_unused() {
     if !is_root() {
         return;
     }

@@ -227,7 +227,7 @@ pub struct Manager {
     pub sessions: mpsc::Receiver<Session>,
     pub logs: mpsc::Receiver<wire::LogUp>,
     pub renewals: mpsc::Receiver<NodeId>,
-    pub shared: Arc<Shared>,
+    pub shared: Arc<FakeManagerState>,
     serving: JoinHandle<()>,
 }
 
@@ -237,7 +237,7 @@ impl Drop for Manager {
     }
 }
 
-pub struct Shared {
+pub struct FakeManagerState {
     cluster: Arc<Cluster>,
     node: NodeId,
     address: SocketAddr,
@@ -261,7 +261,7 @@ impl Manager {
         let identity = cluster.identity(node, Role::Manager, one_day_validity());
         let ((sessions_to, sessions), (logs_to, logs), (renewals_to, renewals)) =
             (mpsc::channel(16), mpsc::channel(1024), mpsc::channel(16));
-        let shared = Arc::new(Shared {
+        let shared = Arc::new(FakeManagerState {
             cluster: cluster.clone(),
             node,
             address,
@@ -331,7 +331,7 @@ fn caller<T>(request: &Request<T>) -> Result<(NodeId, KeyId), Status> {
 type ResponseStream<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 
 #[tonic::async_trait]
-impl Dispatcher for Shared {
+impl Dispatcher for FakeManagerState {
     type SessionStream = ResponseStream<wire::SessionDown>;
 
     async fn session(
@@ -470,7 +470,7 @@ impl Dispatcher for Shared {
 }
 
 #[tonic::async_trait]
-impl Enrollment for Shared {
+impl Enrollment for FakeManagerState {
     async fn get_root(
         &self,
         _: Request<wire::GetRootRequest>,

@@ -156,8 +156,8 @@ impl LauncherClient {
         Err(RuntimeError::UnexpectedResponse)
     }
 
-    /// Starts a task and returns once its process has been executed. `values` are its volume keys followed by
-    /// its secrets, in spec order.
+    /// Starts a task and returns once its process has been executed. `values` holds the encryption keys of
+    /// the task's volumes and then the values of its secrets, in the order of the spec.
     pub async fn start(
         &self,
         spec: TaskSpec,
@@ -253,8 +253,8 @@ impl LauncherClient {
         }
     }
 
-    /// Returns a connection to the proxy that this one replaces ([`Request::Predecessor`]) or to its replacement
-    /// ([`Request::Successor`]), or `None` if there is no such proxy.
+    /// Returns a connection to another proxy process during a proxy upgrade, or `None` if there is no such
+    /// process. [`Request::Predecessor`] asks for the old proxy, and [`Request::Successor`] for the new one.
     pub async fn handover_socket(&self, request: Request) -> Result<Option<Connection>, RuntimeError> {
         match self.call(request, vec![]).await? {
             (Reply::Sockets, mut sockets) => {
@@ -328,7 +328,10 @@ async fn drive(
                 permits.add_permits(1);
                 drop(sender.send(result)); // if the caller is gone, the descriptors are closed
             }
-            None => tracing::warn!(id, "the launcher responded to an unknown request"),
+            None => tracing::warn!(
+                id,
+                "the launcher sent a response whose id matches no pending request"
+            ),
         };
     let receiving = async {
         while let Some((message, descriptors)) =

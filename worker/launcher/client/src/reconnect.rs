@@ -19,7 +19,8 @@ use tokio_stream::wrappers::ReceiverStream;
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 impl Launcher {
-    /// Returns a client of whichever launcher is connected to `listener`. It delivers no events.
+    /// Returns a client that sends its requests to the launcher process that is currently connected to
+    /// `listener`. The client does not deliver launcher events.
     pub fn reconnecting(listener: Connection) -> io::Result<Self> {
         let listener = register(listener)?;
         let disconnected = Arc::new(AtomicBool::new(true));

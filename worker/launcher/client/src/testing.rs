@@ -33,7 +33,8 @@ impl FakeLauncher {
     }
 }
 
-/// Returns a client, the launcher's end of its connection, its events, and the task that drives it.
+/// Creates a client that is connected to a fake launcher. Returns the client, the fake launcher, the receiver
+/// of launcher events, and the async task that runs the client's I/O.
 pub fn connected() -> (
     LauncherClient,
     FakeLauncher,

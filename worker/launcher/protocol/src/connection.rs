@@ -41,7 +41,7 @@ pub fn take_channel() -> Option<Connection> {
     Some(channel)
 }
 
-/// One end of a message socket.
+/// One end of a Unix `SOCK_SEQPACKET` socket, which carries messages and file descriptors.
 #[derive(Debug)]
 pub struct Connection(OwnedFd);
 
@@ -57,7 +57,10 @@ impl Connection {
     pub fn from_descriptor(socket: OwnedFd) -> io::Result<Connection> {
         if rustix::net::sockopt::socket_type(&socket)? != SocketType::SEQPACKET {
             let kind = io::ErrorKind::InvalidInput;
-            return Err(io::Error::new(kind, "not a SOCK_SEQPACKET socket"));
+            return Err(io::Error::new(
+                kind,
+                "the descriptor is not a SOCK_SEQPACKET socket",
+            ));
         }
         rustix::io::ioctl_fionbio(&socket, true)?;
         rustix::io::fcntl_setfd(&socket, rustix::io::FdFlags::CLOEXEC)?;

@@ -10,7 +10,7 @@ use std::fs::File;
 use std::io::{self, Write};
 use std::os::fd::OwnedFd;
 
-/// The first bytes of a file. The file's sequence number follows (u64, little endian).
+/// The magic bytes at the start of a log file. The file's sequence number follows (u64, little endian).
 const MAGIC: [u8; 8] = *b"BHLOG-1\n";
 /// The size of the file header.
 pub const HEADER_BYTES: usize = 16;
@@ -61,7 +61,7 @@ impl Record {
 
 /// The data is not a valid log file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("not a log file, or corrupt")]
+#[error("the file is corrupt or is not a task log")]
 pub struct CorruptLogError;
 
 /// Parses a file header and returns the file's sequence number.
@@ -133,7 +133,8 @@ pub struct LogWriter {
 }
 
 impl LogWriter {
-    /// Creates a log in the given directory. Both files together hold at most `total` bytes.
+    /// Creates a task's log in `directory`. The current and the previous log file together hold at most
+    /// `total` bytes.
     pub fn create(directory: OwnedFd, total: u64) -> io::Result<LogWriter> {
         let file = new_file(&directory, 0)?;
         let bound = (total / 2).max(4 * MAX_RECORD_BYTES as u64);

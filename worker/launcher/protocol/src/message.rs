@@ -103,14 +103,16 @@ pub enum Request {
         /// The pagination cursor: only layers after this id are listed.
         after: Option<DiffId>,
     },
-    /// Starts a task. If [`TaskSpec::has_secret_stream`] is true, carries one descriptor: a stream socket
-    /// from which the values are read in order until EOF. Reply: [`Reply::Started`] after `execve`.
+    /// Starts a task. Reply: [`Reply::Started`] after `execve`. If [`TaskSpec::has_secret_stream`] is true, a
+    /// stream socket is attached to the request. The volume keys and secret values are read from that socket,
+    /// in order, until EOF.
     Start(Box<TaskSpec>),
     /// Runs a command in the sandbox of a running task. Carries one descriptor: a message socket on which
     /// [`ExecEvent`]s are sent. Closing that socket stops the command. Reply: [`Reply::Done`] once the
     /// command is being started.
     Exec(Box<ExecSpec>),
-    /// Stops or kills a task. Reply: [`Reply::Done`] when sent; the exit follows as an event.
+    /// Stops or kills a task. Reply: [`Reply::Done`] once the signal has been sent. [`Event::Exited`] reports
+    /// the exit later.
     Signal {
         /// The task's id.
         task: TaskId,
@@ -127,10 +129,11 @@ pub enum Request {
         /// Whether to create UDP sockets instead of TCP sockets.
         datagrams: bool,
     },
-    /// Requests the mesh sockets of a task with a [`Network`]. Reply: [`Reply::Sockets`] with the listener
+    /// Requests the sockets through which the proxy handles the traffic of a task with a [`Network`]. Every
+    /// request returns the same sockets. Reply: [`Reply::Sockets`], with these sockets in order: the listener
     /// for outbound connections, the socket that receives DNS queries, and the socket that sends responses
-    /// over IPv4. If they exist, the socket that sends responses over IPv6 and the Workload API's Unix
-    /// listener follow. Every request returns the same sockets.
+    /// over IPv4. Two more follow if they exist: the socket that sends responses over IPv6, and the Workload
+    /// API's Unix listener.
     MeshSockets {
         /// The task's id.
         task: TaskId,
@@ -247,7 +250,8 @@ pub enum Event {
     Exited {
         /// The task's id.
         task: TaskId,
-        /// The fencing epoch that the task was started with.
+        /// The fencing epoch of the task's assignment, which distinguishes this run of the task from a stale
+        /// copy.
         epoch: u64,
         /// The exit status.
         exit: ExitRecord,

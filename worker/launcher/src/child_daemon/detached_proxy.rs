@@ -81,8 +81,8 @@ impl DetachedProxy {
         Ok((Connection::connect(&socket)?, process))
     }
 
-    /// Connects to the proxy of an earlier launcher. If its binary or settings are outdated, it is returned as the
-    /// previous proxy, which a new proxy will replace.
+    /// Connects to a running proxy that an earlier launcher started. If that proxy's binary or settings are
+    /// outdated, the returned kind is [`ChildKind::PreviousProxy`], and a new proxy will replace it.
     pub(crate) fn adopt(&self) -> Option<(ChildKind, Connection, Process)> {
         let record = read_record(&self.state.join(RECORD_FILE))?;
         let kind = if record.fingerprint == self.fingerprint() {
@@ -116,13 +116,15 @@ impl DetachedProxy {
     }
 }
 
-/// Kills the detached proxies of a state directory, and waits until their ports are closed.
+/// Kills the proxy processes that earlier launchers of this state directory left running, and waits until
+/// their ports are closed.
 pub(crate) fn kill(state: &Path) -> io::Result<()> {
     kill_previous(state)?;
     kill_recorded(&state.join(RECORD_FILE))
 }
 
-/// Kills a proxy that an earlier launcher was replacing. No launcher can connect to it any more.
+/// Kills an outdated proxy whose replacement was still in progress when an earlier launcher exited. No
+/// launcher can connect to that proxy any more.
 pub(crate) fn kill_previous(state: &Path) -> io::Result<()> {
     kill_recorded(&state.join(PREVIOUS_RECORD_FILE))
 }
@@ -131,7 +133,10 @@ fn kill_recorded(record_file: &Path) -> io::Result<()> {
     let Some(process) = running_process(record_file) else {
         return Ok(());
     };
-    tracing::info!(pid = process.pid, "stopping the proxy of an earlier launcher");
+    tracing::info!(
+        pid = process.pid,
+        "stopping a proxy that an earlier launcher process left running"
+    );
     process.signal(Signal::KILL);
     if !process.exits_within(EXIT_TIMEOUT)? {
         return Err(io::ErrorKind::TimedOut.into());

@@ -13,8 +13,8 @@ use std::io;
 use std::os::fd::{AsFd, BorrowedFd};
 
 const READ: OFlags = OFlags::RDONLY.union(OFlags::NOFOLLOW).union(OFlags::CLOEXEC);
-/// Maximum number of names read from a directory before they are removed. A task may have left more than fit
-/// in memory.
+/// Maximum number of directory entries to read and remove in one batch. A task may have created more entries
+/// than fit in memory.
 const NAME_BATCH_SIZE: usize = 4_096;
 
 /// Returns a BLAKE3 digest of the names, types, modes, owners, link targets and contents, in name order. Each

@@ -37,8 +37,8 @@ pub(crate) fn copy(request: &CopyOperation) -> i32 {
     }
 }
 
-/// Archives a file or directory under its own name, or the contents of `/` under `.`. Returns whether nothing
-/// was skipped because of an error.
+/// Writes a tar archive of a file or directory. The top entry has the same name, or `.` if the path is `/`.
+/// Returns `false` if an entry was skipped because of an error.
 fn write_archive(path: &Path, output: impl Write) -> io::Result<bool> {
     let with_path = |error: io::Error| io::Error::new(error.kind(), format!("{}: {error}", path.display()));
     // If `path` itself is a symlink, follow it.
@@ -113,9 +113,9 @@ fn open(path: &Path, metadata: &Metadata) -> io::Result<EntryContent> {
 
 /// A reader that treats EOF as an error. A complete archive has an end-of-archive marker, so reaching EOF
 /// means that it was truncated.
-struct FailOnEof<R>(R);
+struct TruncationDetector<R>(R);
 
-impl<R: Read> Read for FailOnEof<R> {
+impl<R: Read> Read for TruncationDetector<R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         match self.0.read(buffer)? {
             0 if !buffer.is_empty() => Err(io::Error::new(
@@ -131,7 +131,7 @@ impl<R: Read> Read for FailOnEof<R> {
 /// current user owns the extracted files.
 fn extract(path: &Path, input: impl Read) -> io::Result<()> {
     let into = path.is_dir();
-    let mut archive = Archive::new(FailOnEof(input));
+    let mut archive = Archive::new(TruncationDetector(input));
     archive.set_preserve_permissions(true);
     for entry in archive.entries()? {
         let mut entry = entry?;
@@ -149,11 +149,11 @@ fn extract(path: &Path, input: impl Read) -> io::Result<()> {
     Ok(())
 }
 
-/// Extracts a whole archive into `root`, preserving owners and times. The mode and owner of `root` are set
-/// last, from the archive's root entry or else from the owner of its first entry. Until then a new volume
-/// still counts as new, so an interrupted copy starts over.
+/// Extracts a whole archive into `root`, preserving owners and times. `root` gets the mode and owner of the
+/// archive's root entry. Without such an entry, it gets the owner of the first entry. They are set last
+/// because the mode marks a volume as initialized, so an interrupted copy starts over.
 fn extract_all(root: &Path, input: impl Read) -> io::Result<()> {
-    let mut archive = Archive::new(FailOnEof(input));
+    let mut archive = Archive::new(TruncationDetector(input));
     archive.set_preserve_permissions(true);
     archive.set_preserve_ownerships(true);
     let mut root_attributes = None;

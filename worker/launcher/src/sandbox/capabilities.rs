@@ -10,9 +10,9 @@ use rustix::thread::{
 use rustix::thread::{Gid, Uid, set_thread_groups, set_thread_res_gid, set_thread_res_uid};
 use std::io;
 
-/// The capabilities of root in the "baseline" sandbox, which apply only within the task's user namespace.
-/// They are Docker's 14 without those that create devices, open raw sockets, write the host's audit log, or
-/// set file and process capabilities.
+/// The capabilities of root in the "baseline" sandbox, which apply only within the task's user namespace. The
+/// set is Docker's 14 default capabilities, minus those that create devices, open raw sockets, write the
+/// host's audit log, or set file and process capabilities.
 pub(super) const BASELINE: CapabilitySet = CapabilitySet::CHOWN
     .union(CapabilitySet::DAC_OVERRIDE)
     .union(CapabilitySet::FOWNER)

@@ -82,7 +82,8 @@ impl CgroupSet {
             .collect()
     }
 
-    /// Returns `v1`, `v2`, `none`, or `hybrid` if the unified hierarchy is used only for killing.
+    /// Returns the host's cgroup layout: `v1`, `v2`, `hybrid` or `none`. `hybrid` means that cgroup v1
+    /// enforces the limits and cgroup v2 is used only to kill processes.
     pub(crate) fn kind(&self) -> &'static str {
         let of = |version| self.0.iter().find(|group| group.version == version);
         match (of(Version::V1), of(Version::V2)) {
@@ -337,8 +338,8 @@ fn enable_controllers(directory: &Path, controllers: &[String]) -> io::Result<()
     fs::write(directory.join("cgroup.subtree_control"), list.join(" "))
 }
 
-/// Enables controllers for the children of the launcher's v2 cgroup. Such a cgroup must not contain
-/// processes, so they move to a leaf. The root cgroup is exempt.
+/// Enables controllers for the children of the launcher's v2 cgroup. A cgroup that does so must not contain
+/// processes, unless it is the root cgroup, so its processes are first moved to a leaf cgroup.
 fn delegate(hierarchy: &Hierarchy) -> io::Result<PathBuf> {
     // If an earlier launcher has already moved to the leaf, the delegated cgroup is the parent.
     let own_cgroup = match hierarchy.own_cgroup.file_name() {

@@ -37,7 +37,7 @@ pub(crate) fn start<T>(
     };
     drop((go_end, report_end));
     let started = prepare(&process).and_then(|prepared| {
-        go.write_all(&[1]).step("let the new process start")?;
+        go.write_all(&[1]).step("tell the forked process to continue")?;
         wait_for_report(report, timeout).map(|()| prepared)
     });
     if started.is_err() {
@@ -52,12 +52,15 @@ fn wait_for_report(mut report: PipeReader, timeout: Option<Duration>) -> Result<
     let until = timeout.map(|duration| clock::monotonic() + duration);
     let (mut failure, mut part) = (Vec::new(), [0; 4_096]);
     loop {
-        if !clock::wait_readable(&report, until).step("read the new process's report")? {
+        if !clock::wait_readable(&report, until).step("read the startup result of the forked process")? {
             let message =
-                "the process did not start in time: the task is short of CPU or has stopped the process";
+                "the process did not start in time: the task has too little CPU or has suspended the process";
             return Err(LauncherError::new(LauncherErrorCode::StartFailed, message));
         }
-        match report.read(&mut part).step("read the new process's report")? {
+        match report
+            .read(&mut part)
+            .step("read the startup result of the forked process")?
+        {
             0 => break,
             read => failure.extend_from_slice(&part[..read]),
         }
@@ -74,7 +77,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn waiting_for_stopped_child_times_out() {
+    fn waiting_for_startup_of_a_suspended_child_process_times_out() {
         let (report, _held) = io::pipe().expect("a pipe");
         let error = wait_for_report(report, Some(Duration::from_millis(1))).expect_err("no report arrives");
         assert_eq!(error.code, LauncherErrorCode::StartFailed);

@@ -124,7 +124,7 @@ impl SandboxedCommand<'_> {
 
         // 4. Set up a new session, resource limits and the standard streams.
         rustix::process::umask(Mode::from_raw_mode(0o022));
-        rustix::process::setsid().step("start a session")?;
+        rustix::process::setsid().step("create a process session with setsid")?;
         let _ = sys::new_session_keyring(); // fails if the kernel has no keyrings
         options::set_limits(&spec.options).step("set resource limits")?;
         if self.terminal {
@@ -169,7 +169,7 @@ impl SandboxedCommand<'_> {
     }
 }
 
-/// Returns the paths that the task may write to, as far as its mounts allow.
+/// Returns the paths at which Landlock lets the task write. Read-only mounts below them stay read-only.
 fn writable_paths(spec: &TaskSpec) -> Vec<&str> {
     let volumes = spec.volumes.iter().filter(|mount| !mount.read_only);
     let host = spec.bind_mounts().filter(|mount| !mount.read_only);
@@ -194,8 +194,8 @@ fn exec_error(error: nix::errno::Errno, spec: &TaskSpec, candidates: &[CString])
 /// Switches all ids to root of the user namespace. A process in a new user namespace has every capability
 /// there, but still has its host ids, which are unmapped inside.
 pub(crate) fn become_namespace_root() -> Result<(), LauncherError> {
-    act_as_namespace_root().step("become root of the namespace")?;
-    set_thread_res_uid(Uid::ROOT, Uid::ROOT, Uid::ROOT).step("become root of the namespace")
+    act_as_namespace_root().step("switch to uid 0 in the user namespace")?;
+    set_thread_res_uid(Uid::ROOT, Uid::ROOT, Uid::ROOT).step("switch to uid 0 in the user namespace")
 }
 
 /// Like [`become_namespace_root`], but keeps the saved user id, so that the process can switch back.
@@ -241,10 +241,10 @@ fn environment(spec: &TaskSpec, home: &str) -> Vec<String> {
     texts.collect()
 }
 
-/// Reads an account file of the image. A missing file reads as empty, and the caller then reports the unknown
-/// name.
+/// Reads the image's `/etc/passwd` or `/etc/group`. A missing file is treated as empty, so the caller reports
+/// that the user or group name is unknown.
 fn read_accounts(path: &str) -> Result<String, LauncherError> {
-    let text = read_prefix(path, MAX_ACCOUNTS_BYTES).step("read the image's accounts")?;
+    let text = read_prefix(path, MAX_ACCOUNTS_BYTES).step("read the image's /etc/passwd or /etc/group")?;
     Ok(String::from_utf8_lossy(&text.unwrap_or_default()).into_owned())
 }
 

@@ -30,7 +30,8 @@ pub(crate) const CONTENT_DIR: &str = "content";
 pub(crate) const KEY_BYTES: usize = 64;
 /// Maximum number of retries of a mount. A loop device that was just released may still be detaching.
 const MOUNT_RETRIES: u32 = 50;
-/// The largest temporary file system. The time to create one grows with its size.
+/// Maximum size of the temporary file system that backs a task's writable root. A larger file system takes
+/// longer to create.
 const MAX_TEMPORARY_BYTES: u64 = 64 << 30;
 /// Maximum number of inodes in a temporary file system, the same as in a task's tmpfs.
 const MAX_TEMPORARY_INODES: u64 = 65_536;
@@ -66,7 +67,7 @@ impl EncryptedDisk {
         sys::set_encryption_policy(open_directory(&root, CONTENT_DIR)?.as_fd(), key).map_err(|error| {
             match error.kind() {
                 io::ErrorKind::AlreadyExists => {
-                    io::Error::other("the volume was created with a different key")
+                    io::Error::other("the volume was created with a different encryption key")
                 }
                 _ => error,
             }

@@ -102,7 +102,8 @@ pub(crate) struct StagedMounts {
     dev: OwnedFd,
     /// The detached mounts, sorted with parents before children, so that no mount hides another.
     mounts: Vec<PendingMount>,
-    /// All mount points. One that is nested in another mount must be created inside that mount.
+    /// All mount points of the task. A mount point that lies inside another mount must be created in that
+    /// mount.
     mount_points: Vec<MountPoint>,
     /// The listener of the Workload API socket.
     pub workload_api: Option<OwnedFd>,
@@ -187,11 +188,11 @@ impl StagedMounts {
 
         let owner = FsIdGuard::become_id(base);
         build_skeleton(spec, &all_mount_points, &groups, &names)
-            .step("create the skeleton of the root file system")?;
+            .step("create the mount points of the task's root file system")?;
         fill_dev(dev.as_fd()).step("populate /dev")?;
         let mut workload_api = None;
         if spec.network.as_ref().is_some_and(|network| network.workload_api) {
-            let (listener, socket_mount) = open_workload_api().step("open the Workload API")?;
+            let (listener, socket_mount) = open_workload_api().step("create the Workload API socket")?;
             workload_api = Some(listener);
             placed.push(PendingMount::new(
                 WORKLOAD_API_PATH,
@@ -204,8 +205,8 @@ impl StagedMounts {
         }
         for (number, layer) in layers.iter().enumerate() {
             let target = format!("l/{number}");
-            create_dirs(&target).step("attach a layer")?;
-            attach(layer, &target).step("attach a layer")?;
+            create_dirs(&target).step("mount an image layer")?;
+            attach(layer, &target).step("mount an image layer")?;
         }
         for tmpfs_spec in &in_memory {
             let tmpfs_mount = tmpfs(base, tmpfs_spec.size_bytes, "1777", DATA_ONLY).step("create a tmpfs")?;
@@ -281,7 +282,7 @@ impl StagedMounts {
             }
         }
         make_read_only(&proc).step("make /proc read-only")?;
-        change_root(&root).step("change the root")
+        change_root(&root).step("pivot into the task's root file system")
     }
 
     fn mount_root(&self, above: &str) -> Result<OwnedFd, LauncherError> {
@@ -302,8 +303,8 @@ impl StagedMounts {
         openat(CWD, "/r", flags, Mode::empty()).step(step)
     }
 
-    /// Sets the owners of secrets and configs, and of new volumes for which the image has no directory. Then
-    /// makes the files and the read-only volumes read-only.
+    /// Sets the owners of the task's secrets and configs, and of each new volume whose path does not exist in
+    /// the image. Then makes the secrets, the configs and the read-only volumes read-only.
     pub(crate) fn apply_ownership(&self, spec: &TaskSpec, user: &ResolvedUser) -> Result<(), LauncherError> {
         for PendingMount { mount, kind, .. } in &self.mounts {
             match kind {
@@ -338,7 +339,7 @@ impl PendingMount {
         let PendingMount { path, mount, kind } = self;
         match kind {
             MountKind::Internal | MountKind::Secrets => {
-                attach_below(root, mount, path).step("attach a mount of the sandbox")
+                attach_below(root, mount, path).step("attach one of the sandbox's standard mounts")
             }
             MountKind::File(_) | MountKind::Host(_) => {
                 let target = open_in(root, path, OFlags::empty()).map_err(io::Error::from);
@@ -423,7 +424,7 @@ fn open_volumes(
 }
 
 fn open_layer(directory: &str, mapping: Option<BorrowedFd<'_>>) -> Result<OwnedFd, LauncherError> {
-    let mount = clone_tree(directory).step_as(LauncherErrorCode::UnknownLayer, "open a layer")?;
+    let mount = clone_tree(directory).step_as(LauncherErrorCode::UnknownLayer, "open an image layer")?;
     mount_setattr(mount.as_fd(), MOUNT_ATTR_RDONLY | NOSUID_NODEV, mapping)
         .step_as(LauncherErrorCode::Unsupported, "map the ids of a layer")?;
     Ok(mount)
@@ -436,16 +437,17 @@ pub(crate) fn unshare_mounts() -> Result<(), LauncherError> {
         .step("make the mounts private")
 }
 
-/// Changes the current directory from a volume's directory to its content: the subdirectory `root`, or the content of
-/// the volume's own file system, which is mounted there first.
+/// Changes the current directory from a volume's directory to the directory that holds the volume's files.
+/// Normally that is the subdirectory `root`. If the volume has its own file system, this function mounts it
+/// and enters its content directory.
 pub(crate) fn enter_volume(disk: Option<&EncryptedDisk>) -> Result<(), LauncherError> {
     let Some(disk) = disk else {
-        return rustix::process::chdir("root").step("enter the volume");
+        return rustix::process::chdir("root").step("enter the volume's directory");
     };
     disk.unlock().step("unlock the volume")?;
     unshare_mounts()?;
     attach(&disk.mount, &disk.directory).step("mount the volume")?;
-    rustix::process::chdir(format!("{}/{CONTENT_DIR}", disk.directory)).step("enter the volume")
+    rustix::process::chdir(format!("{}/{CONTENT_DIR}", disk.directory)).step("enter the volume's directory")
 }
 
 /// Masks a path in procfs, if it exists, with an empty read-only file or directory from the staging tmpfs.

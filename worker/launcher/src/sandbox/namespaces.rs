@@ -39,7 +39,7 @@ pub(crate) const NOBODY: u32 = 65_534;
 /// range.
 pub(crate) fn map_ids(process: &Process, range: IdRange) -> Result<(), LauncherError> {
     let line = format!("0 {} {IDS_PER_TASK}", range.base());
-    write_maps(process, [&line, &line]).step("write the id maps")
+    write_maps(process, [&line, &line]).step("write the uid and gid maps of the user namespace")
 }
 
 fn write_maps(process: &Process, [users, groups]: [&str; 2]) -> io::Result<()> {
@@ -47,9 +47,9 @@ fn write_maps(process: &Process, [users, groups]: [&str; 2]) -> io::Result<()> {
     fs::write(format!("/proc/{}/gid_map", process.pid), groups)
 }
 
-/// Returns a user namespace for id-mapping layers: each id of the image range appears as the same id of the
-/// task's range. The helper process has exited when this returns. Returns `None` if the task uses the image
-/// range itself.
+/// Returns a user namespace for id-mapped mounts of image layers. It maps the host uid range that owns image
+/// files to the task's uid range. The process that created the namespace has exited when this returns.
+/// Returns `None` if the two ranges are the same, as in rootless mode.
 pub(crate) fn layer_mapping(range: IdRange) -> Result<Option<OwnedFd>, LauncherError> {
     let line = format!("{} {} {IDS_PER_TASK}", IMAGE_RANGE.base(), range.base());
     let mapping = || create_mapping([&line, &line], "create the id mapping for layers");

@@ -41,8 +41,8 @@ pub(crate) struct TaskNetwork {
 }
 
 impl TaskNetwork {
-    /// Sets up the current network namespace. The Workload API listener is already bound in the task's tree,
-    /// and is only stored here.
+    /// Configures the current network namespace for the service mesh. The caller has already bound the
+    /// Workload API listener in the task's file system; this function only stores it.
     pub(crate) fn prepare(
         config: &Network,
         workload_api: Option<OwnedFd>,

@@ -8,8 +8,9 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use rustix::thread::CapabilitySet;
 use std::io;
 
-/// The capabilities that a task may have in the "baseline" sandbox. The others apply to devices or to the
-/// host's clock or log, or are useless without setuid binaries.
+/// The capabilities that a task may have in the "baseline" sandbox. The remaining Linux capabilities are
+/// excluded because they control devices, the host's clock or its log, or are useless without setuid
+/// binaries.
 const ALLOWED_CAPABILITIES: CapabilitySet = BASELINE.union(CapabilitySet::NET_RAW);
 
 const RESOURCES: [(&str, Resource); 15] = [
@@ -30,9 +31,9 @@ const RESOURCES: [(&str, Resource); 15] = [
     ("stack", Resource::Stack),
 ];
 
-/// The default resource limits. Core dumps are disabled. The open file limit matches other container engines,
-/// because databases and web servers fail to start with a low one, and the memory is charged to the task.
-/// Very little memory may be locked.
+/// The default ulimits of a task. Core dumps are disabled, and very little memory may be locked. The open
+/// file limit is as high as in other container engines, because databases and web servers fail to start with
+/// a low one. The kernel memory for open files is charged to the task.
 const DEFAULT_LIMITS: [(Resource, u64); 3] = [
     (Resource::Core, 0),
     (Resource::Nofile, 1 << 20),

@@ -81,7 +81,8 @@ const AF_NETLINK: u32 = 16;
 
 struct ArgumentRule {
     call: libc::c_long,
-    /// If set, the rule applies only if the low 32 bits of this argument have this value.
+    /// An optional precondition, as (argument index, value). The rule applies only if the low 32 bits of that
+    /// argument equal the value.
     when: Option<(u32, u32)>,
     argument: u32,
     check: ArgumentCondition,
@@ -94,7 +95,8 @@ enum ArgumentCondition {
     NoBits(u32),
 }
 
-/// The restrictions on arguments. All compare the 32 bits that the kernel reads.
+/// The seccomp rules that restrict system call arguments. Each rule compares only the low 32 bits of an
+/// argument, because the kernel ignores the rest.
 const ARGUMENT_RULES: &[ArgumentRule] = &[
     // TIOCSTI and TIOCLINUX inject input into a terminal that another process reads (CVE-2017-5226).
     rule(libc::SYS_ioctl, 1, ArgumentCondition::NoneOf(&[0x5412, 0x541c])),

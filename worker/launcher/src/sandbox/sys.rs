@@ -236,7 +236,7 @@ const _: () = assert!(size_of::<LoopConfig>() == 304);
 
 /// `struct fscrypt_add_key_arg` of the kernel's `linux/fscrypt.h`, with a key after it.
 #[repr(C)]
-struct AddKey {
+struct FscryptAddKeyArg {
     kind: u32,
     unused: u32,
     name: [u8; 32],
@@ -252,7 +252,7 @@ pub(crate) type KeyIdentifier = [u8; 16];
 pub(crate) fn add_key(root: BorrowedFd<'_>, key: &[u8; 64]) -> io::Result<KeyIdentifier> {
     const FS_IOC_ADD_ENCRYPTION_KEY: libc::Ioctl = 0xC050_6617;
     const FSCRYPT_KEY_SPEC_TYPE_IDENTIFIER: u32 = 2;
-    let mut request = AddKey {
+    let mut request = FscryptAddKeyArg {
         kind: FSCRYPT_KEY_SPEC_TYPE_IDENTIFIER,
         unused: 0,
         name: [0; 32],
@@ -271,9 +271,9 @@ pub(crate) fn add_key(root: BorrowedFd<'_>, key: &[u8; 64]) -> io::Result<KeyIde
         .expect("the 32-byte field holds a 16-byte identifier"))
 }
 
-/// `struct fscrypt_policy_v2`.
+/// The kernel's `struct fscrypt_policy_v2`, which selects the key and the ciphers of an encrypted directory.
 #[repr(C)]
-struct Policy {
+struct FscryptPolicy {
     version: u8,
     contents: u8,
     names: u8,
@@ -287,7 +287,7 @@ struct Policy {
 /// this policy.
 pub(crate) fn set_encryption_policy(directory: BorrowedFd<'_>, key: KeyIdentifier) -> io::Result<()> {
     const FS_IOC_SET_ENCRYPTION_POLICY: libc::Ioctl = 0x800C_6613;
-    let policy = Policy {
+    let policy = FscryptPolicy {
         version: 2,
         contents: 1,
         names: 4,
@@ -301,7 +301,7 @@ pub(crate) fn set_encryption_policy(directory: BorrowedFd<'_>, key: KeyIdentifie
     Ok(Errno::result(result).map(drop)?)
 }
 
-const _: () = assert!(size_of::<AddKey>() == 80 + 64 && size_of::<Policy>() == 24);
+const _: () = assert!(size_of::<FscryptAddKeyArg>() == 80 + 64 && size_of::<FscryptPolicy>() == 24);
 
 /// The program type and the attach type of `sk_lookup` (`enum bpf_prog_type`, `enum bpf_attach_type`).
 const SK_LOOKUP: u32 = 30;

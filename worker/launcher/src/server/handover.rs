@@ -8,8 +8,9 @@ use bulkhead_launcher_protocol::message::{LauncherError, Reply};
 use rustix::process::Signal;
 use std::time::Duration;
 
-/// Maximum time an outdated proxy may keep running after the worker has a new configuration, which only the replacement
-/// proxy receives. It exceeds the sum of the proxies' own handover timeouts.
+/// Maximum time an outdated proxy may keep running during an upgrade. The limit exists because only the new
+/// proxy receives the worker's configuration updates. It is longer than the sum of the handover timeouts
+/// inside the proxies.
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(90);
 /// Maximum time a new proxy waits for a response from the outdated proxy that it replaces, which may hang or already be
 /// draining.
@@ -48,8 +49,8 @@ impl Server {
         }
     }
 
-    /// Records the outdated proxy's request for a connection to its replacement. If the requester is the current proxy,
-    /// it repeats the request to the next launcher.
+    /// Records a proxy's request for a connection to the proxy that will replace it. A proxy that is not
+    /// outdated gets no reply, and sends the request again to the next launcher.
     pub(super) fn request_successor(&mut self, requester: Requester) {
         if requester.kind == ChildKind::PreviousProxy {
             self.child(ChildKind::PreviousProxy).handover = Some(requester);

@@ -15,9 +15,10 @@ const WORKER_GRACE_PERIOD: Duration = Duration::from_secs(10);
 /// Maximum time the worker may take to report the stopped tasks. It sends any remaining report after the next boot.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The launcher's progress toward its exit. It only moves forward through these phases.
+/// The phase of the launcher's lifecycle, from serving requests to exiting. The launcher never returns to an
+/// earlier phase.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Phase {
+pub(super) enum LauncherPhase {
     Serving,
     /// The phase of a host shutdown in which the launcher waits for its tasks to stop.
     StoppingTasks,
@@ -33,15 +34,15 @@ pub(super) enum Phase {
 
 impl Server {
     /// Returns the phase after a signal. The first signal decides how the launcher exits.
-    pub(super) fn handle_signal(&mut self, phase: Phase, signal: libc::c_int) -> Phase {
+    pub(super) fn handle_signal(&mut self, phase: LauncherPhase, signal: libc::c_int) -> LauncherPhase {
         match (phase, signal) {
-            (Phase::Serving, libc::SIGUSR1) => {
+            (LauncherPhase::Serving, libc::SIGUSR1) => {
                 tracing::info!("the host is shutting down; stopping all tasks");
                 let event = FromLauncher::Event(Event::HostShutdown);
                 self.child(ChildKind::Worker).enqueue(event, Vec::new());
-                Phase::StoppingTasks
+                LauncherPhase::StoppingTasks
             }
-            (Phase::Serving, libc::SIGTERM | libc::SIGINT) => {
+            (LauncherPhase::Serving, libc::SIGTERM | libc::SIGINT) => {
                 tracing::info!("exiting; tasks keep running");
                 self.stop_worker()
             }
@@ -50,30 +51,37 @@ impl Server {
     }
 
     /// Does the work of the launcher's shutdown phase `phase`, and returns the phase to continue with.
-    pub(super) fn advance(&mut self, phase: Phase) -> Phase {
+    pub(super) fn advance(&mut self, phase: LauncherPhase) -> LauncherPhase {
         let now = clock::monotonic();
         let worker_exited = self.child(ChildKind::Worker).due_at().is_some();
         match phase {
-            Phase::StoppingTasks => {
+            LauncherPhase::StoppingTasks => {
                 self.terminate_supervisors();
                 if self.tasks.values().any(|task| task.control.is_some()) {
                     return phase;
                 }
-                self.advance(Phase::Reporting {
+                self.advance(LauncherPhase::Reporting {
                     deadline: now + REPORT_TIMEOUT,
                 })
             }
-            Phase::Reporting { .. } | Phase::StoppingWorker { .. } if worker_exited => Phase::Done,
-            Phase::Reporting { .. } if self.shutdown_reported => {
+            LauncherPhase::Reporting { .. } | LauncherPhase::StoppingWorker { .. } if worker_exited => {
+                LauncherPhase::Done
+            }
+            LauncherPhase::Reporting { .. } if self.shutdown_reported => {
                 tracing::info!("the managers have acknowledged the shutdown");
                 self.stop_worker()
             }
-            Phase::Reporting { deadline } if now >= deadline => {
-                tracing::warn!("no manager acknowledged the shutdown; the worker reports it after the boot");
+            LauncherPhase::Reporting { deadline } if now >= deadline => {
+                tracing::warn!(
+                    "no manager acknowledged the host shutdown; the worker will report it after the next boot"
+                );
                 self.stop_worker()
             }
-            Phase::StoppingWorker { deadline } if now >= deadline => Phase::Done,
-            Phase::Serving | Phase::Reporting { .. } | Phase::StoppingWorker { .. } | Phase::Done => phase,
+            LauncherPhase::StoppingWorker { deadline } if now >= deadline => LauncherPhase::Done,
+            LauncherPhase::Serving
+            | LauncherPhase::Reporting { .. }
+            | LauncherPhase::StoppingWorker { .. }
+            | LauncherPhase::Done => phase,
         }
     }
 
@@ -87,9 +95,9 @@ impl Server {
         }
     }
 
-    fn stop_worker(&mut self) -> Phase {
+    fn stop_worker(&mut self) -> LauncherPhase {
         self.child(ChildKind::Worker).signal(Signal::TERM);
-        Phase::StoppingWorker {
+        LauncherPhase::StoppingWorker {
             deadline: clock::monotonic() + WORKER_GRACE_PERIOD,
         }
     }

@@ -144,8 +144,8 @@ impl Server {
         Ok(())
     }
 
-    /// Aborts a start whose command never ran or was killed. The requester gets the error once the task is
-    /// removed.
+    /// Aborts the start of a task whose command never ran or was killed. The launcher replies to the start
+    /// request with the error once the task has been removed.
     pub(super) fn abort_start(&mut self, id: &TaskId, error: LauncherError) {
         tracing::warn!(task.id = %id, reason = ?error.to_string(), "could not start a task");
         if let Some(task) = self.tasks.get_mut(id) {

@@ -20,18 +20,18 @@ impl Server {
     }
 
     /// Receives a supervisor's next message. A lost connection counts as the task's exit.
-    fn receive_from_supervisor(&self, id: &TaskId) -> Option<(FromSupervisor, Vec<OwnedFd>)> {
+    fn receive_from_supervisor(&self, id: &TaskId) -> Option<(SupervisorMessage, Vec<OwnedFd>)> {
         let control = self.tasks.get(id)?.control.as_ref()?;
         match control.receive() {
             Ok(Some(message)) => Some(message),
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => None,
-            Ok(None) | Err(_) => Some((FromSupervisor::Exited(self.load_exit_record(id)), Vec::new())),
+            Ok(None) | Err(_) => Some((SupervisorMessage::Exited(self.load_exit_record(id)), Vec::new())),
         }
     }
 
     pub(crate) fn load_exit_record(&self, id: &TaskId) -> ExitRecord {
         self.directories.load_exit(id).unwrap_or_else(|| {
-            let end = lost_exit_record("its supervisor exited without recording the exit status");
+            let end = lost_exit_record("the task's supervisor exited without recording the exit status");
             if let Err(error) = self.directories.save_exit(id, &end) {
                 tracing::warn!(task.id = %id, %error, "could not record that a task exited");
             }
@@ -39,12 +39,17 @@ impl Server {
         })
     }
 
-    fn handle_supervisor_message(&mut self, id: &TaskId, message: FromSupervisor, descriptors: Vec<OwnedFd>) {
+    fn handle_supervisor_message(
+        &mut self,
+        id: &TaskId,
+        message: SupervisorMessage,
+        descriptors: Vec<OwnedFd>,
+    ) {
         let Some(task) = self.tasks.get_mut(id) else {
             return;
         };
         let result = match message {
-            FromSupervisor::Started(Ok(pid)) => {
+            SupervisorMessage::Started(Ok(pid)) => {
                 task.record.process = ProcessId::from_pid(pid).ok();
                 task.state = TaskState::Running;
                 if let Err(error) = self.directories.save(&task.record) {
@@ -53,15 +58,15 @@ impl Server {
                 tracing::info!(task.id = %id, pid, "task started");
                 Ok(Reply::Started(task.status()))
             }
-            FromSupervisor::Started(Err(error)) => return self.abort_start(id, error),
-            FromSupervisor::Response(result) => result,
-            FromSupervisor::Exited(end) if task.state == TaskState::Starting => {
+            SupervisorMessage::Started(Err(error)) => return self.abort_start(id, error),
+            SupervisorMessage::Response(result) => result,
+            SupervisorMessage::Exited(end) if task.state == TaskState::Starting => {
                 return self.abort_start(
                     id,
                     LauncherError::new(LauncherErrorCode::StartFailed, end.message),
                 );
             }
-            FromSupervisor::Exited(end) => return self.handle_task_exit(id, end),
+            SupervisorMessage::Exited(end) => return self.handle_task_exit(id, end),
         };
         if let Some(requester) = task.requesters.pop_front() {
             self.send_reply(requester, result, descriptors);
@@ -184,14 +189,18 @@ impl Server {
         target: Vec<OwnedFd>,
     ) -> HandlerResult {
         let Ok([worker]) = <[OwnedFd; 1]>::try_from(worker) else {
-            return Err(LauncherError::invalid("this request needs exactly one socket"));
+            return Err(LauncherError::invalid(
+                "an exec or copy request must have exactly one socket attached",
+            ));
         };
         let attached = [&worker, &self.roles.task_filters, &self.roles.exec_filters];
         let attached = attached.into_iter().chain(&target);
         let spawned = self
             .roles
             .spawn("bulkhead-exec", Some(name), exec_request, attached);
-        spawned.map(|_| Some(Reply::Done)).step("start a process")
+        spawned
+            .map(|_| Some(Reply::Done))
+            .step("start the helper process for an exec or copy request")
     }
 
     /// Forwards a request to a task's supervisor, which responds in request order.
@@ -230,7 +239,7 @@ impl Server {
             return Err(unknown_task(id));
         }
         let files = self.directories.logs(id);
-        files.step_as(LauncherErrorCode::Internal, "open the log")
+        files.step_as(LauncherErrorCode::Internal, "open the task's log")
     }
 
     pub(super) fn inspect(&self, id: &TaskId) -> HandlerResult {

@@ -20,7 +20,8 @@ impl Server {
                 Some(requester),
             );
         }
-        let blob = blob.ok_or_else(|| LauncherError::invalid("the request has no blob"))?;
+        let blob =
+            blob.ok_or_else(|| LauncherError::invalid("the unpack request has no layer blob attached"))?;
         let stat = rustix::fs::fstat(&blob).map_err(|_| LauncherError::invalid("could not stat the blob"))?;
         let is_file = FileType::from_raw_mode(stat.st_mode) == FileType::RegularFile;
         if !is_file || u64::try_from(stat.st_size) != Ok(layer.size) {
@@ -52,7 +53,9 @@ impl Server {
         let mut tasks = self.tasks.values().map(|task| &task.record.layers);
         let mut waiting = self.pending_starts.iter().map(|start| &start.spec.layers);
         if tasks.any(|layers| layers.contains(&diff_id)) || waiting.any(|layers| layers.contains(&diff_id)) {
-            return Err(LauncherError::busy("a task uses this layer"));
+            return Err(LauncherError::busy(
+                "the image layer cannot be removed because a task uses it",
+            ));
         }
         if !self.layers.contains(&diff_id) {
             return Ok(Some(Reply::Done));
@@ -81,7 +84,9 @@ impl Server {
     /// Creates or opens a volume for use, unless it is being removed. See [`crate::storage::volumes`].
     pub(super) fn open_volume(&self, name: &str, bytes: u64) -> io::Result<Option<OwnedFd>> {
         if self.jobs.has_job_for(&JobTarget::Volume(name.to_owned())) {
-            Err(io::Error::other("one of its volumes is being removed"))
+            Err(io::Error::other(
+                "a volume that this request needs is being removed",
+            ))
         } else {
             self.volumes.create_or_open(name, bytes)
         }
@@ -139,7 +144,7 @@ impl Server {
             }),
         };
         if let Err(error) = &result {
-            tracing::warn!(on = ?job_request.target, reason = ?error.to_string(), "a job failed");
+            tracing::warn!(on = ?job_request.target, reason = ?error.to_string(), "an operation on an image layer or volume failed");
             if let (JobTarget::Layer(diff_id), Job::Verify) = (&job_request.target, &job_request.job) {
                 // Fail the starts that are waiting for this layer.
                 let waits = |start: &mut PendingStart| start.spec.layers.contains(diff_id);

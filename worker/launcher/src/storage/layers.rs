@@ -71,8 +71,8 @@ impl LayerStore {
     /// Returns the overlayfs lower directories for these layers, topmost first and relative to the launcher's
     /// state directory. Returns `None` if a layer is not verified.
     ///
-    /// The kernel rejects duplicate directories, so only the topmost occurrence of a repeated layer is kept.
-    /// It contains and hides everything that the lower occurrences do.
+    /// If an image repeats a layer, only its topmost occurrence is kept, because the kernel rejects duplicate
+    /// directories. The lower occurrences have the same files and whiteouts, so the result is the same.
     pub(crate) fn lower_dirs(&self, base_first: &[DiffId]) -> Option<Vec<String>> {
         let mut directories = Vec::new();
         let mut seen = BTreeSet::new();
@@ -97,7 +97,8 @@ impl LayerStore {
         Ok(path)
     }
 
-    /// Publishes, verifies or removes a layer according to the outcome of a job.
+    /// Updates the layer store with the outcome of a job: adds an unpacked layer, marks a layer as verified,
+    /// or removes a layer.
     pub(crate) fn finish_job(
         &mut self,
         diff_id: &DiffId,

@@ -28,9 +28,9 @@ pub(crate) struct Assignment {
 
 /// A message from a supervisor to the launcher.
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) enum FromSupervisor {
-    /// The result of the start: the host pid of the task's main process, or an error, in which case no
-    /// process remains.
+pub(crate) enum SupervisorMessage {
+    /// The result of starting the task: the host pid of its main process, or an error. After an error, no
+    /// process of the task remains.
     Started(Result<u32, LauncherError>),
     /// The response to a forwarded request. Responses are sent in request order.
     Response(Result<Reply, LauncherError>),

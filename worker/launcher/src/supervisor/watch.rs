@@ -1,7 +1,7 @@
 //! The supervisor's loop, which copies the task's output to the log, handles requests, and records the task's
 //! exit status.
 
-use super::protocol::FromSupervisor;
+use super::protocol::SupervisorMessage;
 use super::{Supervisor, read_counter};
 use crate::clock;
 use crate::error::StepContext;
@@ -66,8 +66,8 @@ impl Supervisor {
         Ok(is_ready(&self.process.pidfd))
     }
 
-    /// Waits for the task's exit or output, an OOM notification, a launcher or a deadline. Returns the
-    /// descriptors that are ready.
+    /// Waits until the task exits or writes output, an OOM notification arrives, a launcher connects or sends
+    /// a request, or a deadline passes. Returns the descriptors that are ready.
     fn wait(&self) -> io::Result<Vec<RawFd>> {
         let mut sources = vec![
             self.process.pidfd.as_fd(),
@@ -139,7 +139,7 @@ impl Supervisor {
         let sockets: Vec<BorrowedFd<'_>> = sockets.iter().map(AsFd::as_fd).collect();
         let connection = &self.connections[index];
         connection
-            .send(&FromSupervisor::Response(result), &sockets)
+            .send(&SupervisorMessage::Response(result), &sockets)
             .is_ok()
     }
 
@@ -176,7 +176,9 @@ impl Supervisor {
                 return Ok((Reply::Done, Vec::new()));
             }
             _ => {
-                return Err(LauncherError::invalid("this request is not for a supervisor"));
+                return Err(LauncherError::invalid(
+                    "a task's supervisor cannot handle this type of request",
+                ));
             }
         };
         let sockets = sockets.step_as(LauncherErrorCode::Busy, "create sockets")?;
@@ -241,7 +243,7 @@ impl Supervisor {
         }
         write_record(&self.directory, &record)?;
         for connection in &self.connections {
-            let _ = connection.send(&FromSupervisor::Exited(record.clone()), &[]); // on failure the launcher reads the exit record
+            let _ = connection.send(&SupervisorMessage::Exited(record.clone()), &[]); // on failure the launcher reads the exit record
         }
         Ok(())
     }

@@ -54,9 +54,9 @@ pub(crate) struct ExternalClient {
 }
 
 impl ExternalClient {
-    /// Creates a client that connected from `from` to a port bound to `at`. A loopback source identifies a
-    /// client only if the nodes themselves use loopback addresses, as in a single-machine cluster. Otherwise
-    /// any local process could choose any such address, so it is hidden.
+    /// Describes an external client that connected from the address `from` to a published port bound to `at`.
+    /// A loopback source address is hidden from the application, because any local process could choose it.
+    /// The exception is a cluster whose nodes use loopback addresses, such as one on a single machine.
     pub(crate) fn new(from: IpAddr, at: SocketAddr) -> Self {
         let is_loopback_cluster = at.ip().is_loopback() && at.ip() != Ipv4Addr::LOCALHOST;
         let hidden = from.to_canonical().is_loopback() && !is_loopback_cluster;
@@ -289,7 +289,7 @@ impl<C: StreamEndpoint> StreamEndpoint for TlsStream<C> {
 
 /// One direction of a proxied connection.
 #[derive(Default)]
-struct Direction {
+struct RelayDirection {
     /// Data that was read but not yet written.
     pending: Bytes,
     /// Read buffer, reused between chunks. It is freed while the connection is idle.
@@ -300,7 +300,7 @@ struct Direction {
     write_closed: bool,
 }
 
-impl Direction {
+impl RelayDirection {
     fn poll(
         &mut self,
         cx: &mut Context<'_>,
@@ -336,7 +336,7 @@ pub(crate) async fn relay(
     other: &mut impl StreamEndpoint,
     revoked: impl Future<Output = ()>,
 ) {
-    let (mut there, mut back) = (Direction::default(), Direction::default());
+    let (mut there, mut back) = (RelayDirection::default(), RelayDirection::default());
     let both = poll_fn(|cx| {
         let there = there.poll(cx, one, other)?;
         let back = back.poll(cx, other, one)?;
@@ -411,7 +411,7 @@ mod tests {
 
     /// The transfer is larger than what one poll of the runtime can move.
     #[tokio::test]
-    async fn relay_completes_a_transfer_larger_than_one_runtime_poll() {
+    async fn tcp_relay_completes_a_transfer_that_needs_several_async_polls() {
         const BYTES: usize = 64 << 20;
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
         let connected = TcpStream::connect(listener.local_addr().expect("an address"));

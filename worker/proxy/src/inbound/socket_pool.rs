@@ -10,9 +10,9 @@ use std::io;
 use std::os::fd::OwnedFd;
 use std::sync::{Arc, Mutex};
 
-/// Range of the number of sockets that one refill of a task's socket pool requests. The number doubles each time,
-/// because a request to the launcher costs as much as a connection. Each socket uses a descriptor and a few KiB of
-/// kernel memory.
+/// The minimum and maximum number of sockets to request from the launcher when a task's socket pool is
+/// refilled. The number doubles with each refill, because a launcher request costs as much as a connection.
+/// Each pooled socket uses a descriptor and a few KiB of kernel memory.
 const REFILL_SIZES: std::ops::RangeInclusive<u32> = 8..=MAX_SOCKETS;
 /// A task's pool of pre-created sockets is refilled when fewer sockets than this are left.
 const LOW_WATERMARK: usize = 4;

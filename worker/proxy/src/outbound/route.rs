@@ -147,7 +147,7 @@ impl Mesh {
                 Ok(Err(error)) => error,
                 Err(_elapsed) => io::ErrorKind::TimedOut.into(),
             };
-            tracing::debug!(task.id = %backend.task, %error, "could not connect to a replica");
+            tracing::debug!(task.id = %backend.task, %error, "could not connect to a replica of the destination service");
             // A connection needs a socket from the replica's launcher. An attempt that waited for a restarting launcher does not count.
             let awaits_launcher = match backend.node_address {
                 None => self.runtime.is_disconnected() && error.kind() == io::ErrorKind::TimedOut,

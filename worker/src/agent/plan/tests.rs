@@ -161,7 +161,7 @@ fn task_stop_is_requested_once_and_the_resulting_exit_is_not_a_failure() {
 }
 
 #[test]
-fn exited_task_is_kept_while_assigned() {
+fn exited_task_is_not_removed_while_it_is_still_assigned_to_the_node() {
     let ended = |wanted: &[_]| AgentState::with(wanted).ready().launched(1, 1, exited());
     for given_up in [Wanted::Shutdown, Wanted::Remove] {
         let plan = ended(&[(1, given_up)]).with_observed(1, State::Shutdown).plan();
@@ -307,7 +307,7 @@ proptest! {
 }
 
 #[test]
-fn health_check_gates_running_state_and_stops_unhealthy_task() {
+fn task_is_running_only_after_its_health_check_passes_and_is_stopped_when_unhealthy() {
     let mut assigned = wire_task(1, Wanted::Running);
     let spec = assigned.spec.as_mut().expect("a spec");
     spec.health = Some(bulkhead_proto::wire::HealthCheck {

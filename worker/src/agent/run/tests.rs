@@ -14,7 +14,7 @@ const BLOB: &[u8] = b"ten bytes!";
 struct FakeFetcher;
 
 impl BlobFetcher for FakeFetcher {
-    async fn fetch(&self, _layer: Layer, mut ingest: Ingest) -> io::Result<Ingest> {
+    async fn fetch(&self, _layer: Layer, mut ingest: BlobWriter) -> io::Result<BlobWriter> {
         ingest.write(BLOB).map_err(io::Error::other)?;
         Ok(ingest)
     }

@@ -5,8 +5,8 @@ use bulkhead_proto::TaskId;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
-/// The timestamp of the last forwarded line of each task. Delivery is at least once: lines of that
-/// millisecond are sent again after a restart.
+/// The timestamp, in milliseconds, of the last forwarded log line of each task. Delivery is at least once:
+/// after a restart, lines with exactly that timestamp are sent again.
 #[derive(Debug)]
 pub(super) struct Checkpoints {
     file: PathBuf,

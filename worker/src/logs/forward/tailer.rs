@@ -14,13 +14,13 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// Maximum number of logs of removed tasks that are kept open until they are forwarded. Each uses up to 10
-/// MiB of disk.
+/// Maximum number of removed tasks whose logs stay open so that their remaining lines can be forwarded. Each
+/// log uses up to 10 MiB of disk.
 const MAX_REMOVED_LOGS: usize = 64;
 /// Delay before retrying a log that could not be read.
 const RETRY_DELAY: Duration = Duration::from_secs(30);
 
-/// The tailer of all forwarded logs.
+/// A reader that follows the logs of all tasks on this node, for forwarding to the log sink.
 #[derive(Debug, Default)]
 pub(super) struct LogTailer {
     all: BTreeMap<TaskId, TailedLog>,
@@ -137,11 +137,11 @@ impl TailedLog {
     fn handle_error(&mut self, error: &LogError) {
         let is_gone = matches!(error, LogError::Runtime(RuntimeError::Rejected(cause)) if cause.code == LauncherErrorCode::UnknownTask);
         if is_gone || self.is_removed {
-            tracing::debug!(task.id = %self.source.task, %error, "stopped forwarding a log");
+            tracing::debug!(task.id = %self.source.task, %error, "stopped forwarding a task's log to the log sink");
             self.has_ended = true;
             return;
         }
-        tracing::warn!(task.id = %self.source.task, error = %bulkhead_platform::error::error_chain(error), "could not read a log; will retry");
+        tracing::warn!(task.id = %self.source.task, error = %bulkhead_platform::error::error_chain(error), "could not read a task's log for forwarding; will retry");
         self.reader = LogReader::default();
         self.since_ms = self.since_ms.max(self.until_ms);
         self.retry_at = Some(Instant::now() + RETRY_DELAY);

@@ -7,8 +7,8 @@ use serde::{Deserialize, Serialize};
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ExecSpec {
-    /// The spec that the task was started with, except that `argv`, `env`, `user` and `workdir` are the
-    /// command's.
+    /// A copy of the spec that the task was started with, in which `argv`, `env`, `user` and `workdir` are
+    /// replaced with the values for the exec command.
     pub process: TaskSpec,
     /// The size of the command's terminal. If `None`, the command gets three pipes.
     pub terminal: Option<WindowSize>,
@@ -24,8 +24,8 @@ pub enum CopyOperation {
         /// The source path.
         path: String,
     },
-    /// Extracts stdin into a directory, or as one file or directory with this name. The extracting user owns
-    /// the files.
+    /// Extracts the tar archive on stdin. If `path` is a directory, the content goes into it. Otherwise the
+    /// archive's single file or directory is created as `path`. The extracting user owns the files.
     In {
         /// The destination path.
         path: String,
@@ -48,7 +48,8 @@ pub struct WindowSize {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub enum ExecEvent {
-    /// The command was executed. Carries its terminal, or the other ends of its stdin, stdout and stderr.
+    /// The command has started. Descriptors are attached to the event: either the command's terminal, or the
+    /// pipes to its stdin, stdout and stderr.
     Started,
     /// The command could not be executed.
     Failed(LauncherError),

@@ -68,7 +68,7 @@ impl DiffId {
 
 /// The string is not a valid id.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("not a valid id")]
+#[error("the string is not a valid task, volume or layer id")]
 pub struct InvalidIdError;
 
 #[cfg(test)]

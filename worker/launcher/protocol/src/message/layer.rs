@@ -11,7 +11,7 @@ pub struct UnpackLayer {
     pub diff_id: DiffId,
     /// The compression of the blob.
     pub compression: Compression,
-    /// The blob's size in bytes. A descriptor of another size is rejected.
+    /// The blob's size in bytes. The launcher rejects the request if the attached file has a different size.
     pub size: u64,
 }
 

@@ -12,17 +12,17 @@ pub const WORKLOAD_API_PATH: &str = "/workload-api.sock";
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Network {
-    /// The task's own address, which its upstreams see as the source.
+    /// The task's own IP address. The services that the task connects to see it as the source address.
     pub address: Ipv4Addr,
-    /// The address of the task's DNS server, which responds from the start.
+    /// The address of the task's DNS server. The task can reach this address as soon as it starts.
     pub dns_server: Ipv4Addr,
-    /// The DNS names of the task's upstreams, with their addresses.
+    /// The DNS names and addresses of the task's upstreams, which are the services that it connects to.
     pub names: Vec<(String, Ipv4Addr)>,
     /// The destinations, in the cluster or external, that are reachable when the task starts.
     pub open: Vec<Destination>,
-    /// Whether the task needs the mesh to start, for example because it has upstreams. On a kernel without BPF, such a
-    /// task fails to start. Any other task starts there with only a loopback interface, and sees loopback addresses
-    /// instead of its clients' addresses.
+    /// Whether the task must not start without the service mesh, for example because it connects to other
+    /// services. The mesh needs a kernel with BPF. If this is false and BPF is missing, the task starts with
+    /// only a loopback interface and sees loopback addresses instead of its clients' addresses.
     pub required: bool,
     /// Whether the task gets the Workload API socket at [`WORKLOAD_API_PATH`].
     pub workload_api: bool,

@@ -35,7 +35,8 @@ pub struct TaskSpec {
     pub host_network: bool,
     /// The privileges of the task inside its sandbox.
     pub sandbox: Sandbox,
-    /// Whether the root file system is writable. The changes may take half of the memory limit, where the node can enforce that.
+    /// Whether the root file system is writable. The written data is limited to half of the task's memory
+    /// limit, if the node can enforce such a limit.
     pub writable: bool,
     /// Further process options.
     pub options: Options,
@@ -169,7 +170,7 @@ pub struct Limits {
     pub cpu_millis: Option<u32>,
     /// The relative CPU share under contention, from 1 to 10,000. The default is 100.
     pub cpu_weight: u32,
-    /// The maximum size of both log files together.
+    /// The maximum combined size of the task's current and previous log file, in bytes.
     pub log_bytes: u64,
 }
 

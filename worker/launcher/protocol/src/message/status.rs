@@ -9,7 +9,8 @@ use serde::{Deserialize, Serialize};
 pub struct TaskStatus {
     /// The task's id.
     pub task: TaskId,
-    /// The fencing epoch that the task was started with.
+    /// The fencing epoch of the task's assignment, which distinguishes this run of the task from a stale
+    /// copy.
     pub epoch: u64,
     /// The host pid of the task's main process, or 0 while it is starting.
     pub pid: u32,
@@ -45,7 +46,8 @@ pub struct ExitRecord {
     pub cause: ExitCause,
     /// Whether the OOM killer killed a process of the task.
     pub out_of_memory: bool,
-    /// Whether the host stopped the task, as it does when it shuts down. The exit code then says nothing about the task.
+    /// Whether the task was stopped by its host, for example during a host shutdown. In that case the exit
+    /// code does not indicate success or failure.
     #[serde(default)]
     pub stopped_by_host: bool,
     /// The exit time, in milliseconds since the Unix epoch.
@@ -65,7 +67,7 @@ pub enum ExitCause {
     Lost,
 }
 
-/// The sandbox of a running task, as the kernel reports it from outside.
+/// The effective sandbox settings of a running task, which the launcher reads from the kernel.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Profile {

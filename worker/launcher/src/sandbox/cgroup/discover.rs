@@ -5,8 +5,8 @@ use std::path::{Path, PathBuf};
 
 /// The controllers that enforce limits.
 pub(crate) const LIMIT_CONTROLLERS: [&str; 3] = ["memory", "pids", "cpu"];
-/// cgroup v1 controllers that tasks get although they enforce no limit, because the JVM ignores all cgroup limits if
-/// one of them is missing.
+/// The cgroup v1 controllers that enforce no limit here but that every task still gets. The JVM ignores all
+/// cgroup limits if one of these controllers is missing.
 const AUXILIARY_CONTROLLERS: [&str; 2] = ["cpuset", "cpuacct"];
 
 /// A mounted cgroup hierarchy, and the launcher's cgroup in it.
@@ -22,8 +22,9 @@ pub(crate) struct Hierarchy {
     pub own_cgroup: PathBuf,
 }
 
-/// Finds the hierarchies needed for limits, and the unified one for killing, given the contents of
-/// `/proc/self/cgroup` and `/proc/self/mountinfo`. `controllers_of` reads the controllers of a v2 cgroup.
+/// Finds the cgroup hierarchies that enforce resource limits, and the cgroup v2 hierarchy that is used to
+/// kill tasks. The inputs are the contents of `/proc/self/cgroup` and `/proc/self/mountinfo`.
+/// `controllers_of` reads the controllers of a v2 cgroup.
 pub(crate) fn discover(
     cgroup: &str,
     mountinfo: &str,
@@ -122,7 +123,7 @@ mod tests {
     }
 
     #[test]
-    fn container_cgroup_is_root_of_its_mount() {
+    fn cgroup_discovery_in_a_container_uses_the_mount_point_as_own_cgroup() {
         let cgroup = "4:cpu,cpuacct:/docker/abc\n0::/docker/abc\n";
         let mounts = "\
 50 40 0:26 /docker/abc /sys/fs/cgroup/cpu,cpuacct ro - cgroup cgroup rw,cpu,cpuacct

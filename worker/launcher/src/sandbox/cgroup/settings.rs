@@ -8,14 +8,14 @@ use bulkhead_launcher_protocol::message::Limits;
 const PERIOD_US: u64 = 100_000;
 
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct Setting {
+pub(super) struct CgroupSetting {
     pub(super) file: &'static str,
     pub(super) value: String,
     pub(super) optional: bool,
 }
 
-pub(super) fn settings(version: Version, controllers: &[String], limits: &Limits) -> Vec<Setting> {
-    let set = |file, value, optional| Setting {
+pub(super) fn settings(version: Version, controllers: &[String], limits: &Limits) -> Vec<CgroupSetting> {
+    let set = |file, value, optional| CgroupSetting {
         file,
         value,
         optional,

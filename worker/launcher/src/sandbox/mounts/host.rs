@@ -13,7 +13,8 @@ const DEVICE_LIMITS: (usize, usize) = (256, 4);
 /// The bind mounts and devices of one task.
 #[derive(Debug, Default)]
 pub(crate) struct HostMounts {
-    /// Detached mounts that are private: mounts made later in them or on the host do not propagate.
+    /// The detached bind mounts. Their propagation is private, so later mounts do not propagate between the
+    /// task and the host.
     pub(super) mounts: Vec<PendingMount>,
     pub(super) devices: Vec<Device>,
 }
@@ -85,7 +86,7 @@ fn find_devices(allowlist: &[AllowedPath], requested: &BindMount) -> Result<Vec<
     let collected = collect_devices(source, path, 0, requested.read_only, &mut found);
     collected.map_err(|error| host_path_error(requested, &error.to_string()))?;
     match found.len() {
-        0 => Err(host_path_error(requested, "no device found")),
+        0 => Err(host_path_error(requested, "no device exists at this path")),
         few if few <= DEVICE_LIMITS.0 => Ok(found),
         _ => Err(host_path_error(
             requested,
@@ -230,7 +231,7 @@ mod tests {
     }
 
     #[test]
-    fn mounts_below_directory_are_detected() {
+    fn mount_points_below_a_host_directory_are_detected_in_mountinfo() {
         let mounts = "30 1 8:1 / /srv rw - ext4 /dev/a rw\n31 30 8:2 / /srv/a\\040b/c rw - ext4 /dev/b rw\n";
         let below =
             ["/srv", "/srv/a b", "/srv/a b/c", "/srv/a"].map(|path| has_mounts(Path::new(path), mounts));

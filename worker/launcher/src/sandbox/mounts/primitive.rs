@@ -62,8 +62,8 @@ fn tmpfs_with(owner: u32, size: u64, extra: &[(&str, &str)], attributes: u64) ->
     new_mount("tmpfs", &[&options, extra].concat(), attributes)
 }
 
-/// Creates an in-memory file system that is never swapped. Before Linux 6.4 it has no size limit, but its
-/// content has a known size and it is made read-only afterward.
+/// Creates an in-memory file system that is never swapped. Before Linux 6.4, the kernel cannot limit its
+/// size. That is safe because the caller writes a known amount of data and then makes the mount read-only.
 pub(super) fn new_noswap_fs(owner: u32, size: u64) -> io::Result<OwnedFd> {
     unswapped_tmpfs(owner, size).or_else(|_| {
         // ramfs has no uid option, and a launcher in a container lacks CAP_CHOWN. Its root belongs to the user who creates it.

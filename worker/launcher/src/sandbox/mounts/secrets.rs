@@ -12,8 +12,9 @@ pub(super) fn create_fs(spec: &TaskSpec, owner: u32) -> io::Result<OwnedFd> {
     new_noswap_fs(owner, pages + 65_536)
 }
 
-/// Copies the values from the stream into files in `memory`, and zeroizes the buffer. Returns the mounts for
-/// `/run/secrets` and for the files with other paths.
+/// Reads the values of the task's secrets and configs from a stream, writes them to files in the file system
+/// `memory`, and zeroizes the read buffer. Returns the mount for `/run/secrets` and the mounts for files at
+/// other paths.
 pub(super) fn fill(
     memory: &OwnedFd,
     spec: &TaskSpec,
@@ -51,8 +52,11 @@ pub(super) fn fill(
         }
     }
     let surplus = values.read(&mut buffer[..1]);
-    if surplus.step("receive the end of the secrets")? != 0 {
-        return Err(io::Error::other("more bytes than declared")).step("receive the secrets");
+    if surplus.step("read the end of the stream of secret values")? != 0 {
+        return Err(io::Error::other(
+            "the stream is longer than the sizes in the task spec",
+        ))
+        .step("receive the secrets");
     }
     let directory = clone_tree("f/s").step("bind-mount the secrets")?;
     placed.push(PendingMount::new("/run/secrets", directory, MountKind::Secrets));

@@ -62,14 +62,14 @@ pub(super) fn enter_stage(base: u32) -> Result<(), LauncherError> {
     // one works too.
     let proc = new_proc().or_else(|_| clone_whole_tree("/proc"));
     let attached = proc.and_then(|proc| attach(&proc, "proc"));
-    attached.step("mount a full /proc")?;
-    change_root(&stage).step("leave the host's tree")
+    attached.step("mount an unmasked /proc in the staging root")?;
+    change_root(&stage).step("pivot out of the host's root file system")
 }
 
-/// Builds the layers that surround the image. The top layer has the sandbox's mount points, as directories
-/// regardless of the image's content, and `/etc/hostname`, `/etc/hosts` and `/etc/resolv.conf`. The bottom
-/// layer has the working directory and the mount points for volumes, bind mounts and files, in case the image
-/// lacks them.
+/// Builds two generated overlayfs layers, one above and one below the image's layers. The top layer holds
+/// `/etc/hostname`, `/etc/hosts`, `/etc/resolv.conf` and the sandbox's mount points, and hides whatever the
+/// image has at those paths. The bottom layer supplies the working directory and the mount points for
+/// volumes, bind mounts and files, in case the image lacks them.
 pub(super) fn build_skeleton(
     spec: &TaskSpec,
     mount_points: &[MountPoint],
@@ -230,9 +230,9 @@ pub(super) fn fill_dev(dev: BorrowedFd<'_>) -> io::Result<()> {
     Ok(())
 }
 
-/// Listens on the Workload API socket in the top layer, and also returns a bind mount of the socket, because
-/// the kernel cannot connect to a socket through an overlay. Every user in the task can connect, and no
-/// process outside its tree can.
+/// Creates the Workload API socket in the top overlayfs layer and listens on it. Also returns a bind mount of
+/// the socket, because the kernel cannot connect to a socket through an overlay. Every user in the task can
+/// connect to the socket, and processes outside the task cannot reach it.
 pub(super) fn open_workload_api() -> io::Result<(OwnedFd, OwnedFd)> {
     let socket_path = format!("s{WORKLOAD_API_PATH}");
     let listener = listen(Path::new(&socket_path), SocketType::STREAM, 0o666)?;
@@ -245,11 +245,11 @@ pub(super) fn open_devices() -> Result<Vec<PendingMount>, LauncherError> {
     for (name, major, minor) in DEVICES {
         let path = format!("/dev/{name}");
         let mount = clone_tree(&path).step("open a device")?;
-        let stat = fstat(&mount).step("check a device")?;
+        let stat = fstat(&mount).step("verify a device node in /dev")?;
         let kind = FileType::from_raw_mode(stat.st_mode);
         if kind != FileType::CharacterDevice || stat.st_rdev != libc::makedev(major, minor) {
             return Err(io::Error::other(format!("{path} is not the expected device")))
-                .step("check a device");
+                .step("verify a device node in /dev");
         }
         mount_setattr(mount.as_fd(), MOUNT_ATTR_NOSUID | MOUNT_ATTR_NOEXEC, None)
             .step("restrict a device mount")?;

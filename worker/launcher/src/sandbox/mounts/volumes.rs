@@ -10,8 +10,8 @@ use crate::safe_fs::tree;
 use rustix::fs::{FlockOperation, Stat, fchmod, flock};
 use std::time::Duration;
 
-/// A sentinel file mode that marks a volume's directory that no task has used yet, or a directory that exists only as a
-/// volume's mount point. No application gives its data directory a mode that denies all access.
+/// A sentinel file mode with two meanings: a volume is not initialized yet, or a directory exists only as the
+/// mount point of a volume. The mode denies all access, so no application uses it for a data directory.
 pub(crate) const UNINITIALIZED_MODE: u32 = 0o1000;
 /// Maximum time a task waits for another task that is initializing the same volume.
 const INIT_LOCK_TIMEOUT: Duration = Duration::from_secs(60);
@@ -30,8 +30,8 @@ pub(super) fn attach(
     attach_to(mount, &target)
 }
 
-/// Gives a new volume to the task's user if the image has no directory at its path. Otherwise no user could
-/// write to it.
+/// Makes the task's user the owner of a new volume if the image has no directory at the volume's path.
+/// Otherwise no user could write to the volume.
 pub(super) fn apply_ownership(mount: &OwnedFd, user: &ResolvedUser) -> io::Result<()> {
     init_once(mount, |directory| {
         mark_initialized(directory, user.uid, user.gid, 0o755)

@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 pub(crate) enum WritableLayer {
     /// A tmpfs of half the task's memory limit.
     Tmpfs,
-    /// An ext4 file system of the same size, in an unlinked file in the data directory.
+    /// An ext4 file system of half the task's memory limit, stored in an unlinked file in the data directory.
     LoopDevice,
     /// The anonymous volume with this name. It has no size limit.
     Volume(String),

@@ -91,10 +91,10 @@ enum Label {
     Drop,
 }
 
-/// The parts of a destination (address, port) that an entry in the bitmap of allowed destinations matches. A wildcard
-/// is hashed as zero.
+/// How an entry in the bitmap of allowed destinations matches the address or the port: exactly, or as a
+/// wildcard. A wildcard is hashed as zero.
 #[derive(Clone, Copy)]
-enum Match {
+enum MatchKind {
     Exact,
     Wildcard,
 }
@@ -129,8 +129,8 @@ pub(super) fn assemble_program(
     asm.and32(R4, Imm(network_word([255, 0, 0, 0])));
     asm.jump_if_eq32(R4, Imm(network_word([127, 0, 0, 0])), Label::Pass);
 
-    for address in [Match::Exact, Match::Wildcard] {
-        for port in [Match::Exact, Match::Wildcard] {
+    for address in [MatchKind::Exact, MatchKind::Wildcard] {
+        for port in [MatchKind::Exact, MatchKind::Wildcard] {
             emit_jump_if_allowed(&mut asm, policy_map, address, port);
         }
     }
@@ -184,16 +184,21 @@ fn emit_load_address(asm: &mut Assembler<Label>) {
 }
 
 /// Emits code that jumps to `Allowed` if the destination's bit is set. It must agree with [`build_bitmap`].
-fn emit_jump_if_allowed(asm: &mut Assembler<Label>, policy_map: BorrowedFd<'_>, address: Match, port: Match) {
+fn emit_jump_if_allowed(
+    asm: &mut Assembler<Label>,
+    policy_map: BorrowedFd<'_>,
+    address: MatchKind,
+    port: MatchKind,
+) {
     // R3 = bit_index(address, port)
     match port {
-        Match::Exact => asm.load_u32(R4, CONTEXT, sk_lookup::LOCAL_PORT),
-        Match::Wildcard => asm.mov64(R4, Imm(0)),
+        MatchKind::Exact => asm.load_u32(R4, CONTEXT, sk_lookup::LOCAL_PORT),
+        MatchKind::Wildcard => asm.mov64(R4, Imm(0)),
     }
     asm.mul32(R4, Imm(HASH_FACTORS[0]));
     match address {
-        Match::Exact => asm.mov32(R3, Reg(ADDRESS)),
-        Match::Wildcard => asm.mov64(R3, Imm(0)),
+        MatchKind::Exact => asm.mov32(R3, Reg(ADDRESS)),
+        MatchKind::Wildcard => asm.mov64(R3, Imm(0)),
     }
     asm.xor32(R3, Reg(R4));
     asm.mul32(R3, Imm(HASH_FACTORS[1]));

@@ -35,7 +35,7 @@ pub(super) fn make_all_local(address: Ipv4Addr) -> io::Result<Vec<AddressFamily>
     let mut families = vec![AddressFamily::INET];
     match make_local(AddressFamily::INET6, &ipv6::to_ipv6(address).octets()) {
         Ok(()) => families.push(AddressFamily::INET6),
-        Err(error) => tracing::debug!(%error, "the task has no IPv6"),
+        Err(error) => tracing::debug!(%error, "could not configure IPv6 in the task's network namespace"),
     }
     Ok(families)
 }
