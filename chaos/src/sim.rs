@@ -28,7 +28,7 @@ use std::time::Duration;
 
 use bulkhead_raft::Timing;
 use bulkhead_raft::log_store::{FlushMode, Options};
-use bulkhead_raft::runtime::{Gate, seeded};
+use bulkhead_raft::runtime::{PauseGate, seeded};
 use serde::Serialize;
 use tokio::runtime::Builder;
 use tokio::task::JoinSet;
@@ -168,7 +168,7 @@ impl Plan {
 
     /// Returns the log store options for a process. A flush takes between 50 µs and `flush_micros`, and
     /// blocks while `stall` is closed.
-    pub(crate) fn log_options(&self, seed: u64, stall: Gate) -> Options {
+    pub(crate) fn log_options(&self, seed: u64, stall: PauseGate) -> Options {
         let rng = SimRng::new(seed, 4);
         let slowest = self.flush_micros;
         Options {

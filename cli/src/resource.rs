@@ -2,7 +2,7 @@
 
 use std::marker::PhantomData;
 
-use bulkhead_proto::object::{KindInfo, OPERATOR, Stored};
+use bulkhead_proto::object::{KindInfo, OPERATOR, StateObject};
 use bulkhead_proto::wire::{Label, ListItem, ListRequest, RemoveRequest, object::Object as Any};
 use clap::Args;
 use serde_json::{Value, json};
@@ -13,7 +13,7 @@ use crate::error::{CliError, Code};
 use crate::output::{FilterArgs, Listing, Row, text};
 
 /// An object kind that the CLI can print. `list_item` holds the details that managers add to an object in a list.
-pub(crate) trait Printable: Stored {
+pub(crate) trait Printable: StateObject {
     /// The columns of a list.
     const HEADERS: &'static [&'static str];
     /// The fields that a filter may use, in addition to `label`.
@@ -33,7 +33,7 @@ pub(crate) trait Printable: Stored {
 
 /// Command-line arguments that select objects of one kind.
 #[derive(Debug, Args)]
-pub(crate) struct SelectorArgs<T: Stored> {
+pub(crate) struct SelectorArgs<T: StateObject> {
     /// Names or IDs; the first 12 characters of an ID are enough
     #[arg(required = true, value_name = &*T::ABOUT.noun.to_uppercase().leak())]
     pub(crate) selectors: Vec<String>,
@@ -47,18 +47,18 @@ pub(crate) fn any(listed: &ListItem) -> Option<&Any> {
 }
 
 /// Returns an object's creation time, in Unix milliseconds.
-pub(crate) fn created_at(object: &impl Stored) -> i64 {
+pub(crate) fn created_at(object: &impl StateObject) -> i64 {
     object.meta().map_or(0, |meta| meta.created_at)
 }
 
 /// Returns the actor that last changed an object.
-pub(crate) fn updated_by(object: &impl Stored) -> &str {
+pub(crate) fn updated_by(object: &impl StateObject) -> &str {
     object.meta().map_or("", |meta| &meta.last_actor)
 }
 
 /// Adds to the JSON of an object the fields that all objects with a name and labels have.
 pub(crate) fn with_common_fields(
-    object: &impl Stored,
+    object: &impl StateObject,
     name: &str,
     labels: &[Label],
     mut json: Value,
@@ -165,7 +165,7 @@ pub(crate) enum RemovalOutput {
 
 /// Removes unused objects after a confirmation prompt. `also` is appended to the prompt and names anything
 /// else that will be deleted, such as a volume's data.
-pub(crate) async fn prune<T: Stored>(
+pub(crate) async fn prune<T: StateObject>(
     app: &mut App<'_>,
     connection: &mut Connection,
     unused: &[T],
@@ -194,7 +194,7 @@ pub(crate) async fn prune<T: Stored>(
 }
 
 /// Returns the objects of a kind that no service uses.
-pub(crate) async fn unused<T: Stored>(connection: &mut Connection) -> Result<Vec<T>, CliError> {
+pub(crate) async fn unused<T: StateObject>(connection: &mut Connection) -> Result<Vec<T>, CliError> {
     let all = connection.list(ListRequest::of(T::KIND)).await?;
     let unused = all.iter().filter(|item| item.services.is_empty());
     Ok(unused.filter_map(ListItem::of).cloned().collect())

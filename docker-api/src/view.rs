@@ -6,7 +6,7 @@ use std::net::Ipv4Addr;
 
 use base64::Engine as _;
 use bulkhead_proto::ids::base32_lower;
-use bulkhead_proto::object::{Stored, current_spec, task_template};
+use bulkhead_proto::object::{StateObject, current_spec, task_template};
 use bulkhead_proto::wire::{
     self, Availability, ClusterStatus, DesiredState, Label, ListItem, TaskState, UpdateState,
     object::Object as StoredObject,
@@ -414,7 +414,7 @@ pub fn time(ms: i64) -> Option<Timestamp> {
     (ms != 0).then(|| time.to_string())
 }
 
-fn meta(object: &impl Stored) -> Meta {
+fn meta(object: &impl StateObject) -> Meta {
     let meta = object.meta().cloned().unwrap_or_default();
     Meta {
         id: id(object.id()),

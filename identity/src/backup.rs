@@ -29,7 +29,7 @@ use crate::keys::recovery_key::{self, PublicKey, RecoveryKey};
 use bulkhead_platform::environment::{Entropy, EntropyError};
 
 const MAGIC: &[u8; 10] = b"BHBACKUP2\n";
-/// The prefix that a backup file's magic bytes has in all format versions.
+/// The first bytes of a backup file, which are the same in all format versions.
 const MAGIC_PREFIX: &[u8; 8] = b"BHBACKUP";
 const INFO: &[u8] = b"bulkhead backup 1";
 const LENGTH_BYTES: usize = 4;
@@ -67,7 +67,7 @@ pub enum BackupError {
     Key {
         /// Fingerprint of the key in the header.
         wanted: String,
-        /// The key that was tried.
+        /// Fingerprint of the recovery key that the caller provided.
         got: String,
     },
     /// A chunk of the backup failed to decrypt.
@@ -87,7 +87,7 @@ pub enum BackupError {
     /// The file has data after its last chunk.
     #[error("unexpected data after the backup's last chunk, at byte {offset}")]
     TrailingData {
-        /// The offset of that data.
+        /// The file offset at which the unexpected data begins.
         offset: u64,
     },
     /// The file exceeds the size limit.
@@ -96,17 +96,17 @@ pub enum BackupError {
 }
 
 /// Writes a backup, chunk by chunk.
-pub struct Sealer(AeadCtxS<ChaCha20Poly1305, HkdfSha256, X25519HkdfSha256>);
+pub struct BackupEncryptor(AeadCtxS<ChaCha20Poly1305, HkdfSha256, X25519HkdfSha256>);
 
-impl fmt::Debug for Sealer {
+impl fmt::Debug for BackupEncryptor {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Sealer(…)")
+        f.write_str("BackupEncryptor(…)")
     }
 }
 
-impl Sealer {
-    /// Starts a backup that is encrypted to the header's recovery key. Returns the sealer and the first bytes
-    /// of the file.
+impl BackupEncryptor {
+    /// Starts a backup that is encrypted to the header's recovery key. Returns the encryptor and the first
+    /// bytes of the file.
     ///
     /// # Errors
     /// [`SealError`].
@@ -157,7 +157,7 @@ fn read_length(bytes: &[u8]) -> usize {
 #[derive(Debug)]
 struct Preamble {
     header: BackupHeader,
-    /// Length of the start of the backup file, which the first encrypted message authenticates.
+    /// Number of bytes at the start of the backup file that the first encrypted message authenticates.
     authenticated_len: usize,
     /// Total length in bytes.
     bytes: usize,
@@ -210,10 +210,10 @@ pub fn read_header(bytes: &[u8]) -> Result<Option<BackupHeader>, BackupError> {
 type Context = AeadCtxR<ChaCha20Poly1305, HkdfSha256, X25519HkdfSha256>;
 
 /// Decrypts a backup file incrementally.
-pub struct Opener<'k> {
+pub struct BackupDecryptor<'k> {
     key: &'k RecoveryKey,
     buffer: Vec<u8>,
-    /// Number of bytes consumed before the buffer.
+    /// Number of bytes of the backup file that precede the buffered data.
     offset: u64,
     opened: Option<(BackupHeader, Context)>,
     /// The number of the backup's next chunk, from 0.
@@ -221,13 +221,13 @@ pub struct Opener<'k> {
     ended: bool,
 }
 
-impl fmt::Debug for Opener<'_> {
+impl fmt::Debug for BackupDecryptor<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Opener(…)")
+        f.write_str("BackupDecryptor(…)")
     }
 }
 
-impl<'k> Opener<'k> {
+impl<'k> BackupDecryptor<'k> {
     /// Creates a reader at the start of the file.
     pub fn new(key: &'k RecoveryKey) -> Self {
         Self {
@@ -246,7 +246,7 @@ impl<'k> Opener<'k> {
     }
 
     /// Consumes the next bytes of the file and returns the chunks that they complete. The chunks are
-    /// authentic, but only [`Opener::finish`] confirms that none is missing.
+    /// authentic, but only [`BackupDecryptor::finish`] confirms that none is missing.
     ///
     /// # Errors
     /// [`BackupError`], after which the reader is unusable.
@@ -362,7 +362,7 @@ mod tests {
     const CHUNKS: [&[u8]; 4] = [b"keys", b"", b"objects and more objects", b"the last"];
 
     fn file() -> Vec<u8> {
-        let (mut sealer, mut bytes) = Sealer::begin(&header(1), &SystemEntropy).expect("sealed");
+        let (mut sealer, mut bytes) = BackupEncryptor::begin(&header(1), &SystemEntropy).expect("sealed");
         for (at, chunk) in CHUNKS.iter().enumerate() {
             bytes.extend(sealer.chunk(chunk, at + 1 == CHUNKS.len()));
         }
@@ -370,7 +370,7 @@ mod tests {
     }
 
     fn read(bytes: &[u8], key: &RecoveryKey, step: usize) -> Result<Vec<Vec<u8>>, BackupError> {
-        let mut opener = Opener::new(key);
+        let mut opener = BackupDecryptor::new(key);
         let mut chunks = Vec::new();
         for part in bytes.chunks(step) {
             chunks.extend(opener.push(part)?.into_iter().map(|chunk| chunk.to_vec()));
@@ -390,7 +390,7 @@ mod tests {
     }
 
     #[test]
-    fn truncation_and_bit_flips_are_detected() {
+    fn truncation_and_bit_flips_in_backup_are_detected() {
         let file = file();
         for length in 0..file.len() {
             let offset = length as u64;
@@ -414,7 +414,7 @@ mod tests {
     }
 
     #[test]
-    fn corruption_wrong_key_and_wrong_format_are_distinguished() {
+    fn backup_errors_distinguish_corruption_wrong_key_and_wrong_format() {
         let file = file();
         let wanted = BackupError::Key {
             wanted: key(1).fingerprint(),
@@ -441,8 +441,8 @@ mod tests {
     }
 
     #[test]
-    fn backup_chunks_are_bound_to_position_and_header() {
-        let (mut sealer, head) = Sealer::begin(&header(1), &SystemEntropy).expect("sealed");
+    fn backup_chunk_at_other_position_or_under_other_header_is_rejected() {
+        let (mut sealer, head) = BackupEncryptor::begin(&header(1), &SystemEntropy).expect("sealed");
         let (one, two) = (sealer.chunk(b"one", false), sealer.chunk(b"two", true));
         let join = |parts: &[&Vec<u8>]| {
             parts
@@ -466,7 +466,7 @@ mod tests {
         early[head.len()] = 1;
         assert!(read(&early, &key(1), 64).is_err());
         // Another header for the same key, with a valid checksum.
-        let (_, other) = Sealer::begin(&header(1), &SystemEntropy).expect("sealed");
+        let (_, other) = BackupEncryptor::begin(&header(1), &SystemEntropy).expect("sealed");
         assert!(read(&join(&[&other, &one, &two]), &key(1), 64).is_err());
         let mut forged = head.clone();
         let at = MAGIC.len() + LENGTH_BYTES + 3;
@@ -487,7 +487,7 @@ mod tests {
             ..header(1)
         };
         assert!(matches!(
-            Sealer::begin(&none, &SystemEntropy),
+            BackupEncryptor::begin(&none, &SystemEntropy),
             Err(SealError::Key)
         ));
     }

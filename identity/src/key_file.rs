@@ -36,7 +36,7 @@ use bulkhead_platform::locked_memory::LockedMemory;
 
 /// The first bytes of a key file, with the version of its format.
 const MAGIC: &[u8; 8] = b"BHKEYS2\n";
-/// Maximum size of a key file. One with 64 managers has about 8 KiB.
+/// Maximum size of a node's key file. A key file that lists 64 managers has about 8 KiB.
 const MAX_FILE_BYTES: usize = 64 << 10;
 const HEADER_BYTES: usize = MAGIC.len() + 32;
 
@@ -50,8 +50,9 @@ pub struct KeyFile {
     /// The last known managers.
     pub managers: Vec<ManagerAddress>,
     /// The state that only a manager's key file has.
-    pub manager: Option<ManagerPart>,
-    /// The key that encrypts the secret part on save. If it is `None`, the file is written in plaintext.
+    pub manager: Option<ManagerKeyFileState>,
+    /// The unlock key that encrypts the file's private keys when the file is saved. If it is `None`, they are
+    /// written in plaintext.
     pub lock: Option<UnlockKey>,
     /// The state that only a standby manager's key file has.
     pub standby: Option<StandbyRecord>,
@@ -60,15 +61,15 @@ pub struct KeyFile {
 /// A manager's additional state in the key file. It is `Clone` so that a change can be reverted if saving
 /// fails.
 #[derive(Debug, Clone)]
-pub struct ManagerPart {
+pub struct ManagerKeyFileState {
     /// The manager's Raft member id.
     pub member: MemberId,
     /// The cluster epoch of the manager's store.
     pub epoch: u64,
     /// The Raft store's random id, which is part of the associated data of everything that the store encrypts.
     pub store: [u8; 16],
-    /// Whether the Raft store has been created. A store that is missing after that was lost along with the entries it
-    /// acknowledged.
+    /// Whether this manager has created its Raft store. If so, a missing store means that acknowledged log
+    /// entries were lost.
     pub store_created: bool,
     /// The key that encrypts the log, vote and snapshots.
     pub data_key: LockedMemory<[u8; 32]>,
@@ -145,7 +146,7 @@ pub enum StoreError {
     Corrupt {
         /// The file's path.
         path: PathBuf,
-        /// The problem.
+        /// A description of what is wrong with the key file.
         what: &'static str,
     },
 }
@@ -153,7 +154,7 @@ pub enum StoreError {
 /// The secret part of the key file. Absent keys are empty.
 #[derive(Message, ZeroizeOnDrop)]
 #[prost(skip_debug)]
-struct Secrets {
+struct KeyFileSecrets {
     #[prost(bytes = "vec", tag = "1")]
     key: Vec<u8>,
     #[prost(bytes = "vec", tag = "2")]
@@ -198,9 +199,9 @@ impl KeyFile {
         let (generation, record, secrets) = split_parts(bytes).map_err(corrupt)?;
         let node = NodeRecord::decode(record).map_err(|_| corrupt("it does not decode"))?;
         let certificate = Certificate::from_der(&node.certificate);
-        let certificate = certificate.map_err(|_| corrupt("its certificate does not decode"));
+        let certificate = certificate.map_err(|_| corrupt("the certificate in the file cannot be decoded"));
         let (secrets, lock) = match (generation, unlock) {
-            (0, _) => (Secrets::decode(secrets), None),
+            (0, _) => (KeyFileSecrets::decode(secrets), None),
             (_, None) => {
                 return Err(StoreError::Locked(Box::new(LockedKeyFile {
                     path: path.to_owned(),
@@ -215,10 +216,10 @@ impl KeyFile {
                     path: path.to_owned(),
                     generation,
                 })?;
-                (Secrets::decode(&**opened), Some(unlock.clone()))
+                (KeyFileSecrets::decode(&**opened), Some(unlock.clone()))
             }
         };
-        let secrets = secrets.map_err(|_| corrupt("its secret part does not decode"))?;
+        let secrets = secrets.map_err(|_| corrupt("the private keys in the file cannot be decoded"))?;
         key_file(node, certificate?, &secrets, lock).map_err(corrupt)
     }
 
@@ -266,7 +267,7 @@ impl KeyFile {
         };
         let record = record.encode_to_vec();
         let bytes = |key: Option<&LockedMemory<[u8; 32]>>| key.map_or(Vec::new(), |key| key.to_vec());
-        let secrets = Secrets {
+        let secrets = KeyFileSecrets {
             key: credentials.key.pkcs8().to_vec(),
             data_key: bytes(part.map(|part| &part.data_key)),
             envelope_key: bytes(part.map(|part| &part.envelope_key)),
@@ -284,7 +285,8 @@ impl KeyFile {
     }
 }
 
-/// Assembles the file. `concat` allocates only once, so it leaves no copy that is not zeroized.
+/// Concatenates the parts of a key file. `concat` allocates only once, so no stray copy of the private keys
+/// stays in memory.
 fn assemble(generation: u32, record: &[u8], secrets: &[u8]) -> Zeroizing<Vec<u8>> {
     let length = u32::try_from(record.len()).unwrap_or(u32::MAX).to_le_bytes();
     let rest = Zeroizing::new([&generation.to_le_bytes(), &length, record, secrets].concat());
@@ -360,7 +362,7 @@ pub(crate) fn read(path: &Path) -> Result<Zeroizing<Vec<u8>>, StoreError> {
 fn key_file(
     node: NodeRecord,
     certificate: Certificate,
-    secrets: &Secrets,
+    secrets: &KeyFileSecrets,
     lock: Option<UnlockKey>,
 ) -> Result<KeyFile, &'static str> {
     let previous = (!node.previous_root.is_empty()).then_some(node.previous_root.as_slice());
@@ -372,7 +374,7 @@ fn key_file(
         bundle: bundle.map_err(|_| "its root certificates are not valid")?,
     });
     Identity::new(credentials.clone())
-        .map_err(|_| "its key, certificate and roots do not belong together")?;
+        .map_err(|_| "the private key, certificate and root CAs in the file do not match each other")?;
     Ok(KeyFile {
         credentials,
         name: node.name,
@@ -383,15 +385,19 @@ fn key_file(
     })
 }
 
-fn manager_part(record: ManagerRecord, secrets: &Secrets) -> Result<ManagerPart, &'static str> {
-    let secret =
-        |bytes: &[u8]| LockedMemory::from_slice(bytes).ok_or("one of its store keys has the wrong length");
+fn manager_part(
+    record: ManagerRecord,
+    secrets: &KeyFileSecrets,
+) -> Result<ManagerKeyFileState, &'static str> {
+    let secret = |bytes: &[u8]| {
+        LockedMemory::from_slice(bytes).ok_or("an encryption key for the Raft store has the wrong length")
+    };
     let previous = Some(&secrets.previous_data_key).filter(|key| !key.is_empty());
     let store = record.store.try_into();
-    Ok(ManagerPart {
+    Ok(ManagerKeyFileState {
         member: MemberId(record.member),
         epoch: record.epoch,
-        store: store.map_err(|_| "its store id has the wrong length")?,
+        store: store.map_err(|_| "the id of the Raft store has the wrong length")?,
         store_created: record.store_created,
         data_key: secret(&secrets.data_key)?,
         previous_data_key: previous.map(|key| secret(key)).transpose()?,

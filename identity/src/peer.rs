@@ -14,7 +14,8 @@ use bulkhead_proto::KeyId;
 
 use crate::Certificate;
 
-/// The authenticated identity of a peer. The committed state decides whether its key is still authorized.
+/// The identity that a client proved when it connected. Whether its key is still authorized is checked
+/// separately, against the cluster state.
 #[derive(Debug, Clone)]
 pub enum Peer {
     /// The peer presented no certificate.

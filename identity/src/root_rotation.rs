@@ -3,7 +3,7 @@
 
 use crate::Credentials;
 
-/// The root CAs that the cluster has announced.
+/// The root CA certificates that the managers have told this node to trust.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct AnnouncedRoots<'a> {
     /// The root CAs to trust, in DER, oldest first. Empty if nothing has been announced yet.

@@ -2,7 +2,7 @@
 //! under which they hold.
 
 use bulkhead_proto::wire;
-use bulkhead_raft::state::{Stored, create, delete, replace, unchanged};
+use bulkhead_raft::state::{StateObject, create, delete, replace, unchanged};
 
 /// The changes that one pass of a controller proposes.
 #[derive(Debug, Default)]
@@ -49,7 +49,7 @@ impl FromIterator<Step> for Plan {
 
 impl Step {
     /// Returns a step that replaces an object if it is unchanged since it was read.
-    pub fn replacing<T: Stored>(read: &T, new: T) -> Self {
+    pub fn replacing<T: StateObject>(read: &T, new: T) -> Self {
         Self {
             preconditions: vec![unchanged(read)],
             changes: vec![replace(new)],
@@ -57,7 +57,7 @@ impl Step {
     }
 
     /// Like [`Step::replacing`], with an edited copy of `read` as the new object.
-    pub fn editing<T: Stored>(read: &T, edit: impl FnOnce(&mut T)) -> Self {
+    pub fn editing<T: StateObject>(read: &T, edit: impl FnOnce(&mut T)) -> Self {
         let mut new = read.clone();
         edit(&mut new);
         Self::replacing(read, new)
@@ -69,7 +69,7 @@ impl Step {
     }
 
     /// Returns a step that deletes an object if it is unchanged since it was read.
-    pub fn deleting(read: &impl Stored) -> Self {
+    pub fn deleting(read: &impl StateObject) -> Self {
         Self {
             preconditions: vec![unchanged(read)],
             changes: vec![delete(read)],
@@ -77,22 +77,22 @@ impl Step {
     }
 
     /// Adds the precondition that the object is unchanged since it was read.
-    pub fn unless_changed(&mut self, read: &impl Stored) {
+    pub fn unless_changed(&mut self, read: &impl StateObject) {
         self.preconditions.push(unchanged(read));
     }
 
     /// Creates an object.
-    pub fn create(&mut self, object: impl Stored) {
+    pub fn create(&mut self, object: impl StateObject) {
         self.add(create(object));
     }
 
     /// Replaces an object.
-    pub fn replace(&mut self, object: impl Stored) {
+    pub fn replace(&mut self, object: impl StateObject) {
         self.add(replace(object));
     }
 
     /// Deletes an object.
-    pub fn delete(&mut self, object: &impl Stored) {
+    pub fn delete(&mut self, object: &impl StateObject) {
         self.add(delete(object));
     }
 

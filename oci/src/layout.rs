@@ -18,7 +18,7 @@ pub use {
     reader::{Blob, Layer, Layout, LayoutImage},
 };
 
-/// The name of the file that marks a directory as a layout.
+/// The name of the file that marks a directory as an OCI image layout.
 pub const MARKER_FILE: &str = "oci-layout";
 /// The content of the [`MARKER_FILE`].
 pub const MARKER_CONTENT: &str = r#"{"imageLayoutVersion":"1.0.0"}"#;

@@ -38,13 +38,13 @@ pub enum UrlError {
     #[error("it must have at most {} characters", limits::MAX_SIGNER_URL_CHARS)]
     TooLong,
     /// The scheme is not `https`.
-    #[error("it must begin with https://")]
+    #[error("the URL must begin with https://")]
     Scheme,
     /// The URL lacks a host or port, or its authority has an extra part, such as a password.
-    #[error("after https:// it must name host:port, as in https://signer.example:8443/sign")]
+    #[error("the URL must have host:port after https://, as in https://signer.example:8443/sign")]
     Address,
     /// The URL has a query, a fragment or a character that needs percent-encoding.
-    #[error("its path may have only letters, digits and - . _ ~ /")]
+    #[error("the URL's path may have only letters, digits and - . _ ~ /")]
     Path,
 }
 
@@ -102,7 +102,7 @@ pub enum TrustAnchorError {
     #[error("it must have at most {} bytes", limits::MAX_SIGNER_CA_BYTES)]
     TooLarge,
     /// The certificate is not X.509, or is not usable as a CA.
-    #[error("it is not an X.509 certificate of a certificate authority")]
+    #[error("the certificate is not an X.509 certificate of a certificate authority")]
     Encoding,
 }
 

@@ -18,7 +18,8 @@ use tower::util::MapRequest;
 /// Size of a gRPC message prefix: the compression flag and the length.
 const PREFIX_BYTES: u64 = 5;
 
-/// The layer that enforces this for all services of a server. Unknown methods are limited to one message too.
+/// A tower layer that rejects a gRPC request unless it has exactly one message. Client-streaming methods are
+/// exempt; unknown methods are not.
 #[derive(Debug, Clone, Copy)]
 pub struct SingleMessageLayer;
 
@@ -38,7 +39,7 @@ fn limit(request: Request<Body>) -> Request<Body> {
     request.map(|body| Body::new(SingleMessageBody { body, read }))
 }
 
-/// A body that fails if a second message starts, or if it ends without any.
+/// A gRPC request body that returns an error if the client sends a second message, or no message at all.
 struct SingleMessageBody {
     body: Body,
     read: MessageProgress,

@@ -22,11 +22,12 @@ use crate::locked_memory;
 /// The kind of daemon.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum DaemonKind {
-    /// A daemon that keeps no capabilities.
+    /// The manager daemon, which drops all Linux capabilities.
     Manager,
-    /// A daemon that keeps no capabilities.
+    /// The worker daemon, which drops all Linux capabilities.
     Worker,
-    /// Keeps `CAP_NET_BIND_SERVICE` if it has it, for published ports below 1024.
+    /// The proxy daemon. It keeps only `CAP_NET_BIND_SERVICE`, if it has it, to listen on published ports
+    /// below 1024.
     Proxy,
 }
 
@@ -56,8 +57,8 @@ pub enum ConfineError {
     Filter(#[from] SeccompError),
 }
 
-/// The number of file descriptors that a manager needs to serve a thousand workers while unauthenticated
-/// clients use up their share.
+/// The recommended minimum limit on open files. With it, a manager can serve a thousand workers even while
+/// unauthenticated clients hold all the connections that they are allowed.
 const MIN_RECOMMENDED_DESCRIPTORS: usize = 4_096;
 
 /// Hardens the process: disables core dumps and same-user tracing, sets `no_new_privs` and a 077 umask, locks
@@ -144,25 +145,25 @@ fn drop_capabilities(daemon: DaemonKind) -> rustix::io::Result<()> {
     )
 }
 
-/// File access: the data directory, `/etc/hosts`, and `/proc` for the node's description.
+/// The allowed system calls for file access. Daemons use their data directory, `/etc/hosts` and `/proc`.
 const FILES: &str = "access chmod close close_range copy_file_range dup dup2 dup3 faccessat faccessat2 fadvise64
     fallocate fchmod fchmodat fcntl fdatasync flock fstat fstatfs fsync ftruncate getcwd getdents64 link linkat lseek
     lstat mkdir mkdirat newfstatat open openat pread64 preadv preadv2 pwrite64 pwritev pwritev2 read readlink
     readlinkat readv rename renameat renameat2 rmdir stat statfs statx sync_file_range truncate umask unlink unlinkat
     utimensat write writev";
-/// Memory. [`filter`] denies executable mappings.
+/// The allowed system calls for memory management. [`filter`] denies executable mappings.
 const MEMORY: &str = "brk madvise mincore mlock mlock2 mremap munlock munmap";
-/// Threads and the process itself. [`filter`] restricts `clone`.
+/// The allowed system calls for managing threads and the process. [`filter`] restricts `clone`.
 const PROCESS: &str = "capget exit exit_group futex futex_waitv get_robust_list getcpu getegid geteuid getgid getgroups
     getpgrp getpid getppid getpriority getresgid getresuid getrlimit getrusage getsid gettid getuid membarrier prlimit64
     restart_syscall rseq sched_getaffinity sched_getparam sched_getscheduler sched_yield set_robust_list
     set_tid_address sysinfo tgkill times uname wait4 waitid";
-/// Signals, timers and clocks.
+/// The allowed system calls for signals, timers and clocks.
 const SIGNALS_AND_TIME: &str =
     "clock_getres clock_gettime clock_nanosleep gettimeofday nanosleep pause rt_sigaction
     rt_sigpending rt_sigprocmask rt_sigreturn rt_sigtimedwait sigaltstack time timerfd_create timerfd_gettime
     timerfd_settime";
-/// Sockets and polling. [`filter`] restricts `socket`.
+/// The allowed system calls for sockets and polling. [`filter`] restricts `socket`.
 const SOCKETS: &str = "accept accept4 bind connect epoll_create1 epoll_ctl epoll_pwait epoll_pwait2 epoll_wait eventfd2
     getpeername getsockname getsockopt listen pipe2 poll ppoll pselect6 recvfrom recvmmsg recvmsg select sendfile
     sendmmsg sendmsg sendto setsockopt shutdown splice";
@@ -220,7 +221,7 @@ fn filter() -> Result<ScmpFilterContext, SeccompError> {
     Ok(filter)
 }
 
-/// The kernel reads only the low 32 bits of these system call arguments.
+/// A mask for system call arguments of which the kernel reads only the low 32 bits.
 const LOW_32_BITS: u64 = 0xffff_ffff;
 const ENOSYS: i32 = rustix::io::Errno::NOSYS.raw_os_error();
 const EPERM: i32 = rustix::io::Errno::PERM.raw_os_error();
@@ -265,7 +266,7 @@ mod tests {
     }
 
     #[test]
-    fn confined_manager_works_without_privileges() {
+    fn manager_process_still_works_after_dropping_privileges() {
         in_child("confined_manager");
     }
 
@@ -300,7 +301,7 @@ mod tests {
     /// Interprets the filter for calls that have no safe wrapper, or that the kernel would deny even without
     /// it.
     #[test]
-    fn filter_denies_unneeded_syscalls() {
+    fn seccomp_filter_denies_unneeded_syscalls() {
         const ALLOW: u32 = 0x7fff_0000;
         let program = bpf_program();
         let deny = |errno: i32| 0x0005_0000 | u32::try_from(errno).expect("positive");

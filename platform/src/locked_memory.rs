@@ -277,14 +277,14 @@ mod tests {
 
     #[test]
     fn shared_value_in_locked_memory_is_dropped_once() {
-        struct Counted(Arc<AtomicUsize>);
-        impl Drop for Counted {
+        struct DropCounter(Arc<AtomicUsize>);
+        impl Drop for DropCounter {
             fn drop(&mut self) {
                 self.0.fetch_add(1, Ordering::Relaxed);
             }
         }
         let count = Arc::new(AtomicUsize::new(0));
-        let one = Arc::new(LockedMemory::new(Counted(count.clone())));
+        let one = Arc::new(LockedMemory::new(DropCounter(count.clone())));
         let other = one.clone();
         std::thread::spawn(move || drop(other)).join().expect("a thread");
         assert_eq!(count.load(Ordering::Relaxed), 0);

@@ -29,7 +29,7 @@ impl<S: AsyncRead + AsyncWrite + fmt::Debug + Send + Unpin> Io for S {}
 /// A bidirectional byte stream that can be moved to a task. Unlike [`Io`], it need not implement `Debug`.
 pub trait Duplex: AsyncRead + AsyncWrite + Send + Unpin + 'static {}
 impl<T: AsyncRead + AsyncWrite + Send + Unpin + 'static> Duplex for T {}
-/// A connection. One task reads and writes it, as handshakes and HTTP/2 do.
+/// A network connection as a boxed byte stream. The same async task must do both the reading and the writing.
 pub type Stream = Box<dyn Io>;
 
 /// Connects over TCP.
@@ -48,12 +48,12 @@ fn without_delay(stream: TcpStream) -> io::Result<Stream> {
 }
 
 /// A listening socket, real or simulated.
-pub trait Accept: fmt::Debug + Send + Sync {
+pub trait ListeningSocket: fmt::Debug + Send + Sync {
     /// Returns the next connection and its source address. Cancel-safe.
     fn accept(&self) -> BoxFuture<'_, io::Result<(Stream, SocketAddr)>>;
 }
 
-impl Accept for TcpListener {
+impl ListeningSocket for TcpListener {
     fn accept(&self) -> BoxFuture<'_, io::Result<(Stream, SocketAddr)>> {
         Box::pin(async move {
             let (stream, from) = TcpListener::accept(self).await?;
@@ -64,7 +64,7 @@ impl Accept for TcpListener {
 
 /// A manager's listening socket, real or simulated.
 #[derive(Debug)]
-pub struct Listener(pub Box<dyn Accept>);
+pub struct Listener(pub Box<dyn ListeningSocket>);
 
 impl Listener {
     /// Listens at `IP:PORT`.

@@ -12,7 +12,7 @@ pub struct Rate {
     /// Number of tokens that are refilled in each `period`.
     tokens: u32,
     period: Duration,
-    /// Number of tokens that may be missing from a bucket before requests have to wait.
+    /// How many tokens can be spent from a full bucket before further requests have to wait.
     tolerance: u64,
 }
 
@@ -27,8 +27,8 @@ impl Rate {
         }
     }
 
-    /// Returns a rate at which a byte costs one token. A request of any size is allowed until more than
-    /// `burst_bytes` are spent; the excess delays the next request.
+    /// Returns a rate limit for bytes, where each byte costs one token. A request of any size is allowed
+    /// while at most `burst_bytes` are spent. Any excess delays the next request.
     pub const fn bytes(burst_bytes: u64, bytes_per_second: u32) -> Self {
         assert!(bytes_per_second > 0, "the rate must be positive");
         Self {

@@ -14,12 +14,12 @@ use std::rc::Rc;
 use futures::future::BoxFuture;
 use tokio::sync::mpsc;
 
-pub use crate::net::{Accept, Io};
+pub use crate::net::{Io, ListeningSocket};
 
 /// A simulated operating system.
 pub trait World {
     /// Listens at `IP:PORT` on the currently running machine.
-    fn bind(&self, at: &str) -> BoxFuture<'static, io::Result<Box<dyn Accept>>>;
+    fn bind(&self, at: &str) -> BoxFuture<'static, io::Result<Box<dyn ListeningSocket>>>;
     /// Connects from the currently running machine.
     fn connect(&self, to: SocketAddr) -> BoxFuture<'static, io::Result<Box<dyn Io>>>;
     /// Listens on a local socket.

@@ -119,7 +119,8 @@ fn bind(path: &Path) -> io::Result<UnixListener> {
     UnixListener::from_std(socket.into())
 }
 
-/// Returns the greeting that identifies a daemon before the first request.
+/// Returns the bytes that client and daemon exchange on a new Unix socket connection. They name the kind of
+/// daemon, so that a client notices a wrong socket.
 fn greeting(daemon_kind: DaemonKind) -> &'static [u8; 16] {
     match daemon_kind {
         DaemonKind::Manager => b"bulkhead-manager",
@@ -189,7 +190,9 @@ async fn accept_greeting(mut stream: UnixStream, uid: u32, own: DaemonKind) -> O
         Ok(_) => {
             tracing::warn!(target: "audit", uid, "local connection denied: the client expected another daemon")
         }
-        Err(error) => tracing::debug!(%error, "a local client sent no greeting"),
+        Err(error) => {
+            tracing::debug!(%error, "a client of the Unix socket did not say which daemon it expects")
+        }
     }
     None
 }

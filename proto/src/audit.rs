@@ -13,10 +13,12 @@ use sha2::{Digest as _, Sha256};
 
 use crate::wire::{AuditAction, AuditHead, AuditRecord};
 
-/// Domain separator, which also versions the encoding.
+/// The prefix of the data that is hashed for each audit record. It separates these hashes from others, and
+/// names the encoding's version.
 const DOMAIN: &[u8] = b"bulkhead audit record 1";
 
-/// The sequence number and hash of the last record of a log prefix. The default is the head of an empty log.
+/// The head of the audit log's hash chain: the sequence number and hash of the newest record so far. The
+/// default value stands for an empty log.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Head {
     /// Sequence number of the newest record, or 0 if there is none.
@@ -36,7 +38,7 @@ pub enum AuditChainError {
         /// The sequence number that the audit record actually has.
         found: u64,
     },
-    /// This record or an earlier one was modified.
+    /// The hash of this audit record is wrong, so this record or an earlier one was modified.
     #[error("the hash of record {0} does not match its content and the records before it")]
     Hash(u64),
 }
@@ -240,7 +242,7 @@ mod tests {
     }
 
     #[test]
-    fn any_flipped_bit_is_detected() {
+    fn any_flipped_bit_in_audit_record_is_detected() {
         let (records, head) = log(4);
         for at in 0..records.len() {
             let bytes = records[at].encode_to_vec();

@@ -152,7 +152,7 @@ codes! {
     NameTaken = "BH-E0062", Conflict, "name taken";
     /// The object changed after the version that the request is based on.
     Conflict = "BH-E0063", Conflict, "modified concurrently";
-    /// Something still refers to the object.
+    /// The object cannot be removed, because another object still refers to it.
     InUse = "BH-E0064", Failed, "still in use";
     /// The request refers to an object that does not exist.
     UnknownReference = "BH-E0065", NotFound, "referenced object not found";
@@ -162,7 +162,7 @@ codes! {
     StorageFull = "BH-E0067", Failed, "storage full";
     /// The operation would break the quorum or remove the last way to access the cluster.
     Unsafe = "BH-E0068", Failed, "would break the cluster";
-    /// The requested changes have been compacted.
+    /// The requested events are too old: the manager no longer keeps them.
     Compacted = "BH-E0069", Failed, "history is no longer kept";
     /// An external registry did not return the image.
     RegistryFailed = "BH-E0070", Failed, "registry request failed";
@@ -184,7 +184,7 @@ codes! {
     ClockSkew = "BH-E0086", Failed, "clocks differ";
     /// The CSR is corrupt or requests something that is never granted.
     BadCertificateRequest = "BH-E0087", Denied, "certificate request rejected";
-    /// A step of joining failed for a reason without a code of its own.
+    /// Joining the cluster failed for a reason that has no more specific error code.
     JoinFailed = "BH-E0088", Failed, "could not join";
     /// The address could not be listened on.
     CannotListen = "BH-E0089", Failed, "cannot listen";
@@ -202,7 +202,8 @@ codes! {
     JoinRejected = "BH-E0095", Denied, "join rejected by an operator";
     /// The external signer failed, or returned a certificate other than the requested one.
     SignerFailed = "BH-E0096", Failed, "external signer failed";
-    /// A newer key of this node is in use, so the holder of this key is a clone.
+    /// The caller presented an old key of a node that has since switched to a newer key, so the caller is
+    /// probably a clone of that node.
     SupersededKey = "BH-E0097", Denied, "superseded key";
     /// The file is not a backup, or has an unsupported version.
     NotBackup = "BH-E0110", Failed, "not a backup";
@@ -218,7 +219,7 @@ codes! {
     UpdatePaused = "BH-E0101", Paused, "update paused";
     /// An update failed, and the service reverted to its previous spec.
     RolledBack = "BH-E0108", RolledBack, "update rolled back";
-    /// No node could ever take the task.
+    /// No node meets the task's requirements, and waiting will not change that.
     Unplaceable = "BH-E0102", Unplaceable, "cannot be placed";
     /// The operator interrupted the command while it was waiting.
     Interrupted = "BH-E0103", Interrupted, "interrupted";

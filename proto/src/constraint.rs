@@ -53,8 +53,8 @@ impl Relation {
         Relation::Exists,
     ];
 
-    /// Returns the operator's text and its wire encoding. A version that does not know the newer operators
-    /// reads them as `==`, which never matches a node that it should not.
+    /// Returns the comparison operator's text and its protobuf encoding. An older version reads an unknown
+    /// operator as `==`, which cannot place a task on a node that the constraint excludes.
     fn encoding(self) -> (&'static str, wire::Relation, bool) {
         match self {
             Relation::Equal => ("==", wire::Relation::Unspecified, true),

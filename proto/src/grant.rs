@@ -184,7 +184,7 @@ mod tests {
     }
 
     #[test]
-    fn network_and_path_grants_are_independent() {
+    fn host_network_grant_and_host_path_grant_do_not_imply_each_other() {
         let directory = BindMount {
             source: "/dev/ttyUSB0".into(),
             ..Default::default()

@@ -5,12 +5,12 @@ use std::time::Duration;
 
 /// Maximum size of an encoded gRPC message.
 pub const MAX_MESSAGE_BYTES: usize = 4 << 20;
-/// Maximum size of an encoded transaction. A quarter of a message, so that an append of one entry always
-/// fits.
+/// Maximum size of an encoded transaction. It is a quarter of the gRPC message limit, so that a Raft append
+/// with one entry always fits.
 pub const MAX_TRANSACTION_BYTES: usize = 1 << 20;
 /// Maximum size of a secret.
 pub const MAX_SECRET_BYTES: usize = 500 << 10;
-/// Maximum size of a config. With its envelope, it fills a transaction.
+/// Maximum size of a config object. A config of this size, with its metadata, just fits into one transaction.
 pub const MAX_CONFIG_BYTES: usize = 1_000 << 10;
 /// Maximum size of a CSR. A P-256 CSR has about 300 bytes.
 pub const MAX_CSR_BYTES: usize = 8 << 10;
@@ -52,8 +52,8 @@ pub const MAX_REPLICAS: u32 = 100_000;
 pub const MAX_SPEC_LIST_ENTRIES: usize = 64;
 /// Maximum number of permissions of a service.
 pub const MAX_PERMISSIONS: usize = 256;
-/// Maximum number of distinct traffic entries that a node counts, and that a response to an operator
-/// contains.
+/// Maximum number of distinct entries in a node's traffic statistics, and in a traffic report that is sent to
+/// an operator.
 pub const MAX_TRAFFIC_ENTRIES_PER_NODE: usize = 2_048;
 pub const MAX_TRAFFIC_ENTRIES_PER_RESPONSE: usize = 8_000;
 /// Maximum length of the method and path of a traffic entry.
@@ -64,7 +64,7 @@ pub const MAX_RESOURCE_PATTERN_BYTES: usize = 512;
 pub const MAX_TASK_VOLUMES: usize = 32;
 /// Maximum number of bind mounts of a task.
 pub const MAX_BIND_MOUNTS: usize = 16;
-/// Maximum length of a grant's reason.
+/// Maximum length of the reason that an operator gives for granting a service access to a host resource.
 pub const MAX_REASON_CHARS: usize = 500;
 /// Minimum size of a volume, which leaves space for file system metadata.
 pub const VOLUME_BYTES_MIN: u64 = 16 << 20;
@@ -125,8 +125,8 @@ pub const REENROLL_GRACE: Duration = Duration::from_secs(30 * 86_400);
 /// cross-certificate of about 500 bytes to the chain that managers present to such nodes; a chain may have
 /// six certificates in total.
 pub const MAX_PREVIOUS_ROOTS: usize = 4;
-/// Maximum number of superseded keys in a node's record. With the default validity, two of them are still
-/// unexpired.
+/// Maximum number of a node's previous public keys that the cluster remembers. With the default certificate
+/// validity, two of them still have unexpired certificates.
 pub const MAX_SUPERSEDED_KEYS: usize = 8;
 /// A connection opened with a superseded key this long after its successor was first seen comes from a clone.
 /// Dialing takes at most 15 s, and the clocks of serving managers differ by at most 60 s. A shorter period
@@ -137,19 +137,20 @@ pub const SUPERSEDED_GRACE: Duration = Duration::from_secs(90);
 pub const RECOVERY_GRACE: Duration = Duration::from_secs(86_400);
 /// Maximum size of a backup. It exceeds any state that a manager can hold.
 pub const MAX_BACKUP_BYTES: u64 = 2 << 30;
-/// Maximum plaintext size of a backup chunk: objects up to [`CHUNK_BYTES`], plus the object that crosses that
-/// size.
+/// Maximum plaintext size of a backup chunk. A chunk is filled with objects until it exceeds [`CHUNK_BYTES`],
+/// so the limit leaves room for one more object.
 pub const MAX_BACKUP_CHUNK_BYTES: usize = CHUNK_BYTES + MAX_TRANSACTION_BYTES + (64 << 10);
 /// Maximum size of a backup's header.
 pub const MAX_BACKUP_HEADER_BYTES: usize = 4 << 10;
-/// Maximum number of nodes and operators that one restore or recovery can forget.
+/// Maximum number of nodes and operators that one `cluster restore` or `cluster recover` can remove from the
+/// state.
 pub const MAX_FORGET_ENTRIES: usize = 256;
 /// Default time that a root CA rotation waits for nodes.
 pub const ROTATION_DEADLINE: Duration = Duration::from_secs(3_600);
 /// Allowed range for the rotation deadline.
 pub const ROTATION_DEADLINE_RANGE: RangeInclusive<Duration> =
     Duration::from_secs(10)..=Duration::from_secs(30 * 86_400);
-/// Default age at which the key ring's newest epoch is replaced.
+/// Default interval at which the cluster generates a new version of the key that encrypts secrets.
 pub const KEY_ROTATION_INTERVAL: Duration = Duration::from_secs(90 * 86_400);
 /// Allowed range for the key rotation interval.
 pub const KEY_ROTATION_INTERVAL_RANGE: RangeInclusive<Duration> =
@@ -178,8 +179,8 @@ pub const MAX_PEM_BYTES: usize = 64 << 10;
 pub const JOIN_TOKEN_VALIDITY: Duration = Duration::from_secs(3_600);
 /// Maximum validity of a join token.
 pub const JOIN_TOKEN_VALIDITY_MAX: Duration = Duration::from_secs(30 * 86_400);
-/// Time for which an expired join token is kept. Until then a client gets the error that the token expired;
-/// afterward, that it is unknown.
+/// How long the cluster keeps an expired join token. During this time, a join with the token fails as
+/// expired; afterward it fails as unknown.
 pub const JOIN_TOKEN_RETENTION: Duration = Duration::from_secs(86_400);
 /// Default number of uses of a join token.
 pub const JOIN_TOKEN_USES: u32 = 1;
@@ -189,12 +190,13 @@ pub const JOIN_TOKEN_USES_MAX: u32 = 1_000;
 /// the token.
 pub const MAX_PENDING_JOINS: usize = 64;
 
-/// Time after which a manager closes its streams if its Raft replica is no longer known to be up to date.
+/// How long a manager keeps its streaming RPCs open after it can no longer confirm that its Raft replica is
+/// up to date.
 pub const STREAM_GRACE: Duration = Duration::from_secs(1);
 /// Interval between a worker's heartbeats.
 pub const WORKER_HEARTBEAT_INTERVAL: Duration = Duration::from_millis(500);
-/// Extra liveness time that a worker gets after a leader change or the loss of the manager that reported on
-/// it.
+/// Extra time before a worker is marked down, granted after a leader change or after the manager that relayed
+/// its heartbeats fails.
 pub const LIVENESS_EXTENSION: Duration = Duration::from_secs(2);
 /// Time that a worker gets to reconnect after a period in which no manager could serve it. The worker tries
 /// each manager in turn and waits at most [`MAX_WORKER_RETRY_DELAY`] between rounds; an unreachable manager
@@ -203,10 +205,11 @@ pub const LIVENESS_EXTENSION: Duration = Duration::from_secs(2);
 pub const WORKER_RECONNECT_GRACE: Duration = Duration::from_secs(30);
 /// Maximum delay between two rounds of a worker's connection attempts.
 pub const MAX_WORKER_RETRY_DELAY: Duration = Duration::from_secs(5);
-/// A manager whose clock is further than this from the median does not lead.
+/// Maximum difference between a manager's clock and the median clock. A manager that exceeds it does not act
+/// as the leader.
 pub const MAX_CLOCK_SKEW: Duration = Duration::from_secs(30);
-/// A node's recorded clock offset is updated when it changes by this much. Halving it doubles the writes that
-/// a drifting clock causes.
+/// The change in a node's clock offset at which the cluster state is updated. A smaller value makes a
+/// drifting clock cause more writes.
 pub const CLOCK_UPDATE_THRESHOLD: Duration = Duration::from_secs(1);
 /// Timeout of a TLS handshake.
 pub const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -216,7 +219,8 @@ pub const MAX_CONCURRENT_HANDSHAKES: usize = 256;
 /// Maximum number of connections to a manager from clients without a certificate or with an unregistered key.
 /// Each costs about 50 KiB. A lower limit makes it easier for an attacker to evict a joining node.
 pub const MAX_UNAUTHENTICATED_CONNECTIONS: usize = 512;
-/// Idle timeout of such a connection. A client that is waiting for a response sends a ping every 2 s.
+/// Idle timeout of an unauthenticated connection to a manager. A client that is waiting for a response sends
+/// a ping every 2 s.
 pub const UNAUTHENTICATED_IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Lifetime of a connection without a client certificate, even if it is active: twice the time that a join
 /// may take.
@@ -254,21 +258,23 @@ pub const UPDATE_MONITOR: Duration = Duration::from_secs(5);
 /// polled.
 pub const DEPENDENCY_TIMEOUT: Duration = Duration::from_secs(600);
 pub const DEPENDENCY_POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// Maximum time that a task that is moving off its node waits for its replacement, with start-first order.
+/// Maximum time that a task keeps running while its replacement starts on another node. It applies to
+/// services with the start-first update order.
 pub const MOVE_TIMEOUT: Duration = Duration::from_secs(600);
 /// Default number of replicas that an update replaces concurrently.
 pub const UPDATE_PARALLELISM: u32 = 1;
 /// Number of terminated tasks that are kept per slot.
 pub const TASK_HISTORY: usize = 5;
-/// Maximum number of scaled-down slots per service whose last task and log are kept.
+/// Maximum number of replicas per service whose last task and log are kept after a scale-down removed them.
 pub const MAX_RETAINED_SLOTS: usize = 16;
-/// `service create` gives up after this long when no node could ever fit.
+/// How long `service create` waits before it fails if no node meets the task's requirements.
 pub const UNPLACEABLE_TIMEOUT: Duration = Duration::from_secs(10);
 /// An unreferenced blob is deleted after this time.
 pub const BLOB_GRACE: Duration = Duration::from_secs(3_600);
 /// Size of the log that a worker keeps per task, split over two files.
 pub const TASK_LOG_BYTES: u64 = 16 << 20;
-/// Maximum number of services in a network. Each of their nodes receives the endpoints of all of them.
+/// Maximum number of services in a network. Every node that runs one of these services receives the endpoints
+/// of all of them.
 pub const MAX_NETWORK_SERVICES: usize = 256;
 /// Maximum size of a log line. Longer lines are split.
 pub const MAX_LOG_LINE_BYTES: usize = 1 << 20;

@@ -16,7 +16,7 @@ pub enum Caller {
     Manager,
     /// A registered operator.
     Operator,
-    /// A registered standby.
+    /// A registered standby: a manager daemon that is not a Raft member and waits to be promoted.
     Standby,
     /// Root or the daemon's own user, on the local socket.
     Local,
@@ -110,8 +110,8 @@ impl Method {
         )
     }
 
-    /// Returns the method's table entry. Each service has one default entry, with exceptions for individual
-    /// methods.
+    /// Returns the method's entry in the authorization table. Each gRPC service has a default entry, which
+    /// individual methods override.
     const fn row(self) -> (&'static [Caller], KeyCheck) {
         use Caller::{Anonymous, Local, Manager, Operator, Standby, Worker};
         match (self.service(), self) {
@@ -186,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    fn standby_may_only_heartbeat_renew_and_leave() {
+    fn standby_manager_may_only_send_heartbeats_renew_certificate_and_leave() {
         let may: Vec<_> = Method::ALL
             .iter()
             .filter(|m| m.callers().contains(Caller::Standby) && !m.callers().contains(Caller::Anonymous))

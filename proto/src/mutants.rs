@@ -6,16 +6,16 @@
 #[cfg(all(feature = "mutants", not(debug_assertions)))]
 compile_error!("the feature `mutants` injects bugs on purpose and is only for debug builds");
 
-/// The subsystem that a mutant is in, which determines the tests that can detect it.
+/// The subsystem that contains an injected bug. It determines which tests can detect the bug.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Part {
+pub enum BugSubsystem {
     /// The injected bug is in the replicated store.
     Store,
     /// The injected bug is in root CA rotation.
     Rotation,
     /// The injected bug is in the scheduling or dispatching of tasks.
     Tasks,
-    /// A manager's defenses against remote attackers.
+    /// The injected bug is in a manager's defenses against remote attackers.
     Defenses,
     /// The injected bug is in the handling of traffic between tasks.
     Traffic,
@@ -23,8 +23,9 @@ pub enum Part {
 
 macro_rules! bugs {
     ($($part:ident { $($(#[$doc:meta])* $bug:ident,)* })*) => {
-        /// An injected bug. Each was either found in another replicated store or is one missing line away
-        /// here. "As" cites a published bug with the same cause and effect.
+        /// A bug that can be injected for mutation testing. Each one either occurred in another replicated
+        /// store or would result from one missing line here. A reference such as etcd#14370 names a published
+        /// bug with the same cause and effect.
         #[derive(Clone, Copy, Debug, PartialEq, Eq)]
         #[repr(u8)]
         pub enum Bug {
@@ -36,9 +37,9 @@ macro_rules! bugs {
             pub const ALL: &[Bug] = &[$($(Bug::$bug,)*)*];
 
             /// Returns the subsystem that the mutant is in.
-            pub fn part(self) -> Part {
+            pub fn part(self) -> BugSubsystem {
                 match self {
-                    $($(Bug::$bug)|* => Part::$part,)*
+                    $($(Bug::$bug)|* => BugSubsystem::$part,)*
                 }
             }
         }
@@ -47,21 +48,22 @@ macro_rules! bugs {
 
 bugs! {
     Store {
-        /// A log entry is acknowledged before it is on the disk: as etcd#14370.
+        /// Injected bug: a Raft log entry is acknowledged before it is on disk, as in etcd#14370.
         AcknowledgesBeforeFlush,
-        /// The log is written and not flushed: as nats-server#7564, which Jepsen reported.
+        /// Injected bug: the Raft log is written but never flushed, as in nats-server#7564, which Jepsen
+        /// reported.
         SkipsFlush,
         /// Injected bug: a Raft vote is not persisted.
         ForgetsVote,
         /// Injected bug: a truncation of the Raft log is not persisted.
         ForgetsTruncation,
-        /// A failed flush is treated as successful.
+        /// Injected bug: a failed flush to disk is treated as successful.
         IgnoresFailedFlush,
         /// A snapshot replaces the old one before it is flushed: as hashicorp/raft#229.
         SnapshotBeforeFlush,
         /// The directory is not flushed after a snapshot replaces the old one: as etcd#22314.
         SkipsDirectoryFlush,
-        /// A snapshot from the leader is used and not saved.
+        /// Injected bug: a follower installs a snapshot from the leader but does not save it to disk.
         SkipsSavingSnapshot,
         /// Injected bug: the Raft snapshot is not loaded at startup.
         SkipsLoadingSnapshot,
@@ -70,11 +72,11 @@ bugs! {
         ReadsWithoutQuorum,
         /// Injected bug: a read uses an outdated Raft read index.
         UsesStaleReadIndex,
-        /// A version in a precondition is not compared.
+        /// Injected bug: a transaction is applied without checking the object version in its precondition.
         IgnoresPrecondition,
         /// A retried request is applied twice: as jetcd#1444, after a Jepsen report.
         RepeatsRequest,
-        /// A transaction has different effects on different replicas.
+        /// Injected bug: a transaction has different effects on different Raft replicas.
         AppliesDifferently,
         /// Injected bug: a Raft log entry is occasionally skipped.
         SkipsEntry,
@@ -85,7 +87,7 @@ bugs! {
         /// A machine that lost its disk rejoins as the same member with an empty log: as rethinkdb#5289. In
         /// store-only simulations, the simulation assigns the ids instead of the state machine.
         ReusesMemberId,
-        /// The first entry after a start is not applied.
+        /// Injected bug: the first Raft log entry after a restart is not applied.
         SkipsFirstAfterStart,
         /// The log purges entries that no snapshot covers.
         PurgesAboveSnapshot,
@@ -119,7 +121,7 @@ bugs! {
         ReturnsPreviousIndex,
         /// An updated object keeps its previous version number.
         KeepsVersion,
-        /// A frame of the log is marked as acknowledged before it is written.
+        /// Injected bug: a write to the Raft log is marked as acknowledged before it is on disk.
         MarksBeforeFlush,
         /// The directory is not flushed after a log segment is renamed: as etcd#6368.
         SkipsSegmentDirectoryFlush,
@@ -135,11 +137,12 @@ bugs! {
         WatchRepeatsEvent,
         /// A voter is removed before its replacement becomes a voter.
         RemovesBeforeAdding,
-        /// A term from another member is accepted however high it is.
+        /// Injected bug: a Raft member accepts an implausibly high term from another member.
         AcceptsAnyTerm,
         /// An append response is accepted without validation.
         AcceptsAnyAppendResponse,
-        /// The leader named in a response is accepted, even for a term without an election.
+        /// Injected bug: a Raft member believes the leader that a response names, even for a term that had no
+        /// election.
         AcceptsAnyLeader,
     }
     Rotation {
@@ -151,7 +154,7 @@ bugs! {
         RotationHasNoDeadline,
         /// Injected bug: after a rotation, no cross-certificate links the old root CA to the new one.
         RotationDropsPreviousRoot,
-        /// A rotation completes with the old root's key.
+        /// Injected bug: the old root CA's private key is kept when a rotation completes.
         RotationKeepsOldKey,
         /// Injected bug: nodes are not told to trust the new root CA before it signs certificates.
         RotationSkipsBundleUpdate,
@@ -161,13 +164,13 @@ bugs! {
         RejectsPreviousRoot,
     }
     Tasks {
-        /// A worker's reports are acknowledged and not committed.
+        /// Injected bug: a manager acknowledges a worker's task status reports without committing them.
         AcknowledgesLostReports,
         /// The scheduler cache misses node changes.
         CacheMissesNodeChanges,
         /// A terminated task's reservation is released twice.
         ReleasesReservationTwice,
-        /// Tasks are placed using the spec of the previous task.
+        /// Injected bug: the scheduler places a task according to the spec of the task that it placed before.
         SchedulesWithPreviousSpec,
     }
     Defenses {
@@ -175,7 +178,8 @@ bugs! {
         SkipsRaftMembershipCheck,
         /// Two processes with the same worker key both receive its tasks.
         ServesCopiedKeys,
-        /// Log lines are attributed to whichever task they name.
+        /// Injected bug: a manager accepts a worker's log lines for any task, even one that is not assigned
+        /// to that worker.
         AcceptsForeignLogLines,
         /// A worker's reports are not rate-limited.
         SkipsReportRateLimit,

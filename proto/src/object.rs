@@ -13,7 +13,7 @@ use crate::wire::{
     object::Object as Any, precondition::Precondition as Condition,
 };
 
-/// Kind and id of an object; ordered by kind, then id.
+/// The key of an object in the cluster state: its kind and its id. Keys sort by kind, then by id.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub struct Key {
     kind: Kind,
@@ -107,20 +107,21 @@ fn strong_reference(kind: Kind, id: &[u8]) -> Reference<'_> {
 }
 
 /// A message type that is stored as an object in the replicated state.
-pub trait Stored: Clone + prost::Message + 'static {
+pub trait StateObject: Clone + prost::Message + 'static {
     /// The type's object kind.
     const KIND: Kind;
     /// The user-facing description of its kind.
     const ABOUT: KindInfo;
     /// Downcasts `object` to this type.
     fn of_any(object: &Any) -> Option<&Self>;
-    /// The mutable version of [`Stored::of`].
+    /// The mutable version of [`StateObject::of`].
     fn of_mut(object: &mut Object) -> Option<&mut Self>;
-    /// Converts the object for use in a command. Clears the metadata, which only `apply` writes.
+    /// Converts the object for use in a Raft command. Clears the metadata, because only the state machine
+    /// writes it.
     fn into_any(self) -> Any;
     /// Returns the object's raw id bytes, without checking that they are a valid id.
     fn id(&self) -> &[u8];
-    /// Returns the metadata that `apply` maintains.
+    /// Returns the object's metadata, which the Raft state machine maintains.
     fn meta(&self) -> Option<&Meta>;
     /// Returns the name, which is unique within the kind, or `None` if the object has none.
     fn name(&self) -> Option<&str>;
@@ -150,8 +151,8 @@ pub trait Stored: Clone + prost::Message + 'static {
         self.meta().map_or(0, |meta| meta.version)
     }
 
-    /// Returns whether `request` made the last change, in which case it is a retry that has already been
-    /// applied.
+    /// Returns whether the request with this id made the object's last change. If so, the request is a retry
+    /// and must not be applied again.
     fn was_last_changed_by(&self, request: &[u8]) -> bool {
         self.meta().is_some_and(|meta| meta.last_request == request)
     }
@@ -163,7 +164,7 @@ pub trait IntoObject {
     fn into_object(self) -> Object;
 }
 
-impl<T: Stored> IntoObject for T {
+impl<T: StateObject> IntoObject for T {
     fn into_object(self) -> Object {
         self.into_any().into_object()
     }
@@ -192,7 +193,7 @@ macro_rules! objects {
         /// Every kind, in the order of [`Kind`].
         pub const KINDS: &[KindInfo] = &[$(wire::$kind::ABOUT),*];
 
-        $(impl Stored for wire::$kind {
+        $(impl StateObject for wire::$kind {
             const KIND: Kind = Kind::$kind;
             const ABOUT: KindInfo = KindInfo { kind: Kind::$kind, noun: $noun, list_command: $listing };
             fn of_any(object: &Any) -> Option<&Self> {
@@ -235,22 +236,22 @@ macro_rules! objects {
                 match self { $(Any::$kind(inner) => &inner.id,)* }
             }
 
-            /// See [`Stored::name`].
+            /// See [`StateObject::name`].
             pub fn name(&self) -> Option<&str> {
                 match self { $(Any::$kind(inner) => inner.name(),)* }
             }
 
-            /// Returns the metadata that `apply` maintains.
+            /// Returns the object's metadata, which the Raft state machine maintains.
             pub fn meta(&self) -> Option<&Meta> {
                 match self { $(Any::$kind(inner) => inner.meta.as_ref(),)* }
             }
 
-            /// Sets the metadata that `apply` maintains.
+            /// Sets the object's metadata. The Raft state machine maintains it.
             pub fn set_meta(&mut self, meta: Meta) {
                 match self { $(Any::$kind(inner) => inner.meta = Some(meta),)* }
             }
 
-            /// See [`Stored::shown`].
+            /// See [`StateObject::shown`].
             #[must_use]
             pub fn shown(&self) -> Self {
                 match self { $(Any::$kind(inner) => Any::$kind(Box::new(inner.shown())),)* }
@@ -347,8 +348,8 @@ pub const OPERATOR: KindInfo = KindInfo {
     list_command: "operator ls",
 };
 
-/// Returns the description of `kind`, or `None` if it is unspecified. For nodes, `operators` selects
-/// operators instead.
+/// Returns the user-facing description of `kind`, or `None` if the kind is unspecified. Operators are stored
+/// as nodes; set `operators` to get their description instead.
 pub fn kind_info(kind: Kind, operators: bool) -> Option<KindInfo> {
     match (kind, operators) {
         (Kind::Node, true) => Some(OPERATOR),
@@ -381,7 +382,7 @@ impl wire::ListRequest {
 
 impl wire::ListItem {
     /// Returns the object if it is a `T`.
-    pub fn of<T: Stored>(&self) -> Option<&T> {
+    pub fn of<T: StateObject>(&self) -> Option<&T> {
         T::of(self.object.as_ref()?)
     }
 }
@@ -393,7 +394,8 @@ impl wire::Node {
         self.companion_id.is_empty() || self.role().runs_tasks()
     }
 
-    /// Returns the role of the whole machine: that of its manager daemon if it has one, otherwise this record's.
+    /// Returns the role of the machine that this node runs on. If the machine also runs a manager daemon,
+    /// this is that daemon's role; otherwise it is this node's role.
     pub fn machine_role(&self) -> wire::Role {
         match self.companion_role() {
             role @ (wire::Role::Manager | wire::Role::Standby) => role,
@@ -401,7 +403,7 @@ impl wire::Node {
         }
     }
 
-    /// Returns whether a second daemon with `role` can be added to this record's machine.
+    /// Returns whether a second daemon with `role` can join on the machine that this node runs on.
     pub fn accepts_companion(&self, role: wire::Role) -> bool {
         let own = self.role();
         let is_pair = (own.runs_tasks() && role.runs_manager_daemon())
@@ -455,8 +457,8 @@ pub fn current_spec(service: &wire::Service) -> Option<&wire::ServiceSpec> {
     service.versions.last()?.spec.as_ref()
 }
 
-/// Returns `older` with the fields that can change without replacing tasks (replicas, allowed clients and so
-/// on) taken from `newest`.
+/// Returns a service spec that combines two versions. Fields that can change without replacing tasks, such as
+/// the replica count, come from `newest`. All others come from `older`.
 pub fn with_task_template(newest: &wire::ServiceSpec, older: &wire::ServiceSpec) -> wire::ServiceSpec {
     wire::ServiceSpec {
         labels: newest.labels.clone(),
@@ -556,12 +558,12 @@ pub fn replace(object: impl IntoObject) -> Change {
 }
 
 /// Returns a change that deletes `object`.
-pub fn delete(object: &impl Stored) -> Change {
+pub fn delete(object: &impl StateObject) -> Change {
     Step::Delete(object.reference()).into()
 }
 
 /// Returns a precondition that the object has not changed since it was read.
-pub fn unchanged(read: &impl Stored) -> Precondition {
+pub fn unchanged(read: &impl StateObject) -> Precondition {
     unchanged_since(read.reference(), read.version())
 }
 

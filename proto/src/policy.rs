@@ -12,7 +12,8 @@ use regex::bytes::{Regex, RegexBuilder};
 use crate::limits;
 use crate::wire::{AccessPolicy, ServiceSpec};
 
-/// The pseudo-service for external clients of a published port. No real service can have this name.
+/// The client name that stands for external clients of a published port in a traffic policy. No real service
+/// can have this name.
 pub const EXTERNAL_CLIENT: &str = "@outside";
 /// The method of permissions that cover all traffic on a port, in any protocol. Their resource has the form
 /// `tcp/5432` or `udp/53`.
@@ -37,7 +38,7 @@ pub enum Access {
     Any,
     /// Only HTTP is allowed, and each request is authorized.
     Requests,
-    /// All traffic is allowed, but requests that no permission allows are counted.
+    /// The policy is in audit mode: all traffic is allowed, and the requests that it would deny are counted.
     Audited,
 }
 
@@ -131,7 +132,8 @@ impl InboundPolicy {
             .filter(|permission| permission.allow.contains(caller))
     }
 
-    /// Returns whether a permission names `caller`, which restricts it to its permissions.
+    /// Returns whether any permission names the client `caller`. Such a client may send only what its
+    /// permissions allow.
     pub fn has_permissions_for(&self, caller: &str) -> bool {
         self.permissions_for(caller).next().is_some()
     }
@@ -287,7 +289,7 @@ fn compile(resource: &str) -> Result<Regex, String> {
             .build()
     };
     let why = |error: regex::Error| match error {
-        regex::Error::CompiledTooBig(_) => "it takes too much memory".to_owned(),
+        regex::Error::CompiledTooBig(_) => "the compiled expression takes too much memory".to_owned(),
         // The last line has the message; the earlier lines point at the position.
         error => error
             .to_string()
@@ -313,19 +315,19 @@ fn compile(resource: &str) -> Result<Regex, String> {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum PathError {
     /// The path does not begin with `/`.
-    #[error("it does not begin with '/'")]
+    #[error("the path does not begin with '/'")]
     Relative,
     /// The path has a `%` without two hexadecimal digits.
-    #[error("it has a '%' without two hexadecimal digits")]
+    #[error("the path has a '%' without two hexadecimal digits")]
     Escape,
     /// The path has an encoded `/` or `%`, a backslash, or a control character.
-    #[error("it has an encoded '/' or '%', a backslash or a control character")]
+    #[error("the path has an encoded '/' or '%', a backslash or a control character")]
     Ambiguous,
     /// The path has a `.` or `..` segment.
-    #[error("it has a '.' or '..' segment")]
+    #[error("the path has a '.' or '..' segment")]
     Dots,
     /// The path has two consecutive `/`.
-    #[error("it has two '/' in a row")]
+    #[error("the path has two '/' in a row")]
     Empty,
 }
 

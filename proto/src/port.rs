@@ -45,7 +45,7 @@ impl fmt::Display for HostPort {
 }
 
 impl PublishedPort {
-    /// Returns the port on the worker, which only one service can use.
+    /// Returns the port that this published port occupies on a worker. Only one service can use that port.
     pub fn on_host(&self) -> HostPort {
         HostPort(u32::from(self.udp) << 16 | self.host)
     }

@@ -95,7 +95,7 @@ impl wire::Role {
         Role::from_wire(self).is_some_and(Role::is_promotable)
     }
 
-    /// Returns [`Role::is_user`].
+    /// Returns whether this role belongs to a person or a script; see [`Role::is_user`].
     pub fn is_user(self) -> bool {
         Role::from_wire(self).is_some_and(Role::is_user)
     }

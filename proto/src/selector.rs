@@ -17,7 +17,7 @@ use crate::ids::{ID_BYTES, ID_CHARS, base32_lower};
 use crate::limits::MAX_NAME_CHARS;
 use crate::text::quoted;
 
-/// A user's reference to an object.
+/// The name, id or id prefix by which a user refers to an object.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Selector<'a> {
     /// A full id, or `None` if the text has the format of an id but does not decode.
@@ -169,7 +169,7 @@ mod tests {
     }
 
     #[test]
-    fn name_cannot_shadow_an_id() {
+    fn selector_with_full_id_does_not_match_object_named_like_that_id() {
         let (whole, other) = (NodeId::from_bytes(VICTIM).to_string(), 7);
         let hex = "a5".repeat(ID_BYTES);
         for text in [&whole, &hex, &hex.to_uppercase()] {
@@ -198,7 +198,7 @@ mod tests {
     }
 
     #[test]
-    fn non_canonical_id_matches_nothing() {
+    fn selector_with_non_canonical_id_matches_no_object() {
         let mut twin = NodeId::from_bytes([0; ID_BYTES]).to_string();
         twin.pop();
         twin.push('b'); // differs only in the trailing bits
@@ -206,7 +206,7 @@ mod tests {
     }
 
     #[test]
-    fn file_names_follow_container_engine_rules() {
+    fn object_names_used_as_file_names_follow_docker_naming_rules() {
         for good in ["db_password", "TLS.key", "1a", "a-", &"a".repeat(63)] {
             assert_eq!(validate_new_file_name(good), Ok(()), "{good}");
         }

@@ -5,8 +5,8 @@ use sha2::{Digest as _, Sha256};
 
 use crate::wire::Object;
 
-/// An order-independent digest of a set of objects. It detects faults, not attacks: any channel on which an
-/// attacker could change objects is authenticated separately.
+/// An order-independent digest of a set of objects. It detects accidental differences and is not secure
+/// against an attacker, so objects must be authenticated separately.
 #[derive(Clone, Copy, Default, PartialEq, Eq, Debug)]
 pub struct StateDigest([u8; 32]);
 

@@ -22,8 +22,8 @@ pub enum Placeholder<'a> {
     Variable(&'a str),
 }
 
-/// The output size at which expansion stops. It exceeds every limit on expanded values, so the caller rejects
-/// such a result.
+/// The output size at which placeholder expansion stops. It is larger than any valid value, so the caller's
+/// size check rejects a truncated result.
 const MAX_EXPANDED_BYTES: usize = 2 * limits::MAX_CONFIG_BYTES;
 
 /// Replaces each placeholder with the result of `value`. Unknown placeholders and those without a value are

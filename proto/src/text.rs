@@ -155,7 +155,7 @@ mod tests {
     }
 
     #[test]
-    fn json_escaping_preserves_meaning() {
+    fn escaping_hidden_characters_does_not_change_parsed_json() {
         let document = "{\n  \"a\": \"x\u{202e}\u{7f}\u{e0041}ä\"\n}";
         assert_eq!(
             printable_json(document),

@@ -10,7 +10,7 @@ pub const ELECTION_TIMEOUTS: RangeInclusive<Duration> = Timeouts::SHORTEST.elect
 /// The allowed values of [`Timeouts::node`].
 pub const NODE_TIMEOUTS: RangeInclusive<Duration> = Timeouts::SHORTEST.node..=Duration::from_secs(600);
 
-/// The two timeouts after which a cluster treats missing heartbeats as a failure.
+/// The cluster's two heartbeat timeouts: one for Raft leader election, and one for marking a worker down.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Timeouts {
     /// The longest time that a follower waits for a heartbeat of the leader before it starts an election.
@@ -26,7 +26,7 @@ impl Timeouts {
         node: Duration::from_secs(15),
     };
 
-    /// The lower limits. Clusters for fault injection start with them, so that tests wait as little as possible.
+    /// The shortest allowed timeouts. Fault injection tests use them, so that failures are detected quickly.
     pub const SHORTEST: Self = Self {
         election: Duration::from_millis(450),
         node: Duration::from_millis(2_500),
@@ -63,14 +63,14 @@ impl Timeouts {
         settings.node_timeout_ms = as_millis(self.node);
     }
 
-    /// Returns how long a Raft replica counts as up to date after it obtains a read index. A manager that is cut off
-    /// accepts a revoked key for this long.
+    /// Returns how long a Raft replica counts as up to date after it obtains a read index. A partitioned
+    /// manager may still accept a revoked key for this long.
     pub const fn freshness(election: Duration) -> Duration {
         election.saturating_mul(10).checked_div(9).expect("9 is not zero")
     }
 
-    /// Returns the idle time after which either end closes a worker's session. The rest of the node timeout lets the worker
-    /// connect to another manager.
+    /// Returns the idle time after which a worker or a manager closes the session between them. It is shorter
+    /// than the node timeout, so that the worker can reconnect to another manager before it is marked down.
     pub fn session(node: Duration) -> Duration {
         node * 3 / 5
     }
@@ -99,7 +99,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn update_changes_only_the_given_timeout() {
+    fn updating_one_cluster_timeout_leaves_the_other_unchanged() {
         let updated = Timeouts::DEFAULT.updated(0, 60_000).expect("allowed");
         assert_eq!(updated.election, Timeouts::DEFAULT.election);
         assert_eq!(updated.node, Duration::from_secs(60));

@@ -12,7 +12,8 @@ use openraft::EntryPayload;
 use crate::type_config::SnapshotMeta;
 use crate::type_config::{Command, Entry, LogId, Member, Membership, StoredMembership, Vote, log_id};
 
-/// A malformed message. It has no details, because they would only help an attacker.
+/// An error from decoding a malformed Raft message. It has no details, because they would only help an
+/// attacker.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("the message is malformed, or of an unknown format")]
 pub(crate) struct MalformedError;

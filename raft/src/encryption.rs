@@ -31,7 +31,8 @@ pub(crate) const HEADER_BYTES: usize = POSITION_BYTES + 24;
 const POSITION_BYTES: usize = 4 + 8 + 16;
 /// Size of a frame's authentication tag, which follows the content.
 pub(crate) const TAG_BYTES: usize = 16;
-/// Maximum size of a frame's content. A transaction and its envelope fit many times over.
+/// Maximum plaintext size of one encrypted block (frame) of the Raft store. It is several times the size of
+/// the largest transaction.
 const MAX_CONTENT_BYTES: usize = 8 << 20;
 
 /// The part of the Raft store that an encrypted frame belongs to. The numbers are part of the on-disk format.
@@ -45,7 +46,8 @@ pub enum StorePart {
     Snapshot = 3,
 }
 
-/// The position of an encrypted on-disk frame in its chain, where each frame includes the previous frame's tag.
+/// The position of an encrypted block (frame) in a file of the Raft store. Frames form a chain: each one
+/// includes the authentication tag of the previous one.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct FramePosition {
     part: StorePart,
@@ -55,7 +57,7 @@ pub(crate) struct FramePosition {
 }
 
 impl FramePosition {
-    /// Returns the position of a part's first frame.
+    /// Returns the position of the first frame of the header, the log or a snapshot.
     pub(crate) fn first(part: StorePart) -> Self {
         Self {
             part,
@@ -85,10 +87,10 @@ pub struct Frame<'a> {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum FrameError {
     /// The bytes are all zero, so no frame was written at this offset.
-    #[error("nothing was written here")]
+    #[error("no data was written at this offset of the file")]
     Blank,
     /// The data ends inside the frame.
-    #[error("the frame is truncated")]
+    #[error("an encrypted block of the Raft store is truncated")]
     Truncated,
     /// The length in the frame's header exceeds the limit.
     #[error("frame too large: {0} bytes")]
@@ -141,8 +143,8 @@ impl<'a> Frame<'a> {
 
 type Cipher = LockedMemory<XChaCha20Poly1305>;
 
-/// A manager's keys for its on-disk data: the current key, and the previous one while data encrypted with it
-/// remains. They are zeroized on drop and never printed.
+/// The keys that encrypt a manager's Raft store on disk. During a key rotation, the previous key is kept
+/// until no data needs it. The keys are zeroized on drop and never printed.
 pub struct DataKeys(RwLock<Ciphers>);
 
 struct Ciphers {
@@ -169,8 +171,8 @@ impl DataKeys {
         }))
     }
 
-    /// Encrypts with `next` from now on. Returns `false` and changes nothing while a previous key is still
-    /// needed.
+    /// Starts a key rotation, after which `next` encrypts all new data. Returns `false` and changes nothing
+    /// if the previous rotation has not finished.
     #[must_use]
     pub fn rotate(&self, next: &[u8; 32]) -> bool {
         let mut ring = self.write();

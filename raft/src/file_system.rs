@@ -12,7 +12,7 @@ use std::io;
 use std::path::Path;
 
 pub use real::RealFileSystem;
-pub use sim::{Chooser, Fault, SimFileSystem};
+pub use sim::{CrashOutcomeChooser, Fault, SimFileSystem};
 
 /// The access mode of a file, and whether it must exist.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

@@ -30,7 +30,7 @@ use crate::store_config::Store;
 pub use crate::store_config::{Delay, FlushMode, Options};
 use crate::type_config::{Entry, LogId, TypeConfig, Vote};
 use bulkhead_proto::mutants::{Bug, is_injected};
-use writer::{Shared, WriterGuard};
+use writer::{SharedLogState, WriterGuard};
 
 /// Maximum size of the entries in one read for replication, so that a batch fits in a 4 MiB message.
 pub const MAX_READ_BYTES: usize = 1 << 20;
@@ -167,7 +167,7 @@ impl LogStore {
         Ok(Self(Arc::new(guard)))
     }
 
-    fn shared(&self) -> &Shared {
+    fn shared(&self) -> &SharedLogState {
         &self.0.shared
     }
 }

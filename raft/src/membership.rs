@@ -53,7 +53,8 @@ pub(crate) enum Step {
     Remove(u64),
 }
 
-/// Returns the next step, or `None` if the voters are as desired or no step is safe yet.
+/// Returns the next change to the Raft membership. Returns `None` if the voters already match the desired
+/// set, or if no change is safe yet.
 pub(crate) fn next_step(members: &Members, desired: &BTreeSet<u64>) -> Option<Step> {
     if members.joint {
         return Some(Step::Flatten);
@@ -160,7 +161,7 @@ mod tests {
     }
 
     #[test]
-    fn membership_steps_converge_on_desired_voters() {
+    fn repeated_raft_membership_changes_reach_the_desired_voter_set() {
         for desired in [vec![1], vec![2, 3], vec![1, 2, 3, 4, 5], vec![4], vec![3, 4, 5]] {
             let wanted: BTreeSet<u64> = desired.iter().copied().collect();
             let mut voters = BTreeSet::from([1, 2, 3]);

@@ -32,7 +32,7 @@ use crate::membership::{Members, Step, has_caught_up, next_step};
 use crate::runtime::watch::{Receiver, Sender};
 use crate::runtime::{Runtime, seeded};
 use crate::state::{CompactedError, Event, State};
-use crate::state_machine::{Raft, SnapshotStore, StateMachine, View};
+use crate::state_machine::{AppliedStateView, Raft, SnapshotStore, StateMachine};
 use crate::transport::RollbackDetector;
 use crate::{Command, LogId, Member, TypeConfig};
 use bulkhead_platform::environment::random;
@@ -48,7 +48,8 @@ const MAX_PENDING_PROPOSALS: usize = 1_024;
 const SETTLE_POLL_INTERVAL: Duration = Duration::from_millis(2);
 /// Time after which a pending proposal is reported as having an unknown outcome.
 const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(10);
-/// Time after which an uncommitted membership change is left to the next call.
+/// How long a call waits for a Raft membership change to commit. After a timeout, the next call resumes the
+/// change.
 const MEMBERSHIP_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// An error from [`Replica::propose`].
@@ -111,10 +112,11 @@ pub enum MembershipError {
     Stopped,
 }
 
-/// The progress towards the desired set of Raft voters made by [`Replica::reconcile_voters`].
+/// The result of one call of [`Replica::reconcile_voters`], which moves the Raft voters toward the desired
+/// set.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum ReconcileProgress {
-    /// The voters are as desired, or no further step is possible yet.
+    /// No change was made: the Raft voters already match the desired set, or no change is safe yet.
     Settled,
     /// One membership change was made. Call `reconcile_voters` again.
     Moved,
@@ -142,7 +144,7 @@ pub struct Replica(Arc<Inner>);
 struct Inner {
     member: u64,
     raft: Raft,
-    view: Arc<View>,
+    view: Arc<AppliedStateView>,
     leadership: Receiver<Leadership>,
     /// Whether free disk space is above the reserved minimum.
     has_disk_space: AtomicBool,

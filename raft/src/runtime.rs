@@ -17,7 +17,7 @@ use openraft::AsyncRuntime;
 use openraft::impls::TokioRuntime;
 use openraft_rand::{SeedableRng as _, rngs::SmallRng};
 
-pub use gate::Gate;
+pub use gate::PauseGate;
 pub(crate) use gate::spawn;
 
 tokio::task_local! {
@@ -160,7 +160,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn seed_determines_random_numbers_in_scope_and_child_tasks() {
+    async fn same_seed_gives_same_random_numbers_in_future_and_its_spawned_tasks() {
         let first = seeded(7, draws()).await;
         assert_eq!(seeded(7, draws()).await, first);
         assert_ne!(seeded(8, draws()).await, first);

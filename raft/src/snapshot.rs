@@ -110,7 +110,7 @@ enum LoadError {
     Head(#[from] MalformedError),
     #[error(transparent)]
     State(#[from] crate::state::SnapshotError),
-    #[error("the frame does not follow the previous frame")]
+    #[error("an encrypted block of the snapshot does not follow the previous block")]
     Chain,
     #[error("unexpected data after the last frame")]
     TrailingData,

@@ -17,7 +17,7 @@ mod tests;
 use std::sync::Arc;
 
 pub use bulkhead_proto::object::{
-    IntoObject, Key, Stored, create, current_spec, delete, replace, unchanged, unchanged_since,
+    IntoObject, Key, StateObject, create, current_spec, delete, replace, unchanged, unchanged_since,
 };
 use bulkhead_proto::wire::{Kind, Node, Object};
 use bulkhead_proto::{KeyId, StateDigest};
@@ -39,7 +39,8 @@ pub struct State {
     /// Index from an object's kind and name to its key. The strings are shared because an update copies the tree nodes
     /// that it touches.
     names: OrdMap<(Kind, Arc<str>), Key>,
-    /// Reverse references as (target, source). The tasks of a node or the users of a secret form one range.
+    /// An index of references between objects, as (target, source) pairs. All objects that refer to one
+    /// target, such as the tasks of a node, are adjacent.
     references: OrdSet<(Key, Key)>,
     /// Index from a public key to the node that owns it.
     keys: OrdSet<(KeyId, Key)>,
@@ -77,7 +78,7 @@ pub struct Difference<'a> {
 
 impl<'a> Difference<'a> {
     /// Returns the old and the new object, if they are of kind `T`.
-    pub fn of<T: Stored>(&self) -> Option<(Option<&'a T>, Option<&'a T>)> {
+    pub fn of<T: StateObject>(&self) -> Option<(Option<&'a T>, Option<&'a T>)> {
         let of = |object: Option<&'a Arc<Object>>| object.and_then(|object| T::of(object));
         match (of(self.old), of(self.new)) {
             (None, None) => None,
@@ -92,8 +93,8 @@ impl State {
         self.index
     }
 
-    /// Returns a digest of the objects and the audit log, for comparing Raft replicas at the same index. It detects
-    /// faults, not attacks: replicas are trusted.
+    /// Returns a digest of the objects and the audit log, for comparing Raft replicas at the same index. It
+    /// detects accidental divergence, and is not secure against a malicious replica.
     pub fn digest(&self) -> [u8; 32] {
         let mut digest = self.digest;
         let head = self.audit.head();
@@ -128,7 +129,7 @@ impl State {
         self.list_from(Key::first(kind))
     }
 
-    /// Returns the objects of `first`'s kind, starting at `first`.
+    /// Returns the objects that have the same kind as the key `first`, in id order, starting at that key.
     pub fn list_from(&self, first: Key) -> impl Iterator<Item = &Arc<Object>> {
         let entries = self.objects.range(first..=Key::last(first.kind()));
         entries.map(|(_, held)| &held.object)
@@ -145,7 +146,8 @@ impl State {
         self.referrers_from(target, Key::first(source))
     }
 
-    /// Returns the objects of `first`'s kind that refer to `target`, starting at `first`.
+    /// Returns the objects that refer to `target` and have the same kind as the key `first`, starting at that
+    /// key.
     pub fn referrers_from(&self, target: Key, first: Key) -> impl Iterator<Item = &Arc<Object>> {
         let last = Key::last(first.kind());
         let entries = self.references.range((target, first)..=(target, last));

@@ -33,30 +33,30 @@ const MAX_ENTRIES_BETWEEN_SNAPSHOTS: u64 = 200_000;
 
 /// The latest applied cluster state and its events, which readers on this manager see.
 #[derive(Debug)]
-pub(crate) struct View {
-    published: Mutex<Published>,
+pub(crate) struct AppliedStateView {
+    published: Mutex<PublishedState>,
     /// Notifies waiters when the applied index advances.
     pub(crate) applied: Sender<u64>,
 }
 
 #[derive(Debug)]
-pub(crate) struct Published {
+pub(crate) struct PublishedState {
     pub(crate) state: State,
-    /// The id of the last applied entry, from which a leader learns that it has applied an entry of its own
-    /// term.
+    /// The id of the last applied log entry. A new leader uses it to check whether it has applied an entry of
+    /// its own term.
     pub(crate) last: Option<LogId>,
     pub(crate) events: EventRing,
 }
 
-impl View {
+impl AppliedStateView {
     /// Locks the published state. Publishing blocks while the guard is held.
-    pub(crate) fn now(&self) -> MutexGuard<'_, Published> {
+    pub(crate) fn now(&self) -> MutexGuard<'_, PublishedState> {
         lock(&self.published)
     }
 }
 
-/// Holder of the latest snapshot, in memory and on disk. A build that finishes after a newer snapshot was
-/// installed is discarded.
+/// The holder of the latest Raft snapshot, in memory and on disk. It discards a locally built snapshot if a
+/// newer one was installed in the meantime.
 #[derive(Debug)]
 pub(crate) struct SnapshotStore {
     pub(crate) store: Store,
@@ -69,7 +69,8 @@ pub(crate) struct SnapshotStore {
     /// Whether a snapshot has to be triggered because of the bytes applied since the last one. openraft only
     /// counts entries.
     pub(crate) overdue: AtomicBool,
-    /// The index up to which the log can be purged, however few entries follow it; 0 if there is none.
+    /// The index up to which the Raft log should be purged, regardless of how many entries would remain. It
+    /// is 0 if no such purge is due.
     pub(crate) purge_up_to: AtomicU64,
 }
 
@@ -123,8 +124,8 @@ impl SnapshotStore {
     }
 }
 
-/// Maximum number of entries published at once. Each publication wakes all watchers and makes the next change
-/// copy the tree nodes that it touches.
+/// Maximum number of applied entries that become visible to readers at once. Batching helps because each
+/// update wakes all watchers and forces the next change to copy parts of the state.
 const MAX_PUBLISH_BATCH: usize = 64;
 
 /// The events and responses of entries that were applied but not made visible to readers yet.
@@ -150,7 +151,7 @@ impl LogGrowth {
     }
 }
 
-/// The state machine that applies committed entries. openraft owns it; other components read the published `View`.
+/// The state machine that applies committed entries. openraft owns it; other components read the published `AppliedStateView`.
 #[derive(Debug)]
 pub struct StateMachine {
     state: State,
@@ -158,9 +159,9 @@ pub struct StateMachine {
     pub(crate) last: Option<LogId>,
     membership: StoredMembership,
     log_growth: LogGrowth,
-    /// Log growth in bytes after which a snapshot no longer waits for the entry count.
+    /// Number of bytes of new log entries that triggers a snapshot, even if there are only a few entries.
     snapshot_threshold_bytes: u64,
-    pub(crate) view: Arc<View>,
+    pub(crate) view: Arc<AppliedStateView>,
     pub(crate) snapshots: Arc<SnapshotStore>,
 }
 
@@ -170,9 +171,9 @@ impl StateMachine {
         let found = store.load_snapshot()?;
         let (meta, state, _) = found.clone().unwrap_or_default();
         Ok(Self {
-            view: Arc::new(View {
+            view: Arc::new(AppliedStateView {
                 applied: Sender::new(state.index()),
-                published: Mutex::new(Published {
+                published: Mutex::new(PublishedState {
                     state: state.clone(),
                     last: meta.last_log_id,
                     events: EventRing::new(state.index(), timing.events),
@@ -343,7 +344,8 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     }
 }
 
-/// A snapshot builder, which saves the state as of the request while further entries are applied.
+/// A snapshot builder. It saves the state from the time when the snapshot was requested, so entries can be
+/// applied in the meantime.
 #[derive(Debug)]
 pub struct StateSnapshotBuilder {
     /// Whether the entries since the previous snapshot are so large that the earlier ones should be purged.

@@ -22,14 +22,14 @@ use crate::{Member, Membership, StoredMembership, log_id};
 pub struct StoreContents {
     /// The state after the last entry of the log.
     pub state: State,
-    /// The last index that this Raft member knew to be committed. Later entries may also have been committed and
-    /// acknowledged; only the lost leader knew.
+    /// The last index that this Raft member knew to be committed. The previous leader may have committed
+    /// later entries without telling this member.
     pub committed: Option<u64>,
 }
 
 /// An error from reading or creating a Raft store without a running replica.
 #[derive(Debug, thiserror::Error)]
-pub enum OfflineError {
+pub enum OfflineStoreError {
     /// The log cannot be opened.
     #[error(transparent)]
     Open(#[from] OpenError),
@@ -62,10 +62,10 @@ impl Store {
     /// Loads the snapshot and applies every entry of the log, whether or not it is known to be committed.
     ///
     /// # Errors
-    /// See [`OfflineError`]. The store is left unchanged.
-    pub fn read(&self) -> Result<StoreContents, OfflineError> {
+    /// See [`OfflineStoreError`]. The store is left unchanged.
+    pub fn read(&self) -> Result<StoreContents, OfflineStoreError> {
         let log = LogStore::open(self)?;
-        let snapshot = self.load_snapshot().map_err(OfflineError::Snapshot)?;
+        let snapshot = self.load_snapshot().map_err(OfflineStoreError::Snapshot)?;
         let (mut next, mut state) = match snapshot {
             Some((_, state, _)) => (state.index() + 1, state),
             None => (0, State::default()),
@@ -73,14 +73,14 @@ impl Store {
         loop {
             let entries = log
                 .read(next, u64::MAX, MAX_READ_BYTES)
-                .map_err(OfflineError::Log)?;
+                .map_err(OfflineStoreError::Log)?;
             if entries.is_empty() {
                 break;
             }
             for entry in entries {
                 let (index, term) = (entry.log_id.index, entry.log_id.committed_leader_id().term);
                 if index != next {
-                    return Err(OfflineError::Gap(next));
+                    return Err(OfflineStoreError::Gap(next));
                 }
                 match entry.payload {
                     EntryPayload::Normal(command) => state.apply(index, term, &command.0)?,
@@ -99,11 +99,11 @@ impl Store {
     /// voter.
     ///
     /// # Errors
-    /// See [`OfflineError`]. A partially created store may remain, but nothing refers to it.
-    pub fn create_from_state(&self, state: &State, me: Member) -> Result<(), OfflineError> {
+    /// See [`OfflineStoreError`]. A partially created store may remain, but nothing refers to it.
+    pub fn create_from_state(&self, state: &State, me: Member) -> Result<(), OfflineStoreError> {
         let log = LogStore::open(self)?;
         if log.checkpoint().last.is_some() {
-            return Err(OfflineError::Occupied(self.directory.clone()));
+            return Err(OfflineStoreError::Occupied(self.directory.clone()));
         }
         let member = self.sealing.member;
         let membership = Membership::new(vec![BTreeSet::from([member])], BTreeMap::from([(member, me)]))
@@ -115,7 +115,8 @@ impl Store {
             last_log_id: Some(last),
             last_membership: StoredMembership::new(Some(last), membership),
         };
-        self.save_snapshot(&meta, state).map_err(OfflineError::Snapshot)?;
+        self.save_snapshot(&meta, state)
+            .map_err(OfflineStoreError::Snapshot)?;
         Ok(())
     }
 }

@@ -3,7 +3,7 @@
 //!
 //! Each message carries its cluster, epoch, sender and receiver. The receiver rejects a message that is
 //! addressed to another member, or whose sender does not match the client's certificate. The terms and
-//! indexes in it must be plausible ([`Bounds`]).
+//! indexes in it must be plausible ([`PlausibilityLimits`]).
 
 mod bounds;
 mod in_flight;
@@ -27,13 +27,13 @@ use tonic::Status;
 use crate::encoding::{from_head, to_head};
 use bounds::LogThrottle;
 
-pub use bounds::{Bounds, InvalidMessageError};
-pub use network::{Dial, DialError, Network, PendingCall, RaftTransport, Requests};
+pub use bounds::{InvalidMessageError, PlausibilityLimits};
+pub use network::{DialError, MemberDialer, Network, PendingCall, RaftTransport, Requests};
 pub use rollback_detection::{RollbackDetector, RolledBackError, WatermarkKey};
-pub use service::{BindPeer, RaftService};
+pub use service::{MemberAuthenticator, RaftService};
 
-/// Time without a response after which an append stream is closed. Allows for several disk flushes; a longer
-/// timeout would only hide a dead peer.
+/// Time without a response after which a stream of Raft appends is closed. It allows for several disk
+/// flushes. A longer timeout would only delay the detection of a dead peer.
 const APPEND_TIMEOUT: Duration = Duration::from_secs(2);
 /// Time after which a snapshot transfer is aborted if the next chunk is not received or consumed.
 const CHUNK_TIMEOUT: Duration = Duration::from_secs(10);
@@ -43,9 +43,9 @@ const MAX_SNAPSHOT_BYTES: usize = 1 << 30;
 /// The incoming messages of an RPC. An error ends the stream.
 pub type Messages = BoxStream<'static, Result<RaftMessage, Status>>;
 
-/// The identity of the local member, which is the same for every message of a connection.
+/// The cluster id, cluster epoch and member id that identify this Raft member in its messages.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Binding {
+pub struct MemberIdentity {
     /// The cluster id.
     pub cluster: ClusterId,
     /// The cluster epoch. Restore and recovery increment it to fence off older Raft replicas.
@@ -57,13 +57,13 @@ pub struct Binding {
 /// The local end of the Raft transport: this member's identity and what it tracks about the other members.
 #[derive(Debug, Clone)]
 struct LocalPeer {
-    binding: Binding,
+    binding: MemberIdentity,
     rollback_detector: RollbackDetector,
     log_throttle: LogThrottle,
 }
 
 impl LocalPeer {
-    fn new(binding: Binding, detector: RollbackDetector) -> Self {
+    fn new(binding: MemberIdentity, detector: RollbackDetector) -> Self {
         Self {
             binding,
             rollback_detector: detector,

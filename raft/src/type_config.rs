@@ -58,7 +58,7 @@ impl fmt::Display for Command {
 #[derive(Clone, Debug, PartialEq)]
 pub struct ApplyResponse(pub Outcome);
 
-/// A Raft member's node, whose certificate it must present, and its address.
+/// The node id and address of a Raft member. The member must present that node's certificate.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Member {
     /// The manager node, as 16 id bytes.

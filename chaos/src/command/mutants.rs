@@ -5,7 +5,7 @@ use std::io::Write;
 use std::process::{Command, Stdio};
 
 use anyhow::Context as _;
-use bulkhead_proto::mutants::{Bug, Part, VARIABLE, inject};
+use bulkhead_proto::mutants::{Bug, BugSubsystem, VARIABLE, inject};
 
 use super::jobs;
 use super::sim::shrink_failure;
@@ -50,9 +50,11 @@ fn detector_for(bug: Bug) -> Detector {
         }
         Bug::KeepsStaleEndpoints => Detector::Campaign(&["run", SERVICE_TO_SERVICE_SCENARIO]),
         _ => match bug.part() {
-            Part::Rotation => Detector::Tests,
-            Part::Tasks => Detector::Seeds(Level::Wire),
-            Part::Store | Part::Defenses | Part::Traffic => Detector::Seeds(Level::Core),
+            BugSubsystem::Rotation => Detector::Tests,
+            BugSubsystem::Tasks => Detector::Seeds(Level::Wire),
+            BugSubsystem::Store | BugSubsystem::Defenses | BugSubsystem::Traffic => {
+                Detector::Seeds(Level::Core)
+            }
         },
     }
 }

@@ -8,7 +8,7 @@ use std::time::Duration;
 use bulkhead_proto::SecretId;
 use bulkhead_proto::wire::{Change, Outcome, Precondition, Secret, Transaction};
 use bulkhead_raft::ProposeError;
-use bulkhead_raft::state::{State, Stored as _, create, replace, unchanged};
+use bulkhead_raft::state::{State, StateObject as _, create, replace, unchanged};
 use bytes::Bytes;
 use prost::Message as _;
 use tokio::time::{sleep, timeout};

@@ -11,9 +11,9 @@ use bulkhead_proto::wire::RaftMessage;
 use bulkhead_proto::{ClusterId, Method, NodeId};
 use bulkhead_raft::encryption::{DataKeys, FrameCipher};
 use bulkhead_raft::file_system::SimFileSystem;
-use bulkhead_raft::runtime::{BlockingExecutor, Gate};
+use bulkhead_raft::runtime::{BlockingExecutor, PauseGate};
 use bulkhead_raft::store::Store;
-use bulkhead_raft::transport::{Binding, Network, RaftService, RollbackDetector};
+use bulkhead_raft::transport::{MemberIdentity, Network, RaftService, RollbackDetector};
 use bulkhead_raft::{FatalError, Member, ReconcileProgress, Replica, ReplicaConfig, Timing};
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use tokio::time::{Instant, sleep, timeout};
@@ -47,7 +47,7 @@ pub(super) struct SimProcess {
     pub(super) replica: Replica,
     pub(super) service: RaftService,
     /// A gate that is closed while the process is paused. Incoming messages wait until it opens.
-    pub(super) gate: Gate,
+    pub(super) gate: PauseGate,
 }
 
 impl SimProcess {
@@ -70,7 +70,7 @@ impl SimProcess {
 pub(super) struct Machine {
     pub(super) disk: SimFileSystem,
     /// A gate that stalls the disk: while it is closed, no flush completes.
-    pub(super) stall: Gate,
+    pub(super) stall: PauseGate,
     incarnations: u64,
     pub(super) process: Option<Arc<SimProcess>>,
 }
@@ -194,14 +194,14 @@ impl Cluster {
             number: machine.incarnations,
         };
         let seed = plan.incarnation_seed(id, machine.incarnations);
-        let binding = Binding {
+        let binding = MemberIdentity {
             cluster: CLUSTER,
             epoch: EPOCH,
             member: id,
         };
         let cluster = self.clone();
         let rollback_detector = RollbackDetector::default();
-        let gate = Gate::default();
+        let gate = PauseGate::default();
         let parts = ReplicaConfig {
             store: Store {
                 fs: Arc::new(machine.disk.mounted()),

@@ -13,7 +13,7 @@ use bulkhead_proto::Method;
 use bulkhead_proto::wire::{
     AppendEntries, AppendEntriesResult, EntryId, LeaderVote, RaftMessage, VoteMessage,
 };
-use bulkhead_raft::transport::Bounds;
+use bulkhead_raft::transport::PlausibilityLimits;
 use prost::Message as _;
 use tokio::time::{sleep, timeout};
 
@@ -49,7 +49,7 @@ impl HostileMember {
     }
 
     fn term(&self) -> u64 {
-        self.near_one_of(&[0, 0, Bounds::now().term, u64::MAX])
+        self.near_one_of(&[0, 0, PlausibilityLimits::now().term, u64::MAX])
     }
 
     /// Returns the ID of a nonexistent entry, usually with a term of at most `in_term`.
@@ -57,7 +57,7 @@ impl HostileMember {
         let index = self.near_one_of(&[
             2 * UNREACHED_INDEX,
             2 * UNREACHED_INDEX,
-            Bounds::now().index,
+            PlausibilityLimits::now().index,
             u64::MAX,
         ]);
         let latest = if self.rng.percent(90) { in_term } else { u64::MAX };

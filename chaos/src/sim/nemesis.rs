@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bulkhead_raft::file_system::Fault as DiskFault;
-use bulkhead_raft::runtime::Gate;
+use bulkhead_raft::runtime::PauseGate;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
@@ -121,7 +121,7 @@ impl Nemesis {
         }
     }
 
-    fn close_gate_for(&mut self, gate: Gate, length: Duration) {
+    fn close_gate_for(&mut self, gate: PauseGate, length: Duration) {
         gate.close();
         self.ongoing.spawn(async move {
             sleep(length).await;

@@ -14,7 +14,9 @@ use std::time::Duration;
 use bulkhead_proto::Method;
 use bulkhead_proto::wire::RaftMessage;
 use bulkhead_raft::Member;
-use bulkhead_raft::transport::{BindPeer, InvalidMessageError, PendingCall, RaftTransport, Requests};
+use bulkhead_raft::transport::{
+    InvalidMessageError, MemberAuthenticator, PendingCall, RaftTransport, Requests,
+};
 use futures::{StreamExt as _, stream};
 use tokio::time::sleep;
 use tonic::{Code, Extensions, Status};
@@ -64,7 +66,7 @@ impl Links {
 /// A peer check that accepts every caller as the member that it claims to be, because this network has no certificates.
 pub(super) struct Unauthenticated;
 
-impl BindPeer for Unauthenticated {
+impl MemberAuthenticator for Unauthenticated {
     fn is_authenticated_as(&self, _extensions: &Extensions, _member: u64) -> bool {
         true
     }

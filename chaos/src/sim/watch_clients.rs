@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use bulkhead_proto::wire::{Kind, Secret};
 use bulkhead_raft::Replica;
-use bulkhead_raft::state::{Event, ObjectChange, State, Stored as _};
+use bulkhead_raft::state::{Event, ObjectChange, State, StateObject as _};
 use tokio::time::sleep;
 
 use super::cluster::Cluster;

@@ -11,7 +11,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bulkhead_platform::environment::{Clock, Entropy as _};
-use bulkhead_platform::simulated::{self, Accept, Io, World as Simulated, WorldGuard};
+use bulkhead_platform::simulated::{self, Io, ListeningSocket, World as Simulated, WorldGuard};
 use futures::future::BoxFuture;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
@@ -50,9 +50,11 @@ pub(crate) fn install(seed: u64, clock: SimClock) -> WorldGuard {
 }
 
 impl Simulated for World {
-    fn bind(&self, at: &str) -> BoxFuture<'static, io::Result<Box<dyn Accept>>> {
+    fn bind(&self, at: &str) -> BoxFuture<'static, io::Result<Box<dyn ListeningSocket>>> {
         let at = at.parse::<SocketAddr>().map_err(io::Error::other);
-        Box::pin(async move { Ok(Box::new(SimListener(TcpListener::bind(at?).await?)) as Box<dyn Accept>) })
+        Box::pin(async move {
+            Ok(Box::new(SimListener(TcpListener::bind(at?).await?)) as Box<dyn ListeningSocket>)
+        })
     }
 
     fn connect(&self, to: SocketAddr) -> BoxFuture<'static, io::Result<Box<dyn Io>>> {
@@ -98,7 +100,7 @@ impl fmt::Debug for SimListener {
     }
 }
 
-impl Accept for SimListener {
+impl ListeningSocket for SimListener {
     fn accept(&self) -> BoxFuture<'_, io::Result<(Box<dyn Io>, SocketAddr)>> {
         Box::pin(async {
             let (stream, from) = self.0.accept().await?;

@@ -4,7 +4,7 @@ use bulkhead_identity::Certificate;
 use bulkhead_manager::ca::trust;
 use bulkhead_proto::NodeId;
 use bulkhead_proto::wire::{Availability, Constraint, Kind, Node, Service, ServiceSpec, Task, TaskState};
-use bulkhead_raft::state::{Key, State, Stored as _};
+use bulkhead_raft::state::{Key, State, StateObject as _};
 
 use crate::counts::Counter;
 use crate::rules::Rule;

@@ -13,7 +13,7 @@ use bulkhead_proto::limits;
 use bulkhead_proto::wire::{JoinRequest, Role};
 use bulkhead_raft::Replica;
 use bulkhead_raft::file_system::{FileSystem as _, SimFileSystem};
-use bulkhead_raft::runtime::{BlockingExecutor, Gate};
+use bulkhead_raft::runtime::{BlockingExecutor, PauseGate};
 use bulkhead_worker::daemon as worker;
 use bulkhead_worker::daemon::config::Config as WorkerConfig;
 use tokio::sync::watch;
@@ -136,7 +136,7 @@ impl Machine {
             entropy: Arc::new(SimRng::new(seed, 3)),
             fs: Arc::new(self.disk.mounted()),
             blocking: BlockingExecutor::Inline,
-            log: plan.log_options(seed, Gate::default()),
+            log: plan.log_options(seed, PauseGate::default()),
             timing: plan.timing(),
             observer: Some(ReplicaObserver(Arc::new(move |replica| {
                 drop(slot.send_replace(Some(replica)))

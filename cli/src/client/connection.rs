@@ -9,7 +9,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use bulkhead_platform::backoff::BackoffPolicy;
-use bulkhead_proto::object::{IntoObject as _, KindInfo, OPERATOR, Stored, kind_info, plural};
+use bulkhead_proto::object::{IntoObject as _, KindInfo, OPERATOR, StateObject, kind_info, plural};
 use bulkhead_proto::wire::control_client::ControlClient;
 use bulkhead_proto::wire::local_client::LocalClient;
 use bulkhead_proto::wire::{
@@ -191,7 +191,7 @@ impl Connection {
 
     /// Lists all objects of one kind, such as all services. The results omit the status information that
     /// managers compute for list responses.
-    pub(crate) async fn all<T: Stored>(&mut self) -> Result<Vec<T>, CliError> {
+    pub(crate) async fn all<T: StateObject>(&mut self) -> Result<Vec<T>, CliError> {
         let all = self.list(ListRequest::of(T::KIND)).await?;
         Ok(all.iter().filter_map(|listed| listed.of().cloned()).collect())
     }
@@ -212,13 +212,13 @@ impl Connection {
     }
 
     /// Fetches the stored object with the name or ID `selector`, without the status that managers compute for lists.
-    pub(crate) async fn get<T: Stored + Default>(&mut self, selector: &str) -> Result<T, CliError> {
+    pub(crate) async fn get<T: StateObject + Default>(&mut self, selector: &str) -> Result<T, CliError> {
         let found = self.one(T::ABOUT, selector).await?;
         Ok(found.of().cloned().unwrap_or_default())
     }
 
     /// Creates a cluster object that the manager stores without modification, and returns the object's ID.
-    pub(crate) async fn create<T: Stored>(&mut self, object: T) -> Result<Vec<u8>, CliError> {
+    pub(crate) async fn create<T: StateObject>(&mut self, object: T) -> Result<Vec<u8>, CliError> {
         let subject = format!("{} {}", T::ABOUT.noun, object.name().unwrap_or_default());
         let request = CreateRequest {
             request_id: text::new_id().to_vec(),

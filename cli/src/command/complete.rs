@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use std::ffi::OsStr;
 use std::time::Duration;
 
-use bulkhead_proto::object::{KINDS, OPERATOR, Stored as _, current_spec};
+use bulkhead_proto::object::{KINDS, OPERATOR, StateObject as _, current_spec};
 use bulkhead_proto::wire::{ListItem, Service};
 use clap::{Arg, Command, CommandFactory, Parser};
 pub(crate) use clap_complete::Shell;

@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use bulkhead_proto::limits;
-use bulkhead_proto::object::Stored as _;
+use bulkhead_proto::object::StateObject as _;
 use bulkhead_proto::wire::{Config, CreateConfigRequest, Label, ListItem};
 use clap::Subcommand;
 use serde_json::{Value, json};

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use bulkhead_proto::grant::is_device;
-use bulkhead_proto::object::Stored as _;
+use bulkhead_proto::object::StateObject as _;
 use bulkhead_proto::wire::{CreateGrantRequest, Grant, ListItem};
 use clap::{Args, Subcommand, ValueEnum};
 use serde_json::{Value, json};

@@ -1,6 +1,6 @@
 //! `network`: manages networks. Services in the same network may connect to each other.
 
-use bulkhead_proto::object::Stored as _;
+use bulkhead_proto::object::StateObject as _;
 use bulkhead_proto::wire::{Label, ListItem, Network};
 use clap::Subcommand;
 use serde_json::{Value, json};

@@ -352,7 +352,7 @@ fn verdict(inbound: &InboundPolicy, caller: &str, request: &PolicyRequestArgs) -
         }
         (_, Some(by), _) => allowed(format!(" by permission {}", by + 1)),
         (Access::Any, None, _) => allowed(format!(": '{caller}' may send anything on {port_resource}")),
-        (_, None, Err(error)) => denied(format!(": the path cannot be evaluated, {error}")),
+        (_, None, Err(error)) => denied(format!(": the request cannot be evaluated, {error}")),
         (..) if !whole && port.is_none() && !ports.is_empty() => denied(format!(
             ", except on {ports}, where '{caller}' may send anything; use --port to check one"
         )),
@@ -541,7 +541,7 @@ mod tests {
             (
                 "web GET /a/../user",
                 Exit::Denied,
-                "denied: the path cannot be evaluated, it has a '.' or '..' segment",
+                "denied: the request cannot be evaluated, the path has a '.' or '..' segment",
             ),
         ] {
             assert_eq!(evaluate(&inbound, line), (exit, why.to_owned()), "{line}");

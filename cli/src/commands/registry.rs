@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 
 use bulkhead_identity::x509::pem;
 use bulkhead_proto::limits;
-use bulkhead_proto::object::Stored as _;
+use bulkhead_proto::object::StateObject as _;
 use bulkhead_proto::wire::{ListItem, Registry, SetRegistryRequest};
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};

@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use bulkhead_proto::limits;
-use bulkhead_proto::object::Stored;
+use bulkhead_proto::object::StateObject;
 use bulkhead_proto::wire::{
     CreateSecretRequest, ExposedSecret, Exposure, GetExposureRequest, Label, ListItem, Secret, SecretUse,
 };
@@ -144,7 +144,7 @@ pub(crate) const VALUE_HEADERS: &[&str] = &["ID", "NAME", "SIZE", "CREATED"];
 
 /// Returns the table row of a secret or config. After a rotation, the name belongs to the new object. The old
 /// object is kept only for the tasks that were started with it.
-pub(crate) fn value_cells(app: &App<'_>, object: &impl Stored, name: &str, bytes: u32) -> Vec<String> {
+pub(crate) fn value_cells(app: &App<'_>, object: &impl StateObject, name: &str, bytes: u32) -> Vec<String> {
     let old = if object.name().is_some() { "" } else { " (old)" };
     vec![
         app.id_cell(&text::id(object.id())),

@@ -10,7 +10,7 @@ mod settings;
 mod spec;
 pub(crate) mod value;
 
-use bulkhead_proto::object::{self, Stored as _, rollback_target, with_task_template};
+use bulkhead_proto::object::{self, StateObject as _, rollback_target, with_task_template};
 use bulkhead_proto::wire::{
     CreateServiceRequest, Kind, ListItem, ListRequest, Service, ServiceSpec, ServiceVersion,
     UpdateServiceRequest, UpdateState,

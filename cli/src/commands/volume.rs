@@ -2,7 +2,7 @@
 
 use std::os::fd::AsFd as _;
 
-use bulkhead_proto::object::Stored as _;
+use bulkhead_proto::object::StateObject as _;
 use bulkhead_proto::wire::copy_files::Way;
 use bulkhead_proto::wire::{CreateVolumeRequest, Label, ListItem, Volume};
 use clap::Subcommand;

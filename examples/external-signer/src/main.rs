@@ -53,7 +53,7 @@ const MAX_HEADER_BYTES: usize = 16 << 10;
 /// Signs certificates for the managers of one cluster.
 #[derive(Debug, Parser)]
 #[command(version)]
-struct Options {
+struct SignerArgs {
     /// Address to listen on
     #[arg(long, value_name = "HOST:PORT")]
     listen: String,
@@ -92,7 +92,7 @@ struct Signer {
 
 fn main() -> anyhow::Result<()> {
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build()?;
-    runtime.block_on(serve(Options::parse()))
+    runtime.block_on(serve(SignerArgs::parse()))
 }
 
 fn read(path: &Path) -> anyhow::Result<Vec<u8>> {
@@ -111,7 +111,7 @@ fn certificates(path: &Path) -> anyhow::Result<Vec<CertificateDer<'static>>> {
     found.with_context(|| format!("{} is not a valid PEM file", path.display()))
 }
 
-async fn serve(options: Options) -> anyhow::Result<()> {
+async fn serve(options: SignerArgs) -> anyhow::Result<()> {
     let root = pem::certificate(&read(&options.root)?).context("--root")?;
     let key = pem::private_key(&read(&options.root_key)?).context("--root-key")?;
     let authority = Authority::from_parts(&root, &key).context("invalid root certificate or key")?;

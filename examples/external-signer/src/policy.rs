@@ -17,7 +17,7 @@ const MAX_CLOCK_SKEW: Duration = Duration::from_secs(600);
 pub(crate) struct Policy {
     /// Whether the signer may cross-sign another root CA.
     pub(crate) allow_cross: bool,
-    /// The allowed roles. If empty, all roles are allowed.
+    /// The node roles for which the signer signs certificates. If empty, all roles are allowed.
     pub(crate) only: Vec<Role>,
 }
 
@@ -33,7 +33,7 @@ impl Policy {
         let signer_root = Root::from_der(authority.root_der())
             .map_err(|_| "the signer's own root certificate is invalid")?;
         if root != signer_root.key_id().to_string() {
-            return Err("the signer holds the key of another root");
+            return Err("the signer holds the key of another root CA than the request names");
         }
         let cluster = match template.kind() {
             CertificateKind::Leaf { subject, .. } => subject.cluster,
@@ -43,7 +43,9 @@ impl Policy {
             return Err("the signer's root belongs to another cluster");
         }
         if (template.not_before_ms() - now_ms).abs() > millis(MAX_CLOCK_SKEW) {
-            return Err("the certificate's validity does not begin now: check both clocks");
+            return Err(
+                "the certificate's start time is too far from now: check the signer's and the manager's clocks",
+            );
         }
         match template.kind() {
             // A cross-certificate would let its holder issue certificates with its own key.
@@ -121,8 +123,11 @@ mod tests {
         let cross = CertificateTemplate::cross(&root_of(&authority), &root_of(&next), NOW).expect("ordered");
         for (order, expected) in [
             (leaf(8, Role::Worker, NOW, NOW + DAY), "another cluster"),
-            (leaf(7, Role::Worker, NOW - DAY, NOW + DAY), "begin now"),
-            (leaf(7, Role::Worker, NOW + DAY, NOW + 2 * DAY), "begin now"),
+            (leaf(7, Role::Worker, NOW - DAY, NOW + DAY), "too far from now"),
+            (
+                leaf(7, Role::Worker, NOW + DAY, NOW + 2 * DAY),
+                "too far from now",
+            ),
             (leaf(7, Role::Worker, NOW, NOW + 367 * DAY), "366 days"),
             (cross.clone(), "--allow-cross"),
         ] {

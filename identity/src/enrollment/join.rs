@@ -43,7 +43,7 @@ const ENROLL_TIMEOUT: Duration = Duration::from_secs(15);
 const APPROVAL_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum size of a response, which has a certificate, the root CAs and the managers.
 const MAX_RESPONSE_BYTES: usize = 64 << 10;
-/// Maximum length of a manager's message that is passed on to the user.
+/// Maximum number of characters of a manager's error message that are shown to the user.
 const MAX_QUOTED_CHARS: usize = 512;
 
 /// The parameters of a join.
@@ -69,7 +69,7 @@ pub struct JoinOptions {
 
 /// The result of a successful join.
 #[derive(Debug)]
-pub struct Enrolled {
+pub struct JoinOutcome {
     /// Key, certificate and root CAs.
     pub credentials: Credentials,
     /// The node name that the cluster assigned.
@@ -82,7 +82,7 @@ pub struct Enrolled {
     pub index: u64,
     /// The cluster's managers.
     pub managers: Vec<ManagerAddress>,
-    /// For a manager with autolock, the key to encrypt the key file with.
+    /// The unlock key with which a new manager encrypts its key file. It is set only if autolock is enabled.
     pub lock: Option<UnlockKey>,
     /// The cluster's election timeout.
     pub election_timeout: Duration,
@@ -96,25 +96,25 @@ pub enum JoinError {
     Dial(#[from] DialError),
     /// The contacted manager is currently unusable. Another manager may work.
     #[error(transparent)]
-    Unavailable(Failure),
-    /// The join failed for good. Trying another manager would not help.
+    Unavailable(JoinFailure),
+    /// The join failed permanently. Trying another manager would not help.
     #[error(transparent)]
-    Final(Failure),
+    Final(JoinFailure),
 }
 
 /// The code, message and hint of a failed join.
 #[derive(Debug, thiserror::Error)]
 #[error("{message}")]
-pub struct Failure {
+pub struct JoinFailure {
     code: Code,
     message: String,
     hint: String,
 }
 
-fn failure(code: Code, message: impl Into<String>, hint: &str) -> Failure {
+fn failure(code: Code, message: impl Into<String>, hint: &str) -> JoinFailure {
     let message = message.into();
     let hint = hint.to_owned();
-    Failure { code, message, hint }
+    JoinFailure { code, message, hint }
 }
 
 impl JoinError {
@@ -157,7 +157,7 @@ pub async fn enroll(
     attempts: &JoinAttempts,
     clock: &dyn Clock,
     steps: mpsc::Sender<JoinProgress>,
-) -> Result<Enrolled, JoinError> {
+) -> Result<JoinOutcome, JoinError> {
     if let Some(hints) = request
         .join_token
         .hints()
@@ -208,7 +208,7 @@ struct Joiner<'a> {
 }
 
 impl Joiner<'_> {
-    /// Tries the managers in turn and returns the first definitive result.
+    /// Sends the join request to each manager in turn, until one succeeds or fails permanently.
     async fn try_managers(&self, steps: &ProgressReporter) -> Result<VerifiedResponse, JoinError> {
         let (last, others) = self
             .request
@@ -277,8 +277,8 @@ impl Joiner<'_> {
         })
     }
 
-    /// Sends the enrollment request over a connection that chains to the token's root CA. This is the only place that
-    /// sends the secret.
+    /// Sends the enrollment request to a manager whose certificate chains to the join token's root CA. No
+    /// other function sends the token's secret.
     async fn send_enroll_request(&self, address: &str, bundle: &Bundle) -> Result<EnrollResponse, JoinError> {
         let config = std::sync::Arc::new(tls::client_config(None, bundle, tls::ExpectedServer::AnyManager));
         let stream = tls::open(address, config, bundle.cluster()).await?;
@@ -309,7 +309,7 @@ impl Joiner<'_> {
     ///
     /// The roots need not include the one that the token names, because a rotation can end during the request.
     /// They came from a manager that was authenticated with that root.
-    fn accept(&self, verified: VerifiedResponse) -> Result<Enrolled, JoinError> {
+    fn accept(&self, verified: VerifiedResponse) -> Result<JoinOutcome, JoinError> {
         let address = verified.address;
         let response = verified.response;
         let unusable = |what: &str| {
@@ -320,12 +320,12 @@ impl Joiner<'_> {
         };
         let bundle = Bundle::from_ders(response.roots).map_err(|error| unusable(&error.to_string()))?;
         if bundle.cluster() != verified.bundle.cluster() {
-            return Err(unusable("its roots belong to another cluster"));
+            return Err(unusable("the root CAs in the response belong to another cluster"));
         }
         let certificate = bundle.verify_at(&response.certificate, &[], self.clock.now_ms());
         let certificate = certificate.map_err(|error| unusable(&error.to_string()))?;
         if certificate.key_id() != self.attempt.key.key_id() {
-            return Err(unusable("it is for another key"));
+            return Err(unusable("the certificate is not for this node's key"));
         }
         let wanted = self.request.role;
         let got = certificate.subject().role;
@@ -340,7 +340,7 @@ impl Joiner<'_> {
                 "a member id must be set for managers, and only for them",
             ));
         }
-        Ok(Enrolled {
+        Ok(JoinOutcome {
             credentials: Credentials {
                 key: self.attempt.key.clone(),
                 certificate,

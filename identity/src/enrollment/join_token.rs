@@ -45,7 +45,7 @@ impl JoinTokenSecret {
         Ok(Self(Zeroizing::new(array)))
     }
 
-    /// Returns the join token's raw secret, for the one request that sends it.
+    /// Returns the join token's raw secret. Use it only to build the enrollment request.
     pub fn expose(&self) -> &[u8; JOIN_TOKEN_SECRET_BYTES] {
         &self.0
     }
@@ -98,7 +98,8 @@ impl JoinToken {
         self.hints.as_ref()
     }
 
-    /// Returns whether `root_der` matches the token's digest. Check this before sending the secret.
+    /// Returns whether the root certificate `root_der` matches the digest in this join token. Check this
+    /// before sending the token's secret to a server.
     pub fn matches_root(&self, root_der: &[u8]) -> bool {
         Sha256::digest(root_der)
             .as_slice()
@@ -111,8 +112,8 @@ impl JoinToken {
         &self.secret
     }
 
-    /// Returns the text that is shown to the user, once. This is not `Display`, so that the token is never
-    /// formatted by accident.
+    /// Returns the join token as text, including its secret. The type does not implement `Display`, so that a
+    /// token is never logged by accident.
     pub fn to_text(&self) -> Zeroizing<String> {
         let secret = Zeroizing::new(base32_lower().encode(self.secret.expose()));
         let digest = base32_lower().encode(&self.root_digest);

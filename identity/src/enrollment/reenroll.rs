@@ -70,19 +70,19 @@ impl ChallengeIssuer {
 
 /// The purpose of a signature. A signature for one purpose is invalid for any other.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Purpose<'a> {
-    /// Re-enrollment with this CSR.
+pub enum SignaturePurpose<'a> {
+    /// The node signs the challenge to re-enroll with this certificate signing request.
     Reenroll(&'a [u8]),
-    /// A request for the list of managers.
+    /// The node signs the challenge to request the list of managers.
     Discovery,
 }
 
-impl Purpose<'_> {
+impl SignaturePurpose<'_> {
     /// Returns the message that the certificate's holder signs in response to a challenge.
     pub(crate) fn message(self, certificate: &Certificate, challenge: &[u8]) -> Vec<u8> {
         let (purpose, csr) = match self {
-            Purpose::Reenroll(csr) => (b"bulkhead return 1\0".as_slice(), csr),
-            Purpose::Discovery => (b"bulkhead introduce 1\0".as_slice(), b"".as_slice()),
+            SignaturePurpose::Reenroll(csr) => (b"bulkhead return 1\0".as_slice(), csr),
+            SignaturePurpose::Discovery => (b"bulkhead introduce 1\0".as_slice(), b"".as_slice()),
         };
         let Subject { cluster, node, .. } = certificate.subject();
         let challenge = Sha256::digest(challenge);
@@ -95,7 +95,7 @@ impl Purpose<'_> {
 pub fn verify_proof(
     certificate: &Certificate,
     challenge: &[u8],
-    purpose: Purpose<'_>,
+    purpose: SignaturePurpose<'_>,
     signature: &[u8],
 ) -> bool {
     let message = purpose.message(certificate, challenge);
@@ -147,7 +147,8 @@ pub enum RenewError {
 }
 
 impl RenewError {
-    /// Returns whether no manager made a decision, because none was reachable or able to respond.
+    /// Returns whether the request failed without being rejected: the manager was unreachable or could not
+    /// process it.
     pub fn is_undecided(&self) -> bool {
         match self {
             Self::Dial(_) | Self::Timeout => true,
@@ -177,7 +178,7 @@ pub async fn reenroll(
         let (mut client, challenge) = fetch_challenge(current, address, expect).await?;
         let renewal = Renewal::new(entropy)?;
         let RenewRequest { csr, request_id, .. } = renewal.request.clone();
-        let message = Purpose::Reenroll(&csr).message(&current.certificate, &challenge);
+        let message = SignaturePurpose::Reenroll(&csr).message(&current.certificate, &challenge);
         let request = ReenrollRequest {
             node_id: subject.node.to_wire(),
             signature: current.key.sign(&message)?,
@@ -239,20 +240,20 @@ mod tests {
             credentials(&authority, Role::Worker, 2),
         );
         let sign = |by: &Credentials, challenge: &[u8], csr: &[u8]| {
-            let message = Purpose::Reenroll(csr).message(&mine.certificate, challenge);
+            let message = SignaturePurpose::Reenroll(csr).message(&mine.certificate, challenge);
             by.key.sign(&message).expect("signed")
         };
         let good = sign(&mine, b"now", b"csr");
         assert!(verify_proof(
             &mine.certificate,
             b"now",
-            Purpose::Reenroll(b"csr"),
+            SignaturePurpose::Reenroll(b"csr"),
             &good
         ));
         assert!(!verify_proof(
             &mine.certificate,
             b"now",
-            Purpose::Discovery,
+            SignaturePurpose::Discovery,
             &good
         ));
         for (challenge, csr, signature) in [
@@ -265,14 +266,14 @@ mod tests {
             assert!(!verify_proof(
                 &mine.certificate,
                 challenge,
-                Purpose::Reenroll(csr),
+                SignaturePurpose::Reenroll(csr),
                 &signature
             ));
         }
         assert!(!verify_proof(
             &others.certificate,
             b"now",
-            Purpose::Reenroll(b"csr"),
+            SignaturePurpose::Reenroll(b"csr"),
             &good
         ));
     }

@@ -18,7 +18,7 @@ pub struct Renewal {
 }
 
 impl Renewal {
-    /// Generates the new key.
+    /// Starts a certificate renewal by generating the node's new private key.
     ///
     /// # Errors
     /// [`RenewError::Key`], [`RenewError::Entropy`].
@@ -32,14 +32,15 @@ impl Renewal {
         Ok(Self { key, request })
     }
 
-    /// Requests the certificate for another role.
+    /// Makes this renewal request a certificate for `role` instead of the node's current role.
     #[must_use]
     pub fn with_role(mut self, role: Role) -> Self {
         self.request.set_role(role);
         self
     }
 
-    /// Requests the certificate, authenticated as the channel's identity. Stores nothing.
+    /// Requests the new certificate from a manager. The channel's client certificate authenticates the node.
+    /// The caller must store the new credentials.
     ///
     /// # Errors
     /// [`RenewError`].

@@ -16,7 +16,7 @@ fn key_file() -> KeyFile {
             member_id: 1,
             keys: vec![vec![1; 32]],
         }],
-        manager: Some(ManagerPart {
+        manager: Some(ManagerKeyFileState {
             member: MemberId(1),
             epoch: 2,
             store: [3; 16],

@@ -9,7 +9,8 @@ use bulkhead_platform::locked_memory::LockedMemory;
 
 const CHECK_BYTES: usize = 4;
 
-/// Encodes a key after `prefix`. `hash` must cover everything that the text contains.
+/// Encodes a key as text that begins with `prefix`. `hash` provides the checksum, so it must cover both the
+/// prefix and the key.
 pub(crate) fn write(prefix: &str, key: &[u8; 32], hash: Sha256) -> Zeroizing<String> {
     let mut bytes = Zeroizing::new([0; 32 + CHECK_BYTES]);
     bytes[..32].copy_from_slice(key);

@@ -37,7 +37,7 @@ pub enum KeyError {
     #[error("this is not a P-256 private key in PKCS#8; restore the key file, or join again")]
     Pkcs8,
     /// The message or CSR could not be signed.
-    #[error("the request could not be signed")]
+    #[error("the private key could not sign the request")]
     Sign,
 }
 
@@ -89,7 +89,7 @@ impl Key {
         spki(self.private.pair.public_key().as_ref())
     }
 
-    /// Returns the key's id, which identifies its holder.
+    /// Returns the SHA-256 of the public key, by which the cluster identifies the key's owner.
     pub fn key_id(&self) -> KeyId {
         self.key_id
     }
@@ -167,7 +167,8 @@ impl Signer for Key {
 /// Size of an uncompressed P-256 point (SEC 1 §2.3.3).
 const POINT_BYTES: usize = 65;
 
-/// SubjectPublicKeyInfo of a P-256 key up to its point (RFC 5480 §2): id-ecPublicKey, prime256v1.
+/// The fixed DER bytes that precede the curve point in the `SubjectPublicKeyInfo` of a P-256 key (RFC 5480
+/// §2): id-ecPublicKey, prime256v1.
 const SPKI_PREFIX: [u8; 26] = [
     0x30, 0x59, 0x30, 0x13, 0x06, 0x07, 0x2a, 0x86, 0x48, 0xce, 0x3d, 0x02, 0x01, 0x06, 0x08, 0x2a, 0x86,
     0x48, 0xce, 0x3d, 0x03, 0x01, 0x07, 0x03, 0x42, 0x00,

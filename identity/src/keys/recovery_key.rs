@@ -70,7 +70,7 @@ impl RecoveryKey {
             .ok_or(RecoveryKeyError::Length)
     }
 
-    /// Returns the raw key, for the one request that sends it.
+    /// Returns the raw private recovery key. Use it only to build the request that sends the key.
     pub fn expose(&self) -> &[u8; RECOVERY_KEY_BYTES] {
         &self.0
     }

@@ -35,7 +35,7 @@ pub struct UnlockKey {
 
 /// A decryption failure, caused by a wrong key or corrupt data.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("it cannot be decrypted with this unlock key")]
+#[error("the data cannot be decrypted with this unlock key")]
 pub struct DecryptError;
 
 impl UnlockKey {
@@ -54,12 +54,12 @@ impl UnlockKey {
         Some(Self { generation, key })
     }
 
-    /// Returns the key's generation, which starts at 1.
+    /// Returns the unlock key's generation: a version number that starts at 1.
     pub fn generation(&self) -> u32 {
         self.generation
     }
 
-    /// Returns the raw key, for encrypted storage elsewhere.
+    /// Returns the raw unlock key, so that the caller can store an encrypted copy.
     pub fn expose(&self) -> &[u8; UNLOCK_KEY_BYTES] {
         &self.key
     }

@@ -18,8 +18,8 @@ use crate::{Credentials, PinnedKeys};
 /// Time for which the list of managers from a node's last session is trusted. Failing over to another manager takes
 /// less. With a longer time, a worker would rejoin a restored cluster too late, after its tasks were started elsewhere.
 const SESSION_LIST_TTL: Duration = Duration::from_secs(2);
-/// Time for which a list of managers that was obtained by querying them is trusted. Halving this time doubles the
-/// queries to a cluster that has no quorum.
+/// How long a node trusts a list of managers that it obtained by querying them. A shorter time causes more
+/// queries while the cluster has no quorum.
 const DISCOVERED_LIST_TTL: Duration = Duration::from_secs(30);
 
 /// The managers to connect to, and how to verify them.
@@ -37,7 +37,7 @@ impl TrustedManagers {
         Self::of(Vec::new())
     }
 
-    /// Trusts these managers, pinned to their listed keys.
+    /// Creates a set that trusts each of these managers only if it presents a key that is listed for it.
     pub fn of(managers: Vec<ManagerAddress>) -> Self {
         Self {
             expect: ExpectedServer::Pinned(PinnedKeys::from_list(managers.clone())),
@@ -57,7 +57,7 @@ struct ContactState {
 }
 
 impl ManagerDirectory {
-    /// Records that a trusted manager is serving this node.
+    /// Records that this node is currently in contact with a trusted manager.
     pub fn record_contact(&self) {
         *self.state() = ContactState {
             last_contact: Some(Instant::now()),

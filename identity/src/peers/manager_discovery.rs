@@ -14,15 +14,16 @@ use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use tokio::time::timeout;
 
-use crate::enrollment::reenroll::{Purpose, RenewError, fetch_challenge};
+use crate::enrollment::reenroll::{RenewError, SignaturePurpose, fetch_challenge};
 use crate::{Credentials, PinnedKeys, tls};
 
 /// Timeout of the query to one manager.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(3);
-/// Once enough managers have responded, the rest have this long to contradict them.
+/// How long a node waits for the remaining managers after enough managers have returned their list of
+/// managers. A late response can still contradict the earlier ones.
 const STRAGGLER_TIMEOUT: Duration = Duration::from_millis(300);
-/// Maximum number of managers that are queried or accepted from a response. More than a cluster ever has
-/// voters.
+/// Maximum number of managers that a node queries, or accepts from one response. It exceeds the number of
+/// Raft voters in any cluster.
 const MAX_MANAGERS: usize = 64;
 
 /// The number of known managers that must respond.
@@ -48,8 +49,8 @@ impl Quorum {
 pub struct DiscoveryResponses {
     /// The responses of managers that know this node.
     pub lists: Vec<ManagerList>,
-    /// Number of managers that responded but have no cluster state yet. They count neither for nor against trusting a
-    /// manager.
+    /// Number of managers that responded but have no cluster state yet. Their responses do not affect which
+    /// managers are trusted.
     pub uninitialized: usize,
     /// The message of a manager that denied the request.
     pub denial: Option<String>,
@@ -118,7 +119,7 @@ pub fn select_trusted(
             None => DiscoveryError::TooFewResponses { answered, needed },
         });
     }
-    let count = Tally {
+    let count = DiscoveryVoteCount {
         known,
         responses: usable,
         needed,
@@ -137,13 +138,13 @@ pub fn select_trusted(
     }
 }
 
-struct Tally<'a> {
+struct DiscoveryVoteCount<'a> {
     known: &'a [ManagerAddress],
     responses: Vec<&'a ManagerList>,
     needed: usize,
 }
 
-impl Tally<'_> {
+impl DiscoveryVoteCount<'_> {
     /// Returns `manager` with only its trusted keys, or `None` if it is not trusted.
     fn trusted_entry(&self, manager: &ManagerAddress) -> Option<ManagerAddress> {
         if !self.is_confirmed(manager, |_| true) {
@@ -255,7 +256,7 @@ async fn query_manager(
 ) -> Result<ManagerList, RenewError> {
     let expect = tls::ExpectedServer::Manager(node, known.clone());
     let (mut client, challenge) = fetch_challenge(current, address, expect).await?;
-    let message = Purpose::Discovery.message(&current.certificate, &challenge);
+    let message = SignaturePurpose::Discovery.message(&current.certificate, &challenge);
     let request = GetManagersRequest {
         node_id: current.certificate.subject().node.to_wire(),
         key_id: current.key.key_id().to_wire(),
@@ -316,7 +317,7 @@ mod tests {
     const FIVE: [(u8, u8); 5] = [(1, 1), (2, 2), (3, 3), (4, 4), (5, 5)];
 
     #[test]
-    fn manager_discovery_by_a_manager_needs_majority_including_itself() {
+    fn manager_counts_itself_toward_majority_when_discovering_other_managers() {
         assert_eq!(trusted(&FIVE[..1], &[]), Ok(vec![(1, 1)]));
         for (known, needed) in [(2, 1), (3, 1), (4, 2), (5, 2)] {
             let known = &FIVE[..known];
@@ -354,7 +355,7 @@ mod tests {
     }
 
     #[test]
-    fn removed_manager_is_outvoted_in_manager_discovery() {
+    fn manager_discovery_does_not_trust_manager_that_majority_reports_as_removed() {
         // 5 was removed, 6 joined, and all rotated their keys. An attacker with the key of 5 sends a forged
         // list.
         let now = [(1, 1), (2, 12), (3, 13), (4, 14), (6, 16)];
@@ -371,7 +372,7 @@ mod tests {
     }
 
     #[test]
-    fn managers_that_omit_each_other_are_not_trusted() {
+    fn managers_missing_from_each_others_manager_lists_are_not_trusted() {
         let known = &FIVE[..3];
         let answers = [
             response_from(2, true, &[(1, 1), (2, 2)]),

@@ -29,9 +29,9 @@ use bulkhead_platform::net::dial::{self, DialError};
 /// The identity that the server must prove.
 #[derive(Debug, Clone)]
 pub enum ExpectedServer {
-    /// Any manager certificate of the cluster. For clients that keep no list of managers.
+    /// The server may be any manager of the cluster. Clients that keep no list of managers use this.
     AnyManager,
-    /// Any manager with a pinned key.
+    /// The server must be a manager whose public key this node has pinned.
     Pinned(PinnedKeys),
     /// Exactly this pinned manager, for connections between managers. Its certificate may have expired
     /// recently ([`Bundle::verify_member`]).
@@ -234,7 +234,7 @@ pub(crate) fn client_config(
 }
 
 impl ExpectedServer {
-    /// Verifies that the server's certificates prove the expected manager.
+    /// Verifies that the server's certificate chain identifies the expected manager.
     fn verify(
         &self,
         bundle: &Bundle,

@@ -46,16 +46,16 @@ impl ConnectionLimits {
     }
 }
 
-/// The client that a connection is accounted to.
+/// The client that a connection counts against when connection limits are enforced.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Owner {
+pub(super) enum ConnectionOwner {
     /// An IPv4 address or an IPv6 /64, since a single client controls all 2^64 addresses of the latter (RFC
     /// 6177).
     Address(IpAddr),
     Node(NodeId),
 }
 
-impl Owner {
+impl ConnectionOwner {
     pub(super) fn from_address(address: IpAddr) -> Self {
         Self::Address(match address.to_canonical() {
             IpAddr::V6(ip) => Ipv6Addr::from_bits(ip.to_bits() >> 64 << 64).into(),
@@ -68,7 +68,7 @@ impl Owner {
 #[derive(Debug)]
 pub(super) struct TrackedConnection {
     handle: Arc<ConnectionHandle>,
-    owner: Owner,
+    owner: ConnectionOwner,
     /// The client certificate, once one has been presented.
     certificate: Option<Arc<Certificate>>,
     opened: Duration,
@@ -79,7 +79,7 @@ impl TrackedConnection {
     pub(super) fn new(handle: Arc<ConnectionHandle>, from: IpAddr, now: Duration) -> Self {
         Self {
             handle,
-            owner: Owner::from_address(from),
+            owner: ConnectionOwner::from_address(from),
             certificate: None,
             opened: now,
             last_active: now,
@@ -97,8 +97,8 @@ impl TrackedConnection {
         }
     }
 
-    /// Returns whether an unauthenticated connection has timed out. A node that this manager does not know
-    /// yet may stay while it is active.
+    /// Returns whether an unauthenticated connection has timed out. A client whose certificate is valid but
+    /// not yet registered times out only when it is idle.
     fn is_overdue(&self, now: Duration) -> bool {
         now.saturating_sub(self.last_active) >= UNAUTHENTICATED_IDLE_TIMEOUT
             || (self.certificate.is_none()
@@ -121,7 +121,8 @@ impl ConnectionPool {
         }
     }
 
-    /// Adds a connection. Returns `true` if another was evicted for it.
+    /// Adds a connection to the pool. Returns `true` if the pool was full and another connection was closed
+    /// to make room.
     fn insert(&mut self, connection: TrackedConnection, now: Duration) -> bool {
         let full = self.connections.len() >= self.limit && {
             self.connections.retain(TrackedConnection::is_open);
@@ -154,14 +155,14 @@ impl ConnectionPool {
     }
 }
 
-/// Selects the connection to evict from (owner, last activity) pairs: the longest-idle one of the owner with
-/// the most connections.
-fn select_victim(connections: &[(Owner, Duration)]) -> Option<usize> {
-    let mut held = BTreeMap::<Owner, usize>::new();
+/// Selects the connection to close, given each connection's client and time of last activity. It finds the
+/// client with the most connections, and picks its longest-idle one.
+fn select_victim(connections: &[(ConnectionOwner, Duration)]) -> Option<usize> {
+    let mut held = BTreeMap::<ConnectionOwner, usize>::new();
     for (owner, _) in connections {
         *held.entry(*owner).or_default() += 1;
     }
-    let eviction_rank = |(_, (owner, last_active)): &(usize, &(Owner, Duration))| {
+    let eviction_rank = |(_, (owner, last_active)): &(usize, &(ConnectionOwner, Duration))| {
         (held.get(owner).copied(), Reverse(*last_active))
     };
     connections
@@ -188,7 +189,8 @@ impl ConnectionLimiter {
         }
     }
 
-    /// Registers a new handshake. Returns `true` if another was evicted for it.
+    /// Registers a connection that is starting its TLS handshake. Returns `true` if another connection was
+    /// closed to make room.
     pub(super) fn begin_handshake(&mut self, connection: TrackedConnection, now: Duration) -> bool {
         self.handshakes.insert(connection, now)
     }
@@ -212,15 +214,15 @@ impl ConnectionLimiter {
             .filter(|presented| listed(presented))
         {
             Some(node) => {
-                connection.owner = Owner::Node(node.subject().node);
+                connection.owner = ConnectionOwner::Node(node.subject().node);
                 self.nodes.insert(connection, now)
             }
             None => self.unauthenticated.insert(connection, now),
         }
     }
 
-    /// Closes timed-out unauthenticated connections, and reclassifies those whose key is now registered as
-    /// nodes.
+    /// Closes unauthenticated connections that have timed out. A connection whose key has been registered in
+    /// the meantime is moved to the pool for nodes.
     pub(super) fn sweep(&mut self, listed: impl Fn(&Certificate) -> bool, now: Duration) {
         for mut connection in std::mem::take(&mut self.unauthenticated.connections) {
             connection.refresh_activity(now);
@@ -231,7 +233,7 @@ impl ConnectionLimiter {
             {
                 _ if !connection.is_open() => {}
                 Some(node) => {
-                    connection.owner = Owner::Node(node.subject().node);
+                    connection.owner = ConnectionOwner::Node(node.subject().node);
                     self.nodes.insert(connection, now);
                 }
                 None if connection.is_overdue(now) => connection.handle.close(),
@@ -240,7 +242,8 @@ impl ConnectionLimiter {
         }
     }
 
-    /// Frees a file descriptor by closing an unauthenticated connection, or else a handshake.
+    /// Frees a file descriptor by closing an unauthenticated connection. If there is none, closes a
+    /// connection that is still in its TLS handshake.
     pub(super) fn evict_one(&mut self, now: Duration) {
         let _evicted = self.unauthenticated.evict_one(now) || self.handshakes.evict_one(now);
     }
@@ -270,7 +273,7 @@ mod tests {
                 .iter()
                 .map(|(last, last_active_secs)| {
                     (
-                        Owner::from_address(address(*last)),
+                        ConnectionOwner::from_address(address(*last)),
                         SECOND * u32::try_from(*last_active_secs).expect("small"),
                     )
                 })
@@ -284,7 +287,7 @@ mod tests {
 
     #[test]
     fn connection_limiter_counts_ipv6_64_prefix_as_one_client() {
-        let at = |text: &str| Owner::from_address(text.parse().expect("an address"));
+        let at = |text: &str| ConnectionOwner::from_address(text.parse().expect("an address"));
         assert_eq!(at("2001:db8:1:2::1"), at("2001:db8:1:2:ffff::"));
         assert_ne!(at("2001:db8:1:2::1"), at("2001:db8:1:3::1"));
         assert_eq!(at("::ffff:10.0.0.1"), at("10.0.0.1"));

@@ -69,7 +69,7 @@ impl Credentials {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum CredentialsError {
     /// The certificate is for another key.
-    #[error("the certificate is not for this key")]
+    #[error("the certificate does not match the private key")]
     Key,
     /// The certificate and the root CAs belong to different clusters.
     #[error("the certificate and the roots belong to different clusters")]
@@ -152,8 +152,8 @@ impl Identity {
         self.live.borrow().credentials.certificate.subject()
     }
 
-    /// Subscribes to the count of [replacements](Self::replace). Call [`current`](Self::current) after each
-    /// change.
+    /// Returns a receiver that is notified whenever the credentials are [replaced](Self::replace). Call
+    /// [`current`](Self::current) to get the new ones.
     pub fn changed(&self) -> watch::Receiver<u64> {
         self.replacements.subscribe()
     }

@@ -12,7 +12,8 @@ use std::sync::Arc;
 #[derive(Clone)]
 pub struct IngressCertificate {
     config: Arc<ServerConfig>,
-    /// The source text, used for equality.
+    /// The PEM text that the certificate was parsed from. It is kept to detect whether the secret has
+    /// changed.
     pem: Vec<u8>,
 }
 
@@ -21,15 +22,15 @@ pub struct IngressCertificate {
 pub enum IngressCertificateError {
     /// The secret has no certificate in PEM (RFC 7468).
     #[error(
-        "it has no certificate in PEM format; concatenate the certificate, its intermediates and its \
+        "the secret has no certificate in PEM format; concatenate the certificate, its intermediates and its \
          private key"
     )]
     NoCertificate,
     /// The secret has no unencrypted private key in PEM.
-    #[error("it has no private key in unencrypted PEM format; append the key to the certificate")]
+    #[error("the secret has no private key in unencrypted PEM format; append the key to the certificate")]
     NoKey,
     /// The key does not match the certificate, or its type is not supported.
-    #[error("its key does not match the first certificate, which must be the server certificate")]
+    #[error("the private key does not match the first certificate, which must be the server certificate")]
     KeyMismatch(#[source] rustls::Error),
 }
 

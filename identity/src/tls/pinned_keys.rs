@@ -43,8 +43,8 @@ impl fmt::Debug for PinnedKeys {
     }
 }
 
-/// Returns whether `manager` has one of `keys`. An entry without keys comes from a version without pinning
-/// and matches any key until the first contact supplies them.
+/// Returns whether one of `keys` is pinned for `manager`. An entry that an older version wrote has no pinned
+/// keys. It matches any key until the node first contacts a manager.
 pub fn has_any_key(manager: &ManagerAddress, keys: &[KeyId]) -> bool {
     let known = |key: &KeyId| manager.keys.iter().any(|pinned| pinned == key.as_bytes());
     manager.keys.is_empty() || keys.iter().any(known)

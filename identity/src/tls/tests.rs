@@ -309,7 +309,7 @@ async fn replaced_credentials_apply_only_to_new_connections() {
 }
 
 #[tokio::test]
-async fn join_token_selects_trusted_root_ca() {
+async fn joining_node_trusts_only_root_ca_that_matches_join_token() {
     let (ours, other) = (authority(), authority());
     let server = serve(&ours, credentials(&ours, Role::Manager, 1)).await;
     let join_token =
@@ -412,7 +412,7 @@ async fn idle(
 }
 
 #[tokio::test]
-async fn unauthenticated_connections_evict_only_each_other() {
+async fn new_unauthenticated_connection_never_evicts_authenticated_connection() {
     use futures::StreamExt as _;
     use tokio::io::AsyncReadExt as _;
     let authority = authority();

@@ -45,8 +45,8 @@ pub enum IssueError {
     /// Signing failed.
     #[error("the certificate could not be signed")]
     Sign(#[from] rcgen::Error),
-    /// The signed certificate differs from the template, because this root CA's or the next root's name is encoded
-    /// differently.
+    /// The signed certificate differs from its template. This happens if the subject name of the signing root
+    /// CA, or of the root CA being cross-signed, has an unexpected encoding.
     #[error("the signed certificate does not match the template")]
     TemplateMismatch(#[from] TemplateMismatchError),
 }

@@ -18,9 +18,11 @@ use crate::x509::certificate::{self, Certificate, ProfileError, manager_name};
 use crate::x509::key_rollover::{MAX_ROLLOVER_NOTES, is_note};
 use bulkhead_platform::tls::provider;
 
-/// Maximum number of root CAs in a bundle: the old one, the new one, and spares for an interrupted rotation.
+/// Maximum number of root CAs in a trust bundle. A rotation needs two, and an interrupted rotation can leave
+/// more.
 pub const MAX_ROOTS: usize = 4;
-/// Maximum number of intermediates, which are the cross-certificates of rotations that a node missed.
+/// Maximum number of intermediate certificates in a chain. Each is the cross-certificate of one root CA
+/// rotation, for peers that missed that rotation.
 pub(crate) const MAX_INTERMEDIATES: usize = limits::MAX_PREVIOUS_ROOTS;
 /// Path length of a cross-certificate (RFC 5280 §4.2.1.9), which allows for the cross-certificates of later root CA
 /// rotations below it.
@@ -168,11 +170,11 @@ pub(crate) fn check_authority(x509: &X509Certificate<'_>) -> Result<Option<u32>,
     }
 }
 
-/// The root CAs of one cluster, oldest first. Cheap to clone.
+/// A trust bundle: the root CAs of one cluster, oldest first. It is cheap to clone.
 #[derive(Debug, Clone)]
 pub struct Bundle {
     roots: Arc<[Root]>,
-    verifiers: Verifiers,
+    verifiers: ChainVerifiers,
     previous: Option<Arc<PreviousRoot>>,
 }
 
@@ -181,17 +183,17 @@ pub struct Bundle {
 struct PreviousRoot {
     root: Root,
     /// Verifiers for all root CAs, including this one.
-    verifiers: Verifiers,
+    verifiers: ChainVerifiers,
 }
 
 /// Chain verifiers for a set of root CAs.
 #[derive(Debug, Clone)]
-struct Verifiers {
+struct ChainVerifiers {
     servers: Arc<WebPkiServerVerifier>,
     clients: Arc<dyn ClientCertVerifier>,
 }
 
-impl Verifiers {
+impl ChainVerifiers {
     fn of<'a>(roots: impl Iterator<Item = &'a Root>) -> Result<Self, RootError> {
         let mut store = RootCertStore::empty();
         for root in roots {
@@ -253,7 +255,7 @@ impl Bundle {
             return Err(BundleError::Clusters);
         }
         Ok(Self {
-            verifiers: Verifiers::of(roots.iter())?,
+            verifiers: ChainVerifiers::of(roots.iter())?,
             roots,
             previous: None,
         })
@@ -275,7 +277,7 @@ impl Bundle {
         if root.cluster != self.cluster() {
             return Err(BundleError::Clusters);
         }
-        let verifiers = Verifiers::of(self.roots.iter().chain([&root]))?;
+        let verifiers = ChainVerifiers::of(self.roots.iter().chain([&root]))?;
         let previous = Some(Arc::new(PreviousRoot { root, verifiers }));
         Ok(Self { previous, ..self })
     }
@@ -367,8 +369,8 @@ impl Bundle {
         Ok(certificate)
     }
 
-    /// Checks a certificate that a node claims to hold, as of `at_ms`: chain, validity, profile, this
-    /// cluster.
+    /// Verifies a node's certificate outside a TLS handshake. At the time `at_ms`, it must be valid, chain to
+    /// a root CA of this cluster, and match the cluster's certificate profile.
     ///
     /// # Errors
     /// Fails if any check fails.
@@ -385,7 +387,7 @@ impl Bundle {
 
     /// Returns the verifiers and the time to use for `certificate`. A manager's certificate may come from the previous
     /// root CA, and if it expired recently it is verified as of its expiry.
-    fn lenient_verifiers(&self, certificate: &Certificate, now: UnixTime) -> (&Verifiers, UnixTime) {
+    fn lenient_verifiers(&self, certificate: &Certificate, now: UnixTime) -> (&ChainVerifiers, UnixTime) {
         if !certificate.subject.role.serves_api() {
             return (&self.verifiers, now);
         }
@@ -446,7 +448,7 @@ pub enum VerifyError {
     },
     /// The manager's key is not pinned on this node.
     #[error(
-        "its key belongs to no manager that this node knows: manager {0} presented an outdated key, or \
+        "the server's key belongs to no manager that this node knows: manager {0} presented an outdated key, or \
          was removed"
     )]
     UnknownManager(bulkhead_proto::NodeId),

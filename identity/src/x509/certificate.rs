@@ -83,17 +83,17 @@ pub enum ProfileError {
     /// The validity is empty or out of range.
     #[error("the certificate's validity period is empty or out of range")]
     Validity,
-    /// The subject is not exactly `O, OU, CN` of a cluster, a role and a node.
+    /// The certificate's subject is not exactly `O=<cluster id>, OU=<role>, CN=<node id>`.
     #[error("the subject must be O=<cluster id>, OU=<role>, CN=<node id>")]
     Subject,
-    /// The alternative names are not exactly those of the subject.
+    /// The subject alternative names do not match the cluster, node and role in the certificate's subject.
     #[error("the subject alternative names do not match the subject's cluster, node and role")]
     AlternativeNames,
     /// The leaf certificate is a CA, or lacks basic constraints.
     #[error("a node's certificate must have critical basic constraints with CA:FALSE")]
     Authority,
-    /// Key usage is not exactly that of the role.
-    #[error("the key usages do not match the role")]
+    /// The certificate's key usages differ from those that its node role requires.
+    #[error("the certificate's key usages do not match its node role")]
     KeyUsage,
     /// An extension is duplicated or not allowed by the profile.
     #[error("the certificate has an extension that the profile does not allow, or has one twice")]

@@ -34,7 +34,7 @@ impl PublicKey {
         &self.spki_der
     }
 
-    /// Returns the key's id, which identifies its holder.
+    /// Returns the SHA-256 of the public key, by which the cluster identifies the key's owner.
     pub fn key_id(&self) -> KeyId {
         KeyId::of_spki(&self.spki_der)
     }
@@ -105,7 +105,7 @@ mod tests {
     }
 
     #[test]
-    fn valid_csr_yields_its_key() {
+    fn public_key_is_extracted_from_valid_csr() {
         let key = Key::generate().expect("a key");
         let csr = key.csr().expect("a request");
         assert!(csr.len() < MAX_CSR_BYTES / 8);

@@ -38,8 +38,9 @@ pub(crate) fn is_note(der: &[u8]) -> bool {
     parse_note(der).is_some()
 }
 
-/// Returns the keys that a peer proved, newest first: `key` and its chain of predecessors. Considers at most
-/// [`MAX_ROLLOVER_NOTES`] notes.
+/// Returns a peer's current `key` followed by its earlier keys, newest first. An earlier key counts only if
+/// it signed a certificate (a rollover note) that names its successor. At most [`MAX_ROLLOVER_NOTES`] notes
+/// are read.
 pub(crate) fn key_lineage<'a>(key: KeyId, presented: &'a [CertificateDer<'a>]) -> Vec<KeyId> {
     let mut notes: Vec<RolloverNote> = presented
         .iter()

@@ -39,19 +39,19 @@ pub struct CertificateTemplate {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum TemplateMismatchError {
     /// The leaf does not match the profile, for example because it is a CA.
-    #[error("it does not match the certificate profile")]
+    #[error("the certificate does not match the cluster's certificate profile")]
     Profile(#[from] ProfileError),
     /// The cross-certificate does not match its profile.
-    #[error("it does not match the profile of a cross-certificate")]
+    #[error("the certificate does not match the profile of a cross-certificate")]
     Cross(#[source] RootError),
     /// The certificate is for a different key.
-    #[error("its key is not the requested one")]
+    #[error("the certificate's public key differs from the key in the signing request")]
     Key,
     /// The certificate is for a different cluster.
-    #[error("it is for cluster {0}, not the requested one")]
+    #[error("the certificate is for cluster {0}, but the signing request is for another cluster")]
     Cluster(ClusterId),
     /// The certificate has a different role.
-    #[error("its role is {got}, but {wanted} was requested")]
+    #[error("the certificate's role is {got}, but {wanted} was requested")]
     Role {
         /// The requested role.
         wanted: Role,
@@ -59,14 +59,14 @@ pub enum TemplateMismatchError {
         got: Role,
     },
     /// The subject is not the requested node, or not the name of the next root CA.
-    #[error("its subject is not the requested one")]
+    #[error("the certificate's subject differs from the subject in the signing request")]
     Subject,
     /// The serial number differs, for example because the certificate is an older one.
-    #[error("its serial number is not the requested one")]
+    #[error("the certificate's serial number differs from the one in the signing request")]
     Serial,
     /// The validity period differs.
     #[error(
-        "it is valid from {not_before} to {not_after} (seconds since 1970), which is not the requested \
+        "the certificate is valid from {not_before} to {not_after} (seconds since 1970), which is not the requested \
          period"
     )]
     Validity {
@@ -76,10 +76,10 @@ pub enum TemplateMismatchError {
         not_after: i64,
     },
     /// The certificate's issuer is not the root CA.
-    #[error("its issuer is not the root")]
+    #[error("the certificate's issuer is not the root CA")]
     Issuer,
     /// The root CA's key did not sign the certificate.
-    #[error("its signature was not made with the root's key")]
+    #[error("the certificate was not signed with the root CA's key")]
     Signature,
 }
 
@@ -123,7 +123,8 @@ impl CertificateTemplate {
         ))
     }
 
-    /// Creates a template with a given serial number, as a signer does for a received request.
+    /// Creates a certificate template with a given serial number. An external signer uses this to rebuild the
+    /// template from a signing request.
     pub fn with_serial(
         serial: [u8; SERIAL_BYTES],
         kind: CertificateKind,

@@ -14,13 +14,14 @@ use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
 use bulkhead_platform::tls::{client_builder, provider};
 
 /// Verifies a leaf and its intermediates at a given time.
-type Check = dyn Fn(&CertificateDer<'_>, &[CertificateDer<'_>], UnixTime) -> Result<(), Error> + Send + Sync;
+type ChainCheck =
+    dyn Fn(&CertificateDer<'_>, &[CertificateDer<'_>], UnixTime) -> Result<(), Error> + Send + Sync;
 
 /// A rustls verifier. As a client verifier, it also accepts clients without a certificate.
-pub(crate) struct Verifier(pub(crate) Box<Check>);
+pub(crate) struct Verifier(pub(crate) Box<ChainCheck>);
 
 /// Starts a client configuration that accepts the servers that `check` accepts.
-pub(crate) fn verifying_servers(check: Box<Check>) -> ConfigBuilder<ClientConfig, WantsClientCert> {
+pub(crate) fn verifying_servers(check: Box<ChainCheck>) -> ConfigBuilder<ClientConfig, WantsClientCert> {
     let builder = client_builder().dangerous();
     builder.with_custom_certificate_verifier(Arc::new(Verifier(check)))
 }

@@ -238,7 +238,8 @@ pub fn server_config(tasks: &TaskCertResolver, issuers: &Issuers) -> Arc<ServerC
     Arc::new(finish_server(issuers.0.clone(), Arc::new(tasks.clone()), &[ALPN]))
 }
 
-/// The certificates of a node's tasks that accept connections. Clones share them.
+/// A resolver that holds the TLS server certificates of the tasks on this node. Clones share the
+/// certificates.
 #[derive(Debug, Clone, Default)]
 pub struct TaskCertResolver(Arc<RwLock<BTreeMap<TaskId, Arc<CertifiedKey>>>>);
 
@@ -280,7 +281,8 @@ mod authority {
     const PKCS8_PREFIX: [u8; 16] = [
         0x30, 0x2e, 0x02, 0x01, 0x00, 0x30, 0x05, 0x06, 0x03, 0x2b, 0x65, 0x70, 0x04, 0x22, 0x04, 0x20,
     ];
-    /// Certificates are backdated, because a node's clock may be behind the signing manager's.
+    /// How far the validity of a task's certificate starts in the past, because a node's clock may be behind
+    /// the signing manager's.
     const BACKDATE_MS: i64 = 60_000;
 
     /// The CA for workload certificates. It is derived from a secret that all managers have, so each can sign
@@ -293,7 +295,8 @@ mod authority {
     }
 
     impl Issuer {
-        /// Derives the issuer for one epoch of a cluster's key ring.
+        /// Derives the CA that signs task certificates from one version (epoch) of the cluster's encryption
+        /// key.
         ///
         /// # Errors
         /// Fails if the certificate cannot be created.

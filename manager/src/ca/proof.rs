@@ -4,7 +4,7 @@
 //! Nodes use this to re-enroll and to discover the managers.
 
 use bulkhead_identity::Certificate;
-use bulkhead_identity::enrollment::reenroll::{self, Purpose};
+use bulkhead_identity::enrollment::reenroll::{self, SignaturePurpose};
 use bulkhead_proto::wire::{Node, NodeKey};
 use bulkhead_proto::{KeyId, NodeId};
 use bulkhead_raft::state::State;
@@ -21,7 +21,7 @@ pub(super) struct Claim<'a> {
     pub(super) certificate: &'a [u8],
     pub(super) chain: &'a [Vec<u8>],
     pub(super) challenge: &'a [u8],
-    pub(super) purpose: Purpose<'a>,
+    pub(super) purpose: SignaturePurpose<'a>,
     pub(super) signature: &'a [u8],
 }
 

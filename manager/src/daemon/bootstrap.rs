@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bulkhead_identity::backup::BackupError;
-use bulkhead_identity::key_file::{KeyFile, ManagerPart, StandbyRecord};
+use bulkhead_identity::key_file::{KeyFile, ManagerKeyFileState, StandbyRecord};
 use bulkhead_identity::keys::recovery_key::RecoveryKey;
 use bulkhead_identity::x509::csr::PublicKey;
 use bulkhead_identity::{Certificate, Credentials, Key};
@@ -42,7 +42,7 @@ pub(super) struct Bootstrap {
     initial_members: InitialMembers,
     key: Key,
     /// The manager's part of the key file. Its member id and epoch are set once the initial state exists.
-    part: ManagerPart,
+    part: ManagerKeyFileState,
 }
 
 impl Bootstrap {

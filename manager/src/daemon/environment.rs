@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::{fmt, io};
 
-use bulkhead_identity::key_file::{ManagerPart, StandbyRecord};
+use bulkhead_identity::key_file::{ManagerKeyFileState, StandbyRecord};
 use bulkhead_platform::environment::{Clock, Entropy, EntropyError, SystemClock, SystemEntropy, random};
 use bulkhead_platform::locked_memory::LockedMemory;
 use bulkhead_proto::wire::NodeDescription;
@@ -82,7 +82,7 @@ impl ManagerEnvironment {
     }
 
     /// Returns the store that a key file describes, with its encryption keys.
-    pub(super) fn store(&self, part: &ManagerPart) -> Store {
+    pub(super) fn store(&self, part: &ManagerKeyFileState) -> Store {
         Store {
             fs: self.fs.clone(),
             directory: self.store_directory(part.epoch),
@@ -101,7 +101,7 @@ impl ManagerEnvironment {
     /// yet. Removes a store left by an earlier attempt, to which no key file ever referred.
     pub(super) async fn bootstrap_store(
         &self,
-        part: &mut ManagerPart,
+        part: &mut ManagerKeyFileState,
         node: NodeId,
         state: State,
     ) -> Result<(), StartClusterError> {
@@ -127,8 +127,8 @@ impl ManagerEnvironment {
         member: MemberId,
         epoch: u64,
         addresses: StandbyRecord,
-    ) -> Result<ManagerPart, EntropyError> {
-        Ok(ManagerPart {
+    ) -> Result<ManagerKeyFileState, EntropyError> {
+        Ok(ManagerKeyFileState {
             member,
             epoch,
             store: random(&*self.entropy)?,
@@ -143,7 +143,7 @@ impl ManagerEnvironment {
 
     /// Generates the key file data for a replacement store that does not exist yet. Keeps the envelope key
     /// and addresses.
-    pub(super) fn next_part(&self, part: &ManagerPart) -> Result<ManagerPart, EntropyError> {
+    pub(super) fn next_part(&self, part: &ManagerKeyFileState) -> Result<ManagerKeyFileState, EntropyError> {
         let mut next = self.new_part(part.member, part.epoch, addresses_of(part))?;
         next.envelope_key = part.envelope_key.clone();
         Ok(next)
@@ -154,7 +154,7 @@ impl ManagerEnvironment {
     }
 
     /// Returns the key ring for this manager's envelope key.
-    pub(super) fn key_ring(&self, node: NodeId, part: &ManagerPart) -> KeyRing {
+    pub(super) fn key_ring(&self, node: NodeId, part: &ManagerKeyFileState) -> KeyRing {
         KeyRing::new(node, part.envelope_key.clone(), self.entropy.clone())
     }
 
@@ -220,7 +220,7 @@ impl ManagerEnvironment {
 }
 
 /// Returns a manager's listen and advertise addresses.
-pub(super) fn addresses_of(part: &ManagerPart) -> StandbyRecord {
+pub(super) fn addresses_of(part: &ManagerKeyFileState) -> StandbyRecord {
     let listen = part.listen.clone();
     let advertise = part.advertise.clone();
     StandbyRecord { listen, advertise }

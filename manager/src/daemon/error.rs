@@ -10,7 +10,7 @@ use bulkhead_identity::x509::csr::CsrError;
 use bulkhead_identity::{BundleError, CredentialsError, KeyError, ProfileError};
 use bulkhead_platform::environment::EntropyError;
 use bulkhead_raft::log_store::OpenError;
-use bulkhead_raft::store::OfflineError;
+use bulkhead_raft::store::OfflineStoreError;
 use bulkhead_raft::{FatalError, StartError};
 use tokio::time::error::Elapsed;
 use tonic::Status;
@@ -153,7 +153,7 @@ pub(super) enum StartClusterError {
     #[error(transparent)]
     KeyFile(#[from] StoreError),
     #[error(transparent)]
-    Store(#[from] OfflineError),
+    Store(#[from] OfflineStoreError),
     #[error(transparent)]
     Io(#[from] io::Error),
     #[error(transparent)]

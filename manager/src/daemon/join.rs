@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bulkhead_identity::enrollment::join::{self, Enrolled, JoinOptions};
+use bulkhead_identity::enrollment::join::{self, JoinOptions, JoinOutcome};
 use bulkhead_identity::enrollment::join_token::{JoinToken, TokenFile};
 use bulkhead_identity::key_file::{KeyFile, StandbyRecord};
 use bulkhead_platform::error::error_chain;
@@ -175,7 +175,7 @@ pub(super) async fn join_cluster(
 /// Writes the key file of the newly enrolled node.
 fn save_keys(
     daemon: &ManagerDaemon,
-    enrolled: Enrolled,
+    enrolled: JoinOutcome,
     addresses: StandbyRecord,
 ) -> Result<KeyFile, DaemonError> {
     let environment = &daemon.environment;

@@ -10,11 +10,11 @@ use std::time::Duration;
 
 use bulkhead_identity::UnlockKey;
 use bulkhead_identity::enrollment::renewal::Renewal;
-use bulkhead_identity::key_file::ManagerPart;
+use bulkhead_identity::key_file::ManagerKeyFileState;
 use bulkhead_identity::root_rotation::{RotationAction, next_action};
 use bulkhead_platform::error::error_chain;
 use bulkhead_proto::wire::Cluster;
-use bulkhead_raft::state::Stored;
+use bulkhead_raft::state::StateObject;
 use tokio::time::{Instant, timeout};
 
 use super::client::{self, ISOLATION_TIMEOUT, RENEWAL_TIMEOUT, try_each};
@@ -98,7 +98,7 @@ pub(super) async fn follow_trust(member: Arc<Member>) {
             },
         };
         let state = member.replica.state();
-        let version = state.cluster().map(Stored::version);
+        let version = state.cluster().map(StateObject::version);
         // A replica that is catching up may show roots that have since been removed, and must not be trusted.
         if member.fresh.is_fresh() && (is_due || version != seen) {
             seen = version;
@@ -252,7 +252,7 @@ fn has_previous_data_key(member: &Member) -> bool {
         .is_some_and(|part| part.previous_data_key.is_some())
 }
 
-fn update_part(member: &Member, change: impl FnMut(&mut ManagerPart)) -> Result<(), DaemonError> {
+fn update_part(member: &Member, change: impl FnMut(&mut ManagerKeyFileState)) -> Result<(), DaemonError> {
     member
         .key_store
         .update(|file| file.manager.iter_mut().for_each(change))

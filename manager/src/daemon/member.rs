@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bulkhead_identity::LocalConnection;
-use bulkhead_identity::key_file::{KeyFile, ManagerPart, StandbyRecord};
+use bulkhead_identity::key_file::{KeyFile, ManagerKeyFileState, StandbyRecord};
 use bulkhead_identity::tls::{self, ExpectedServer};
 use bulkhead_identity::{Certificate, PinnedKeys};
 use bulkhead_platform::error::error_chain;
@@ -16,7 +16,7 @@ use bulkhead_proto::wire::Node;
 use bulkhead_raft::encryption::DataKeys;
 use bulkhead_raft::log_store::OpenError;
 use bulkhead_raft::store::Store;
-use bulkhead_raft::transport::{Binding, Network, RaftService, RollbackDetector, WatermarkKey};
+use bulkhead_raft::transport::{MemberIdentity, Network, RaftService, RollbackDetector, WatermarkKey};
 use bulkhead_raft::{Replica, ReplicaConfig, StartError};
 use futures::{Stream, StreamExt as _};
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -156,7 +156,7 @@ impl Member {
             RollbackDetector::open(&*environment.fs, &environment.watermarks_path(), marks);
         let rollback_detector =
             rollback_detector.map_err(|error| disk_error(&environment.watermarks_path(), error))?;
-        let binding = Binding {
+        let binding = MemberIdentity {
             cluster: identity.subject().cluster,
             epoch: part.epoch,
             member: part.member.0,
@@ -224,7 +224,7 @@ impl Member {
 async fn ensure_store(
     environment: &ManagerEnvironment,
     keys: &mut KeyFile,
-) -> Result<ManagerPart, DaemonError> {
+) -> Result<ManagerKeyFileState, DaemonError> {
     if let Some(part) = keys.manager.as_mut().filter(|part| !part.store_created) {
         let store = environment.store(part);
         let created = environment.blocking.run(move || Ok(store.create())).await;
@@ -258,7 +258,7 @@ async fn start_replica(
     environment: &ManagerEnvironment,
     store: &Store,
     dialer: &Dialer,
-    binding: Binding,
+    binding: MemberIdentity,
     rollback_detector: &RollbackDetector,
 ) -> Result<Replica, StartError> {
     let until = Instant::now() + LOG_LOCK_TIMEOUT;

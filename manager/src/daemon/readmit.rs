@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use bulkhead_identity::key_file::{KeyFile, ManagerPart};
+use bulkhead_identity::key_file::{KeyFile, ManagerKeyFileState};
 use bulkhead_identity::peers::manager_discovery::{self, Quorum, select_trusted};
 use bulkhead_identity::{Identity, PinnedKeys, tls};
 use bulkhead_platform::environment::random;
@@ -65,7 +65,7 @@ pub(super) async fn readmit(
 async fn request_member_id(
     environment: &ManagerEnvironment,
     keys: &mut KeyFile,
-    part: &ManagerPart,
+    part: &ManagerKeyFileState,
     lost: String,
 ) -> Result<MemberId, DaemonError> {
     let request = ReadmitRequest {

@@ -13,7 +13,7 @@ use bulkhead_proto::Code;
 use bulkhead_proto::wire::RecoverySummary;
 use bulkhead_raft::log_store::OpenError;
 use bulkhead_raft::state::State;
-use bulkhead_raft::store::OfflineError;
+use bulkhead_raft::store::OfflineStoreError;
 use tokio::time::{Instant, sleep};
 use tonic::Status;
 
@@ -110,7 +110,7 @@ pub(super) async fn rebuild(
     let contents = loop {
         let store = environment.store(&before);
         match environment.blocking.run(move || Ok(store.read())).await? {
-            Err(OfflineError::Open(OpenError::Locked { .. })) if Instant::now() < until => {
+            Err(OfflineStoreError::Open(OpenError::Locked { .. })) if Instant::now() < until => {
                 sleep(LOG_LOCK_RETRY_INTERVAL).await
             }
             read => break read?,

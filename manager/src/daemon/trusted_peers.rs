@@ -20,7 +20,7 @@ use bulkhead_proto::wire::ManagerAddress;
 use bulkhead_proto::{KeyId, NodeId};
 use bulkhead_raft::Replica;
 use bulkhead_raft::state::State;
-use bulkhead_raft::transport::BindPeer;
+use bulkhead_raft::transport::MemberAuthenticator;
 use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
@@ -185,7 +185,7 @@ impl TrustedPeers {
     }
 }
 
-impl BindPeer for TrustedPeers {
+impl MemberAuthenticator for TrustedPeers {
     fn is_authenticated_as(&self, extensions: &tonic::Extensions, member: u64) -> bool {
         let Some(info) = extensions.get::<ConnectInfo>() else {
             return false;

@@ -17,7 +17,7 @@ use bulkhead_proto::wire::{
     UpstreamServices,
 };
 use bulkhead_proto::{ClusterId, Code, NodeId, TaskId, limits, policy};
-use bulkhead_raft::state::{Difference, Key, State, Stored as _, current_spec};
+use bulkhead_raft::state::{Difference, Key, State, StateObject as _, current_spec};
 use tonic::Status;
 
 use super::ownership;

@@ -16,7 +16,7 @@ use bulkhead_platform::locked_memory::LockedMemory;
 use bulkhead_platform::sync::lock;
 use bulkhead_proto::wire::{Cluster, Envelope, KeyRingEpoch, Sealed};
 use bulkhead_proto::{ClusterId, NodeId};
-use bulkhead_raft::state::{Key, Stored as _};
+use bulkhead_raft::state::{Key, StateObject as _};
 use chacha20poly1305::XChaCha20Poly1305;
 use chacha20poly1305::aead::{Aead as _, KeyInit as _, Payload};
 use hpke::aead::ChaCha20Poly1305;

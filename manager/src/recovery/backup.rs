@@ -5,7 +5,7 @@
 //! blocks no writers. The first encrypted chunk is the manifest with the key ring's keys; the state follows
 //! in the snapshot format.
 
-use bulkhead_identity::backup::{BackupError, Opener, SealError, Sealer};
+use bulkhead_identity::backup::{BackupDecryptor, BackupEncryptor, BackupError, SealError};
 use bulkhead_identity::keys::recovery_key::RecoveryKey;
 use bulkhead_platform::environment::Entropy;
 use bulkhead_proto::wire::{BackupHeader, BackupKey, BackupManifest, Cluster};
@@ -55,7 +55,7 @@ pub(crate) fn create_backup(
         feature_version: cluster.feature_version,
         binary_version: env!("CARGO_PKG_VERSION").to_owned(),
     };
-    let (mut sealer, head) = Sealer::begin(&header, entropy)?;
+    let (mut sealer, head) = BackupEncryptor::begin(&header, entropy)?;
     let manifest = encode(state, &keys);
     let mut chunks = std::iter::once(manifest)
         .chain(state::chunks(state).map(Zeroizing::new))
@@ -114,7 +114,7 @@ pub(crate) enum ReadError {
 /// A streaming reader for a backup file.
 #[derive(Debug)]
 pub(crate) struct Reader<'k> {
-    opener: Opener<'k>,
+    opener: BackupDecryptor<'k>,
     keys: Option<Vec<(u32, EpochKey)>>,
     decoder: Option<Decoder>,
 }
@@ -123,7 +123,7 @@ impl<'k> Reader<'k> {
     /// Creates a reader that decrypts with `key`.
     pub(crate) fn new(key: &'k RecoveryKey) -> Self {
         Self {
-            opener: Opener::new(key),
+            opener: BackupDecryptor::new(key),
             keys: None,
             decoder: None,
         }

@@ -8,7 +8,7 @@ use bulkhead_identity::{Identity, PinnedKeys};
 use bulkhead_platform::sync::lock;
 use bulkhead_proto::wire::peer_client::PeerClient;
 use bulkhead_proto::{MemberId, limits};
-use bulkhead_raft::transport::{Dial, DialError};
+use bulkhead_raft::transport::{DialError, MemberDialer};
 use bulkhead_raft::{Member, Replica};
 use tonic::transport::Channel;
 
@@ -36,7 +36,7 @@ impl Dialer {
     }
 }
 
-impl Dial for Dialer {
+impl MemberDialer for Dialer {
     /// Returns the channel to a member, creating it on first use.
     fn channel(&self, id: u64, member: &Member) -> Result<Channel, DialError> {
         let mut channels = lock(&self.channels);

@@ -13,12 +13,12 @@ use std::io::{self, Read};
 
 use serde::{Deserialize, Serialize};
 
-use source::Source;
+use source::DecompressedArchive;
 use tar::{Archive, Entry};
 use tree::Tree;
 
-/// The size and count limits for unpacking an image layer. They are far above what real images need, and far below what
-/// could fill a node unnoticed.
+/// The size and count limits for unpacking an image layer. They are generous for real images, but keep a
+/// malicious layer from exhausting a node's disk or memory.
 #[derive(Debug, Clone)]
 pub struct Limits {
     /// Sum of file sizes.
@@ -62,7 +62,7 @@ pub enum Compression {
 /// Whether the digest of the archive is computed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Hash {
-    /// Computes SHA-256, which takes longer than all other work.
+    /// Computes the SHA-256 of the archive. This is the slowest part of reading a layer.
     Sha256,
     /// Skips the digest, because another component verifies it.
     Skip,
@@ -129,7 +129,7 @@ pub struct ExtractStep {
 pub enum ExistingEntry {
     /// No entry exists.
     Nothing,
-    /// A directory, which keeps its contents and gets the new owner and mode.
+    /// A directory exists at the path. It keeps its contents, and gets the new entry's owner and mode.
     Directory,
     /// An entry already exists and will be replaced, together with its contents.
     Other,
@@ -148,9 +148,9 @@ pub enum EntryKind {
     Hardlink(Vec<u8>),
 }
 
-/// The totals of a whole layer.
+/// The entry counts, total size and digest of an image layer that has been read completely.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Summary {
+pub struct LayerSummary {
     /// The number of entries, including implied directories.
     pub entries: u64,
     /// Sum of file sizes.
@@ -166,10 +166,10 @@ pub struct Summary {
 /// A streaming reader for the entries of a layer.
 #[derive(Debug)]
 pub struct Layer<'a> {
-    archive: Archive<Source<'a>>,
+    archive: Archive<DecompressedArchive<'a>>,
     limits: &'a Limits,
     tree: Tree,
-    summary: Summary,
+    summary: LayerSummary,
 }
 
 impl<'a> Layer<'a> {
@@ -184,10 +184,15 @@ impl<'a> Layer<'a> {
         limits: &'a Limits,
     ) -> Result<Self, LayerError> {
         Ok(Layer {
-            archive: Archive::new(Source::open(blob, compression, hash, limits.archive_bytes)?),
+            archive: Archive::new(DecompressedArchive::open(
+                blob,
+                compression,
+                hash,
+                limits.archive_bytes,
+            )?),
             limits,
             tree: Tree::new(limits.name_bytes),
-            summary: Summary::default(),
+            summary: LayerSummary::default(),
         })
     }
 
@@ -213,8 +218,8 @@ impl<'a> Layer<'a> {
     }
 
     /// Returns the totals of the whole layer. Call this after `next_step` has returned `None`.
-    pub fn finish(self) -> Summary {
-        Summary {
+    pub fn finish(self) -> LayerSummary {
+        LayerSummary {
             digest: self.archive.into_source().digest(),
             ..self.summary
         }
@@ -268,7 +273,9 @@ impl<'a> Layer<'a> {
     fn count(&mut self, entries: u64) -> Result<(), LayerError> {
         self.summary.entries += entries;
         if self.summary.entries > self.limits.entries {
-            Err(LayerError::Malformed("more entries than a layer may have"))
+            Err(LayerError::Malformed(
+                "the layer has more entries than the limit allows",
+            ))
         } else {
             Ok(())
         }
@@ -279,14 +286,15 @@ impl<'a> Layer<'a> {
 ///
 /// # Errors
 /// Returns the error that unpacking would produce.
-pub fn check(blob: impl Read, compression: Compression, hash: Hash) -> Result<Summary, LayerError> {
+pub fn check(blob: impl Read, compression: Compression, hash: Hash) -> Result<LayerSummary, LayerError> {
     let limits = Limits::default();
     let mut layer = Layer::open(blob, compression, hash, &limits)?;
     while layer.next_step()?.is_some() {}
     Ok(layer.finish())
 }
 
-const INVALID_NAME: LayerError = LayerError::Malformed("a name that contains .. or exceeds the limits");
+const INVALID_NAME: LayerError =
+    LayerError::Malformed("an entry's path contains .. or is too long or too deep");
 
 /// Makes a path relative to the layer's root: `/x`, `./x` and `x/` become `x`. The root becomes empty.
 fn normalize(path: &[u8], limits: &Limits) -> Result<Vec<u8>, LayerError> {
@@ -330,7 +338,9 @@ fn whiteout(path: &[u8]) -> Result<Option<Vec<u8>>, LayerError> {
     if name == b".wh..wh..opq" {
         // A marker inside the root cannot hide the root. An image can drop the lower layers instead.
         return match parent {
-            [] => Err(LayerError::Malformed("an opaque root")),
+            [] => Err(LayerError::Malformed(
+                "an opaque whiteout is not allowed in the layer's root directory",
+            )),
             parent => Ok(Some(parent.to_vec())),
         };
     }

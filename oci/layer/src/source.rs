@@ -11,21 +11,21 @@ const ZSTD_WINDOW_LOG: u32 = 27;
 /// The read buffer size, which avoids one system call per header.
 const BUFFER_BYTES: usize = 64 << 10;
 
-pub(crate) struct Source<'a> {
+pub(crate) struct DecompressedArchive<'a> {
     reader: BufReader<Box<dyn Read + 'a>>,
     hash: Option<Sha256>,
     left: u64,
 }
 
-impl std::fmt::Debug for Source<'_> {
+impl std::fmt::Debug for DecompressedArchive<'_> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Source")
+        f.debug_struct("DecompressedArchive")
             .field("left", &self.left)
             .finish_non_exhaustive()
     }
 }
 
-impl<'a> Source<'a> {
+impl<'a> DecompressedArchive<'a> {
     pub(crate) fn open(
         blob: impl Read + 'a,
         compression: Compression,
@@ -41,7 +41,7 @@ impl<'a> Source<'a> {
                 Box::new(decoder)
             }
         };
-        Ok(Source {
+        Ok(DecompressedArchive {
             reader: BufReader::with_capacity(BUFFER_BYTES, archive),
             hash: (hash == Hash::Sha256).then(Sha256::new),
             left: max_bytes,
@@ -54,7 +54,7 @@ impl<'a> Source<'a> {
     }
 }
 
-impl Read for Source<'_> {
+impl Read for DecompressedArchive<'_> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let read = self.reader.read(buffer)?;
         let left = self.left.checked_sub(read as u64);

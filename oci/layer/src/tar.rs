@@ -34,9 +34,9 @@ pub struct Entry {
     pub modified: u64,
 }
 
-/// Extensions that apply to the next entry.
+/// The values from PAX and GNU extension headers, which override fields of the next tar entry.
 #[derive(Debug, Default)]
-struct Pending {
+struct PendingExtensions {
     path: Option<Vec<u8>>,
     link: Option<Vec<u8>>,
     size: Option<u64>,
@@ -72,7 +72,7 @@ impl<R: Read> Archive<R> {
 
     /// Returns the next entry, or `None` after the last. Data after the end marker is read and ignored.
     pub fn next_entry(&mut self) -> Result<Option<Entry>, LayerError> {
-        let mut pending = Pending::default();
+        let mut pending = PendingExtensions::default();
         loop {
             self.skip_rest()?;
             let Some(header) = self.header()? else {
@@ -110,7 +110,7 @@ impl<R: Read> Archive<R> {
         header: &[u8; BLOCK],
         kind: u8,
         size: u64,
-        mut pending: Pending,
+        mut pending: PendingExtensions,
     ) -> Result<Entry, LayerError> {
         let path = match pending.path.take() {
             Some(path) => path,
@@ -129,10 +129,12 @@ impl<R: Read> Archive<R> {
         header: &[u8; BLOCK],
         type_flag: u8,
         size: u64,
-        pending: Pending,
+        pending: PendingExtensions,
     ) -> Result<Entry, LayerError> {
         if pending.size.is_some_and(|pax| pax != size) {
-            return Err(LayerError::Malformed("two sizes for one entry"));
+            return Err(LayerError::Malformed(
+                "an entry's tar header and PAX header give different sizes",
+            ));
         }
         if pending.sparse {
             return Err(SPARSE);
@@ -207,7 +209,7 @@ impl<R: Read> Archive<R> {
         match read_up_to(&mut self.source, &mut block)? {
             0 => return Ok(None),
             BLOCK => {}
-            _ => return Err(LayerError::Malformed("a truncated header")),
+            _ => return Err(LayerError::Malformed("a tar header is truncated")),
         }
         if block == [0; BLOCK] {
             read_up_to(&mut self.source, &mut block)?;
@@ -219,7 +221,7 @@ impl<R: Read> Archive<R> {
         }
         let sum = |(at, byte): (usize, &u8)| u64::from(if (148..156).contains(&at) { b' ' } else { *byte });
         if parse_number(&block[148..156])? != block.iter().enumerate().map(sum).sum::<u64>() {
-            return Err(LayerError::Malformed("a wrong checksum"));
+            return Err(LayerError::Malformed("a tar header has a wrong checksum"));
         }
         Ok(Some(block))
     }
@@ -252,7 +254,9 @@ fn long_name(mut content: Vec<u8>) -> Vec<u8> {
 
 fn set_once<T>(slot: &mut Option<T>, value: T) -> Result<(), LayerError> {
     if slot.replace(value).is_some() {
-        return Err(LayerError::Malformed("a property that is specified twice"));
+        return Err(LayerError::Malformed(
+            "extension headers specify the same property of an entry twice",
+        ));
     }
     Ok(())
 }
@@ -272,7 +276,7 @@ fn header_path(header: &[u8; BLOCK]) -> Result<Vec<u8>, LayerError> {
 
 /// Parses a numeric field: octal with optional surrounding spaces, or binary if the highest bit is set.
 fn parse_number(field: &[u8]) -> Result<u64, LayerError> {
-    const CORRUPT_NUMBER: LayerError = LayerError::Malformed("a corrupt number");
+    const CORRUPT_NUMBER: LayerError = LayerError::Malformed("a tar header has a corrupt numeric field");
     if field[0] == 0x80 {
         let (high, low) = field.split_at(field.len() - 8.min(field.len() - 1));
         return if high[1..].iter().all(|byte| *byte == 0) {
@@ -321,7 +325,7 @@ fn pax_records(mut content: &[u8]) -> Result<Vec<PaxRecord<'_>>, LayerError> {
     Ok(records)
 }
 
-fn parse_pax(content: &[u8], pending: &mut Pending) -> Result<(), LayerError> {
+fn parse_pax(content: &[u8], pending: &mut PendingExtensions) -> Result<(), LayerError> {
     let wrong = || LayerError::Malformed("a corrupt PAX number");
     for (key, value) in pax_records(content)? {
         match key {
@@ -345,7 +349,9 @@ fn parse_global(content: &[u8]) -> Result<(), LayerError> {
     let changes =
         |key: &[u8]| matches!(key, b"path" | b"linkpath" | b"size") || key.starts_with(b"GNU.sparse.");
     if pax_records(content)?.iter().any(|(key, _)| changes(key)) {
-        Err(LayerError::Malformed("a global PAX header"))
+        Err(LayerError::Malformed(
+            "a global PAX header sets an unsupported key",
+        ))
     } else {
         Ok(())
     }

@@ -98,7 +98,7 @@ fn invalid_layer_entry_is_rejected_with_its_name_in_the_error() {
         ),
         (
             &["f a/../b"],
-            "a name that contains .. or exceeds the limits: a/../b",
+            "an entry's path contains .. or is too long or too deep: a/../b",
         ),
         (&["h a b"], "a hard link whose target is not in this layer: a"),
         (&["d b", "h a b"], "a hard link to a directory: a"),
@@ -106,7 +106,10 @@ fn invalid_layer_entry_is_rejected_with_its_name_in_the_error() {
             &["f a/b", "h a a/b"],
             "a hard link whose target is not in this layer: a",
         ),
-        (&["f .wh..wh..opq"], "an opaque root: .wh..wh..opq"),
+        (
+            &["f .wh..wh..opq"],
+            "an opaque whiteout is not allowed in the layer's root directory: .wh..wh..opq",
+        ),
         (&["f ./"], "a non-directory entry for the layer's root: ./"),
     ] {
         let error = steps(entries).expect_err(reason);
@@ -128,7 +131,7 @@ fn total_name_length_and_entry_count_are_limited() {
         name_bytes: 15,
         ..Limits::default()
     });
-    assert!(names.expect_err("too long").contains("longer names"));
+    assert!(names.expect_err("too long").contains("total length"));
     let entries = read_with(Limits {
         entries: 1,
         ..Limits::default()

@@ -27,9 +27,9 @@ pub(crate) struct Tree {
     name_budget: usize,
 }
 
-/// The implied directories, the entry's resolved path, the existing entry there, and the kind of entry to
-/// create.
-type Insertion = (Vec<Vec<u8>>, Vec<u8>, ExistingEntry, EntryKind);
+/// The result of adding a tar entry to the tree: the parent directories to create, the resolved path, what
+/// already exists at that path, and the kind of entry to create.
+type TreeInsertion = (Vec<Vec<u8>>, Vec<u8>, ExistingEntry, EntryKind);
 
 impl Tree {
     pub(crate) fn new(budget: usize) -> Self {
@@ -42,12 +42,19 @@ impl Tree {
     /// Subtracts the length of a stored name from the layer's memory budget for names.
     pub(crate) fn charge_name(&mut self, bytes: usize) -> Result<(), LayerError> {
         let budget = self.name_budget.checked_sub(bytes);
-        self.name_budget = budget.ok_or(LayerError::Malformed("longer names than a layer may have"))?;
+        self.name_budget = budget.ok_or(LayerError::Malformed(
+            "the total length of the layer's file names exceeds the limit",
+        ))?;
         Ok(())
     }
 
-    /// Inserts an entry and returns the work needed to create it, or `None` for a hard link to itself.
-    pub(crate) fn insert(&mut self, path: &[u8], kind: EntryKind) -> Result<Option<Insertion>, LayerError> {
+    /// Adds a tar entry to the tree and returns what must be created on disk. Returns `None` for a hard link
+    /// that points to itself.
+    pub(crate) fn insert(
+        &mut self,
+        path: &[u8],
+        kind: EntryKind,
+    ) -> Result<Option<TreeInsertion>, LayerError> {
         if path.is_empty() {
             return match kind {
                 EntryKind::Directory => Ok(Some((Vec::new(), Vec::new(), ExistingEntry::Directory, kind))),

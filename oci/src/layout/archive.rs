@@ -15,8 +15,8 @@ use sha2::Digest as _;
 use super::{INDEX_FILE, MARKER_CONTENT, MARKER_FILE, blob_path};
 use crate::{Descriptor, ImageConfig, Index, IndexEntry, Manifest, media_type};
 
-/// Maximum number of entries in an archive, which bounds the in-memory index. A layout has only a few besides
-/// its layers.
+/// Maximum number of entries in an image archive, which limits the memory for its index. A valid archive has
+/// only a few files besides the layers.
 const MAX_ENTRIES: usize = 4_096;
 /// Maximum decompressed size of an archive, which is written to a temporary file.
 const MAX_UNPACKED_BYTES: u64 = 64 << 30;
@@ -246,8 +246,8 @@ fn is_plain_tar(layer: &ArchiveEntry) -> bool {
     layer.clone().read_exact(&mut block).is_ok() && block[257..262] == *b"ustar"
 }
 
-/// Adds a blob at its layout path and returns its descriptor. A `declared` digest avoids hashing the blob
-/// here; it is verified against the content before anything is sent.
+/// Adds a blob to the OCI layout and returns its descriptor. If `declared` gives a digest, the blob is not
+/// hashed here. That digest is verified before the image is uploaded.
 fn add_blob(
     files: &mut ArchiveEntries,
     media_type: &str,

@@ -8,7 +8,7 @@ use bulkhead_proto::{Digest, limits};
 
 use crate::Platform;
 
-/// An error from reading a layout.
+/// An error from reading an OCI image layout.
 #[derive(Debug, thiserror::Error)]
 #[error("{location}: {kind}")]
 pub struct LayoutError {
@@ -59,7 +59,7 @@ pub enum LayoutErrorKind {
         /// The diff id in the image config.
         expected: Digest,
     },
-    /// No image matches, or several do.
+    /// The OCI layout has either no image or several images that match the requested name.
     #[error("{reason}")]
     AmbiguousImage {
         /// A description of the images that match.
@@ -92,7 +92,7 @@ pub enum LayoutErrorKind {
     #[error("the image config does not list a SHA-256 diff id for each layer")]
     MissingDiffIds,
     /// The number of layers exceeds the limit.
-    #[error("{0} layers; the limit is {limit}", limit = limits::MAX_IMAGE_LAYERS)]
+    #[error("the image has {0} layers; the limit is {limit}", limit = limits::MAX_IMAGE_LAYERS)]
     TooManyLayers(usize),
     /// An index, a manifest or a config exceeds the size limit.
     #[error("{digest} has {size} bytes; the limit is {}", limits::MAX_MANIFEST_BYTES)]

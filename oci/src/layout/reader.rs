@@ -42,8 +42,8 @@ pub struct Layer {
 }
 
 impl Layer {
-    /// Returns how to hash the layer. An uncompressed layer's diff id is its blob digest, which the blob
-    /// store verifies.
+    /// Returns whether the layer must be hashed while it is checked. An uncompressed layer need not be: its
+    /// diff id equals its blob digest, which the blob store verifies.
     fn hash(&self) -> Hash {
         if self.compression == Compression::None && self.diff_id == self.blob.digest {
             Hash::Skip
@@ -73,11 +73,11 @@ pub struct LayoutImage {
 #[derive(Debug)]
 pub struct Layout {
     name: String,
-    content: Content,
+    content: LayoutStorage,
 }
 
 #[derive(Debug)]
-enum Content {
+enum LayoutStorage {
     Directory(PathBuf),
     Archive(ArchiveEntries),
 }
@@ -86,7 +86,7 @@ impl Layout {
     /// Opens a layout directory or an archive.
     pub fn open(path: &Path) -> Result<Self, LayoutError> {
         let name = path.display().to_string();
-        match Content::open(path) {
+        match LayoutStorage::open(path) {
             Ok(content) => Ok(Self { name, content }),
             Err(kind) => Err(LayoutError { location: name, kind }),
         }
@@ -259,8 +259,8 @@ impl Layout {
     fn open_file(&self, path: &str) -> Result<ArchiveEntry, LayoutError> {
         let missing = |cause: io::Error| self.invalid_layout(format!("'{path}': {cause}"));
         let root = match &self.content {
-            Content::Directory(root) => root,
-            Content::Archive(files) => {
+            LayoutStorage::Directory(root) => root,
+            LayoutStorage::Archive(files) => {
                 let entry = files.get(path).cloned();
                 return entry.ok_or_else(|| missing(io::ErrorKind::NotFound.into()));
             }
@@ -298,7 +298,7 @@ impl Layout {
     }
 }
 
-impl Content {
+impl LayoutStorage {
     fn open(path: &Path) -> Result<Self, LayoutErrorKind> {
         if path.metadata().map_err(LayoutErrorKind::Open)?.is_dir() {
             return Ok(Self::Directory(path.to_owned()));
@@ -318,7 +318,8 @@ fn is_supported(entry: &IndexEntry) -> bool {
         .is_none_or(|platform| platform.is_linux_on(ARCHITECTURE))
 }
 
-/// Selects the image called `wanted`, or the only one. Among several platforms, selects the cluster's.
+/// Selects the image named `wanted`, or the layout's only image if no name is given. If the image exists for
+/// several platforms, selects the platform that the cluster runs.
 fn select_image<'a>(
     entries: &'a [IndexEntry],
     wanted: Option<&str>,

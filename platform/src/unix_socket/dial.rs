@@ -45,7 +45,7 @@ pub enum SocketError {
     #[error("there is no such socket")]
     Missing,
     /// The file name is not that of a manager's or worker's socket.
-    #[error("its name does not identify a manager or worker socket")]
+    #[error("the file name does not identify a manager or worker socket")]
     Unnamed,
     /// The path is not a socket.
     #[error("this is {0}, not a socket")]
@@ -99,7 +99,7 @@ impl SocketError {
     }
 }
 
-/// Connects to the daemon that serves exactly this socket.
+/// Connects to the daemon on a Unix socket, and verifies the user and the kind of daemon that serves it.
 pub(super) async fn dial(path: &Path) -> Result<Stream, SocketError> {
     #[cfg(feature = "simulated")]
     if let Some(world) = crate::simulated::world() {
@@ -143,8 +143,8 @@ fn find(path: &Path) -> Result<(OwnedFd, u32), SocketError> {
     }
 }
 
-/// Returns whether `uid` is root, the caller or the directory's owner. Any user can create a socket in a
-/// world-writable directory.
+/// Returns whether a server that runs as `uid` is trusted: it must be root, the caller or the owner of the
+/// socket's directory. Otherwise any user could impersonate a daemon in a world-writable directory.
 fn may_serve(uid: u32, owner: u32, own: u32) -> bool {
     uid == 0 || uid == own || uid == owner
 }

@@ -21,7 +21,7 @@ use super::{File, FileSystem, Lock, OpenMode};
 const SECTOR_BYTES: usize = 512;
 
 /// A callback that decides each outcome of a simulated crash. Given `n`, it returns a number in `0..n`.
-pub type Chooser<'a> = &'a mut dyn FnMut(usize) -> usize;
+pub type CrashOutcomeChooser<'a> = &'a mut dyn FnMut(usize) -> usize;
 
 /// A disk fault to inject.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -35,7 +35,8 @@ pub enum Fault {
     WriteError,
 }
 
-/// An in-memory disk. Clones share it, so a restarted process finds what the previous one left.
+/// A simulated disk in memory. Clones share its contents, so a restarted process sees the files of the
+/// previous process.
 #[derive(Clone, Default)]
 pub struct SimFileSystem {
     disk: Arc<Mutex<Disk>>,
@@ -57,7 +58,7 @@ struct Disk {
     boots: u64,
 }
 
-/// A token held for each open file and locked directory.
+/// A reference-counted marker that exists while a simulated file is open or a directory is locked.
 #[derive(Debug)]
 struct Handle;
 
@@ -98,9 +99,9 @@ impl Write {
         (self.offset, self.whole()) == (next.offset, next.whole()) && within_sector.contains(&self.data.len())
     }
 
-    /// Chooses the part that reached the disk before the power loss: nothing, all, or a prefix or suffix of
-    /// whole sectors.
-    fn surviving(&self, choose: Chooser<'_>) -> Option<Range<usize>> {
+    /// Chooses how much of this write reached the disk before a simulated power loss: nothing, everything, or
+    /// whole sectors at its start or end.
+    fn surviving(&self, choose: CrashOutcomeChooser<'_>) -> Option<Range<usize>> {
         // The sector boundaries inside the write.
         let first = SECTOR_BYTES - self.offset % SECTOR_BYTES;
         let cuts: Vec<usize> = (first..self.data.len()).step_by(SECTOR_BYTES).collect();
@@ -173,7 +174,7 @@ impl SimFileSystem {
 
     /// Simulates a power loss. The chooser decides which unsynced data survives. Open files and locks become
     /// invalid.
-    pub fn crash(&self, choose: Chooser<'_>) {
+    pub fn crash(&self, choose: CrashOutcomeChooser<'_>) {
         let mut disk = self.disk();
         disk.reclaim();
         for inode in &mut disk.inodes {
@@ -200,14 +201,16 @@ impl SimFileSystem {
         disk.delayed_fault = None;
     }
 
-    /// Injects a fault after `changes` more changes and syncs, so that a run can be stopped at any point.
+    /// Injects a disk fault after `changes` more writes and syncs, so that a test can fail the disk at any
+    /// point.
     pub fn set_fault_after(&self, changes: u64, fault: Fault) {
         let mut disk = self.disk();
         disk.fault = Fault::None;
         disk.delayed_fault = Some((changes, fault));
     }
 
-    /// Copies the disk, including unsynced data, so that many crashes of the same moment can be examined.
+    /// Copies the simulated disk, including unsynced data, so that a test can try different outcomes of the
+    /// same crash.
     pub fn fork(&self) -> Self {
         Self {
             disk: Arc::new(Mutex::new(self.disk().clone())),
@@ -239,7 +242,7 @@ impl SimFileSystem {
 impl Inode {
     /// Simulates a power loss for this file: keeps any subset of the unsynced writes, each cut to a range of
     /// whole sectors.
-    fn crash(&mut self, choose: Chooser<'_>) {
+    fn crash(&mut self, choose: CrashOutcomeChooser<'_>) {
         for same in std::mem::take(&mut self.pending).chunk_by(Write::is_replaced_by) {
             let survivor = match same {
                 [one] => one.surviving(choose).map(|part| (one, part)),
@@ -285,7 +288,7 @@ impl Disk {
         Ok(())
     }
 
-    /// Frees the space of files that are not open and have no name, even after a crash.
+    /// Frees the space of deleted files that are not open and that a crash could not bring back.
     fn reclaim(&mut self) {
         let mut named: BTreeSet<usize> = BTreeSet::new();
         for directory in self.directories.values() {

@@ -28,7 +28,7 @@ pub(super) struct OpenSegment {
 
 /// The position and state at the end of the on-disk Raft log. Recovery finds it by reading each frame, and each write
 /// advances it.
-pub(super) struct Tail {
+pub(super) struct LogTail {
     /// Segments in use, oldest first; frames go to the last.
     pub(super) segments: VecDeque<OpenSegment>,
     /// Offset of the next frame in the last segment.
@@ -39,7 +39,7 @@ pub(super) struct Tail {
     pub(super) state: LogRecord,
 }
 
-impl Tail {
+impl LogTail {
     /// Returns the tail of an empty log.
     pub(super) fn new() -> Self {
         Self {
@@ -63,8 +63,8 @@ impl Tail {
         self.segments.back().expect("the log has a segment")
     }
 
-    /// Advances past a record's frame, which has `bytes` bytes and is followed by `next`. Returns the frame's
-    /// location.
+    /// Moves the end of the log past a newly written or read frame of `bytes` bytes. `next` is the position
+    /// of the following frame. Returns the frame's location.
     pub(super) fn advance(&mut self, record: &LogRecord, bytes: usize, next: FramePosition) -> FrameRef {
         self.state = state_after(record);
         let segment = self.segments.back_mut().expect("the log has a segment");
@@ -90,15 +90,15 @@ pub(super) struct Disk {
     pub(super) store: Store,
     pub(super) mark: AckMarker,
     pub(super) spares: Arc<SpareSegments>,
-    pub(super) tail: Tail,
+    pub(super) tail: LogTail,
     /// The latest vote and entry id on disk, which may be reported to peers.
     pub(super) durable: DurableWatermark,
     pub(super) _lock: Box<dyn Lock>,
 }
 
 impl Disk {
-    /// Writes a batch of Raft log changes durably and marks it as acknowledged. Returns its location and the segments
-    /// that no longer hold live entries.
+    /// Writes a batch of Raft log changes to disk, flushes it, and marks it as acknowledged. Returns the
+    /// batch's location, and the segment files that now hold only purged entries.
     pub(super) fn write(&mut self, record: &LogRecord) -> Result<(FrameRef, Vec<OpenSegment>), WriteError> {
         let needed = HEADER_BYTES + record.encoded_len() + TAG_BYTES;
         let needed = needed.next_multiple_of(BLOCK_BYTES) as u64;

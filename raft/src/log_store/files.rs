@@ -24,8 +24,8 @@ pub(super) const MARK: &str = "acknowledged";
 const SEGMENT: &str = "log-";
 const SPARE: &str = "spare-";
 
-/// The alignment of frames. It ensures that no write touches a block with acknowledged data, and that a
-/// recycled segment's blocks need not be read before they are written.
+/// The alignment of writes to the Raft log. Aligned writes never touch a disk block that holds acknowledged
+/// data, and the kernel need not read a block before overwriting it.
 pub(super) const BLOCK_BYTES: usize = 4096;
 /// Size of each write that zeroes a segment; small enough not to delay a concurrent log write for long.
 const ZERO_BYTES: usize = 256 << 10;
@@ -44,7 +44,8 @@ fn spare_of(name: &str) -> Option<u64> {
     u64::from_str_radix(name.strip_prefix(SPARE)?, 16).ok()
 }
 
-/// Creates a zero-filled segment. Its content is durable, but its name is not yet.
+/// Creates a zero-filled log segment file. Its content is flushed, but the caller must still sync the
+/// directory.
 pub(super) fn preallocate(store: &Store, name: &str) -> io::Result<Box<dyn File>> {
     let file = store.fs.open(&store.directory.join(name), OpenMode::CreateNew)?;
     let zeros = vec![0; ZERO_BYTES];
@@ -65,8 +66,8 @@ fn ids(store: &Store) -> Vec<u8> {
     [&MAGIC[..], &sealing.store, &epoch, &member].concat()
 }
 
-/// Writes the Raft store's header: its ids in plaintext, so that an error can distinguish a foreign store from a wrong
-/// key, then a frame that only the right key decrypts.
+/// Writes the Raft store's header file. It holds the store's ids in plaintext, followed by encrypted data.
+/// This lets an error tell another manager's store apart from a wrong key.
 pub(super) fn write_header(store: &Store) -> io::Result<()> {
     let mut frame = vec![0; HEADER_BYTES];
     let position = FramePosition::first(StorePart::Header);
@@ -117,7 +118,8 @@ impl AckMarker {
         [&crc32c::crc32c(&payload).to_le_bytes()[..], &payload].concat()
     }
 
-    /// Creates a marker with nothing acknowledged. Its content is durable, but its name is not yet.
+    /// Creates the file that records the last acknowledged write to the Raft log. Its content is flushed, but
+    /// the caller must still sync the directory.
     pub(super) fn create(store: &Store) -> io::Result<()> {
         let file = store.fs.open(&store.directory.join(MARK), OpenMode::CreateNew)?;
         file.write_all_at(&Self::encode(&store.sealing.store, 0), 0)?;
@@ -130,7 +132,13 @@ impl AckMarker {
         let mut bytes = [0; Self::BYTES];
         let file = store.fs.open(&path, OpenMode::Write);
         let file = file.and_then(|file| file.read_exact_at(&mut bytes, 0).map(|()| file));
-        let corrupt = || OpenError::corrupt(&path, 0, "the acknowledgment marker is corrupt");
+        let corrupt = || {
+            OpenError::corrupt(
+                &path,
+                0,
+                "the file that records the last acknowledged Raft log write is corrupt",
+            )
+        };
         let file = file.map_err(|source| match source.kind() {
             io::ErrorKind::NotFound | io::ErrorKind::UnexpectedEof => corrupt(),
             _ => OpenError::io(&path)(source),
@@ -171,7 +179,8 @@ impl SpareSegments {
         lock(&self.ready).is_none()
     }
 
-    /// Returns a segment with a durable name, reusing the spare if there is one.
+    /// Returns an empty log segment file whose directory entry is already synced. Uses the preallocated file
+    /// if there is one.
     pub(super) fn take(&self, sequence: u64) -> io::Result<Box<dyn File>> {
         let store = &self.store;
         let name = segment_name(sequence);

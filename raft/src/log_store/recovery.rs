@@ -20,7 +20,7 @@ use std::sync::Arc;
 use bulkhead_proto::wire::LogRecord;
 use prost::Message as _;
 
-use super::disk::{Disk, Tail};
+use super::disk::{Disk, LogTail};
 use super::files::{self, AckMarker, BLOCK_BYTES, MARK, STORE, SpareSegments, segment_name, segment_of};
 use super::view::{LogView, index_after, index_after_entry};
 use super::{DurableWatermark, OpenError};
@@ -91,8 +91,8 @@ pub(super) fn open(store: &Store) -> Result<(Disk, LogView), OpenError> {
     Ok((disk, scan.view))
 }
 
-/// Rewrites and flushes the last frame. A killed process or a failed flush may have left it only in the page
-/// cache, and from now on it counts as acknowledged.
+/// Rewrites and flushes the last write in the Raft log. After a kill or a failed flush, that write may exist
+/// only in the page cache, but recovery treats it as acknowledged.
 fn make_tail_durable(disk: &Disk, (offset, bytes): (u64, usize)) -> io::Result<()> {
     let segment = disk.tail.segment();
     let mut frame = vec![0; bytes];
@@ -119,7 +119,7 @@ fn ensure_nothing_acknowledged(store: &Store) -> Result<(), OpenError> {
         Ok(_) => Err(OpenError::corrupt(
             &header,
             0,
-            "the header is missing, but the log is not empty",
+            "the Raft store's header file is missing, but its log is not empty",
         )),
         Err(error) => Err(error),
     }
@@ -151,7 +151,7 @@ fn read_segment(fs: &dyn FileSystem, path: &Path) -> Result<(Box<dyn File>, Vec<
     let file = fs.open(path, OpenMode::Write).map_err(OpenError::io(path))?;
     let bytes = file.len().map_err(OpenError::io(path))?;
     if bytes > MAX_SEGMENT_BYTES {
-        let what = "the segment is too large";
+        let what = "the Raft log segment file is too large";
         return Err(OpenError::corrupt(path, MAX_SEGMENT_BYTES, what));
     }
     let mut content = vec![0; usize::try_from(bytes).unwrap_or(0)];
@@ -164,11 +164,11 @@ fn read_segment(fs: &dyn FileSystem, path: &Path) -> Result<(Box<dyn File>, Vec<
 enum StopReason {
     #[error(transparent)]
     Frame(#[from] FrameError),
-    #[error("the frame does not continue the log")]
+    #[error("an encrypted block of the Raft log does not follow the previous block")]
     Chain,
     #[error(transparent)]
     Record(#[from] MalformedError),
-    #[error("a segment is missing, or the previous one is corrupt")]
+    #[error("a segment file of the Raft log is missing, or the segment before it is corrupt")]
     Missing,
 }
 
@@ -180,7 +180,7 @@ type StopPoint = (u64, u64, StopReason);
 struct LogScanner<'a> {
     store: &'a Store,
     view: LogView,
-    tail: Tail,
+    tail: LogTail,
     /// Segments that are not part of the log.
     stale: Vec<u64>,
     /// The offset and length of the last frame in the last segment.
@@ -189,13 +189,13 @@ struct LogScanner<'a> {
     before: u64,
     /// The point at which reading stopped.
     stop: StopPoint,
-    /// The point at which reading stopped before the first segment of the current sequence of contiguous segments.
+    /// The point at which reading stopped before the most recent gap between log segments.
     gap: StopPoint,
 }
 
 impl<'a> LogScanner<'a> {
     fn new(store: &'a Store) -> Self {
-        let tail = Tail::new();
+        let tail = LogTail::new();
         let missing = (tail.next.number, 0, StopReason::Missing);
         Self {
             store,

@@ -89,8 +89,8 @@ impl LogView {
         view
     }
 
-    /// Records the commit index. Committed entries are applied at the next start, which fails if one is
-    /// missing, and the index comes from a leader, so it is validated here.
+    /// Records the commit index, after checking that the log contains that entry. The index comes from the
+    /// leader, and a missing committed entry would make the next startup fail.
     pub(super) fn set_committed(&mut self, committed: Option<LogId>) -> io::Result<()> {
         let end = index_after(self.now.last);
         if let Some(ahead) = committed.filter(|committed| committed.index >= end) {
@@ -143,8 +143,8 @@ impl LogView {
         Ok(())
     }
 
-    /// Purges entries up to and including `upto`. An id past the end empties the log, which then continues
-    /// after it.
+    /// Purges log entries up to and including `upto`. If `upto` is beyond the last entry, the log becomes
+    /// empty and its next entry follows `upto`.
     pub(super) fn purge(&mut self, upto: LogId) {
         let end = index_after(Some(upto));
         if index_after(self.now.purged) >= end {
@@ -200,8 +200,8 @@ impl LogView {
         }
     }
 
-    /// Evicts the oldest cached entries until the cache fits in `bytes`, but none from the index `unwritten`
-    /// on.
+    /// Evicts the oldest cached entries until the cache fits in `bytes`. Entries from the index `unwritten`
+    /// on are kept, because they are not on disk yet.
     pub(super) fn shrink(&mut self, bytes: usize, unwritten: u64) {
         let written = |entry: &Entry| entry.log_id.index < unwritten;
         while self.cache_bytes > bytes && self.cache.front().is_some_and(written) {
@@ -245,7 +245,8 @@ impl LogView {
 pub(super) struct ReadBudget(pub(super) usize);
 
 impl ReadBudget {
-    /// Charges `entry` to the budget and returns whether it is still part of the read.
+    /// Subtracts the size of `entry` from the remaining size limit, and returns whether the read may include
+    /// the entry.
     pub(super) fn take(&mut self, entry: &Entry) -> bool {
         let fits = self.0 > 0;
         self.0 = self.0.saturating_sub(entry_size(entry));

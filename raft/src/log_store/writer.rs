@@ -34,7 +34,8 @@ const MAX_BATCH_BYTES: usize = 1 << 20;
 /// Backpressure threshold: `append` waits while the entries in memory exceed the cache size by more than
 /// this.
 const MAX_QUEUED_BYTES: usize = 8 << 20;
-/// Capacity of the helper thread's queue: one job to prepare a spare segment, and a few to retire segments.
+/// Capacity of the job queue of the thread that preallocates and deletes log segment files. It needs one job
+/// to preallocate and a few to delete.
 const MAX_QUEUED_JOBS: usize = 16;
 
 /// The in-memory view of the log, and the changes that have not been written to a frame yet.
@@ -150,7 +151,7 @@ impl Queue {
 }
 
 /// State shared by the log store's handles and its writer.
-pub(super) struct Shared {
+pub(super) struct SharedLogState {
     queue: Mutex<Queue>,
     disk: Mutex<Disk>,
     spares: Arc<SpareSegments>,
@@ -161,15 +162,15 @@ pub(super) struct Shared {
     inline: bool,
     /// Channel to the thread that prepares and retires segments off the flush path. If `None`, the flush does
     /// this work itself.
-    helper: Mutex<Option<SyncSender<Job>>>,
+    helper: Mutex<Option<SyncSender<SegmentFileJob>>>,
 }
 
 /// Background work on unused log segment files, such as preallocating or deleting one.
-type Job = Box<dyn FnOnce(&SpareSegments) -> io::Result<()> + Send>;
+type SegmentFileJob = Box<dyn FnOnce(&SpareSegments) -> io::Result<()> + Send>;
 
-/// Runs a job and logs its failure, which only costs time or space: a rotation creates its own segment if
-/// there is no spare, and the next startup removes leftover segments.
-fn run_job(spares: &SpareSegments, job: Job) {
+/// Runs a background job on log segment files, and logs a failure. A failure is harmless: the writer creates
+/// a segment itself if none is preallocated, and the next startup removes leftover files.
+fn run_job(spares: &SpareSegments, job: SegmentFileJob) {
     if let Err(error) = job(spares) {
         tracing::warn!(%error, "failed to prepare or remove a log segment");
     }
@@ -308,7 +309,7 @@ impl LogStore {
     }
 }
 
-impl Shared {
+impl SharedLogState {
     /// Locks the queue, or returns the error of an earlier failed write.
     pub(super) fn queue(&self) -> io::Result<MutexGuard<'_, Queue>> {
         let queue = lock(&self.queue);
@@ -361,7 +362,7 @@ impl Shared {
         true
     }
 
-    fn run_in_background(&self, job: Job) {
+    fn run_in_background(&self, job: SegmentFileJob) {
         let is_closing = lock(&self.queue).closing;
         match &*lock(&self.helper) {
             // A full queue means that the disk is far behind. The next startup removes leftover segments.
@@ -388,7 +389,7 @@ fn corruption_error(what: std::fmt::Arguments<'_>) -> io::Error {
 
 /// A guard that stops the Raft log's writer when the last handle is dropped.
 pub(super) struct WriterGuard {
-    pub(super) shared: Arc<Shared>,
+    pub(super) shared: Arc<SharedLogState>,
     threads: Vec<JoinHandle<()>>,
     task: Option<tokio::task::JoinHandle<()>>,
 }
@@ -403,13 +404,13 @@ impl WriterGuard {
         let mut threads = Vec::new();
         let mut helper = None;
         if matches!(options.flushing, FlushMode::Thread) {
-            let (jobs, queue) = sync_channel::<Job>(MAX_QUEUED_JOBS);
+            let (jobs, queue) = sync_channel::<SegmentFileJob>(MAX_QUEUED_JOBS);
             let spares = spares.clone();
             let thread = std::thread::Builder::new().name("log-segments".to_owned());
             threads.push(thread.spawn(move || queue.iter().for_each(|job| run_job(&spares, job)))?);
             helper = Some(jobs);
         }
-        let shared = Arc::new(Shared {
+        let shared = Arc::new(SharedLogState {
             disk: Mutex::new(disk),
             queue: Mutex::new(Queue {
                 written: view.now.last,
@@ -461,13 +462,13 @@ impl Drop for WriterGuard {
         }
         // After a clean shutdown the watermark is exact, so recovery does not have to guess.
         if let Err(error) = lock(&self.shared.disk).mark.sync() {
-            tracing::warn!(%error, "failed to flush the log watermark");
+            tracing::warn!(%error, "failed to flush the file that records the last acknowledged Raft log write");
         }
     }
 }
 
 /// Flushes pending changes until the Raft store is closed.
-async fn run(shared: Weak<Shared>, work: Arc<Notify>, delay: Option<Arc<Delay>>) {
+async fn run(shared: Weak<SharedLogState>, work: Arc<Notify>, delay: Option<Arc<Delay>>) {
     loop {
         work.notified().await;
         loop {

@@ -10,12 +10,12 @@ use bulkhead_platform::sync::lock;
 use tokio::task::JoinHandle;
 
 tokio::task_local! {
-    static GATE: Gate;
+    static GATE: PauseGate;
 }
 
 /// A switch that pauses a group of async tasks while it is closed. It starts open. Clones share the same state.
 #[derive(Clone, Debug, Default)]
-pub struct Gate(Arc<Mutex<Inner>>);
+pub struct PauseGate(Arc<Mutex<Inner>>);
 
 #[derive(Debug, Default)]
 struct Inner {
@@ -24,7 +24,7 @@ struct Inner {
     waiting: Vec<Waker>,
 }
 
-impl Gate {
+impl PauseGate {
     fn inner(&self) -> MutexGuard<'_, Inner> {
         lock(&self.0)
     }
@@ -63,7 +63,7 @@ impl Gate {
         self.hold(ready(())).await;
     }
 
-    /// Runs a future, and every task that Raft spawns from it, behind this gate.
+    /// Runs a future so that closing this gate pauses it, along with every task that Raft spawns from it.
     pub async fn hold<F: Future>(self, future: F) -> F::Output {
         let mut future = pin!(GATE.scope(self.clone(), future));
         poll_fn(|context| {
@@ -83,7 +83,7 @@ where
     F: Future + Send + 'static,
     F::Output: Send + 'static,
 {
-    match GATE.try_with(Gate::clone) {
+    match GATE.try_with(PauseGate::clone) {
         Ok(gate) => tokio::spawn(gate.hold(future)),
         Err(_) => tokio::spawn(future), // in production
     }
@@ -99,7 +99,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn closed_pause_gate_suspends_async_tasks_while_time_passes() {
-        let gate = Gate::default();
+        let gate = PauseGate::default();
         let start = Instant::now();
         let held = gate.clone().hold(async move {
             let below = spawn(async move {

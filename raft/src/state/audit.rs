@@ -19,14 +19,15 @@ use super::Key;
 
 pub(super) use derive::records;
 
-/// A record's request id and object. The id is an integer because each map update compares and copies dozens
-/// of keys.
+/// The request id and the object key of an audit record. The id is stored as an integer, which is faster to
+/// compare and copy.
 type RequestKey = (u128, Option<Key>);
 
 /// The retained audit records, oldest first. Cloning only copies pointers.
 #[derive(Clone, Debug, Default)]
 pub struct AuditLog {
-    /// The newest evicted audit record, to which the first retained record is chained.
+    /// The sequence number and hash of the newest evicted audit record. The hash chain of the retained
+    /// records starts from it.
     anchor: Head,
     head: Head,
     records: Vector<Arc<AuditRecord>>,
@@ -46,7 +47,8 @@ impl AuditLog {
         }
     }
 
-    /// Returns the newest evicted record, to which the first retained record is chained.
+    /// Returns the sequence number and hash of the newest evicted audit record. The hash chain of the
+    /// retained records starts from it.
     pub fn anchor(&self) -> Head {
         self.anchor
     }

@@ -60,7 +60,7 @@ impl Event {
 #[derive(Debug, Clone, Default)]
 pub(super) struct RecentChanges {
     changes: Vector<(u64, Key)>,
-    /// All changes above this index are retained.
+    /// The Raft index after which all changes are still retained.
     floor: u64,
 }
 
@@ -104,12 +104,13 @@ impl RecentChanges {
 #[derive(Debug)]
 pub struct EventRing {
     events: VecDeque<Arc<Event>>,
-    /// All events above this index are retained.
+    /// The Raft index after which all events are still retained.
     floor: u64,
     capacity: usize,
 }
 
-/// The changes after the requested index are no longer retained. List, then watch from `floor` or later.
+/// An error for a watch whose start index is too old. The client must list the objects again, and then watch
+/// from `floor` or later.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 #[error("changes up to index {floor} are compacted; list again and watch from there")]
 pub struct CompactedError {

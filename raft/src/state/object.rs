@@ -1,6 +1,6 @@
 //! Typed access to the state: one object by its id, all objects of a kind, and the objects that refer to another.
 
-use bulkhead_proto::object::{Key, Reference, Stored};
+use bulkhead_proto::object::{Key, Reference, StateObject};
 use bulkhead_proto::wire::object::Object as Any;
 use bulkhead_proto::wire::{
     Cluster, Image, JoinToken, Kind, Meta, Node, Object, Secret, Service, Task, Volume,
@@ -83,37 +83,40 @@ impl State {
     }
 
     /// Returns the object with this key, if it is of kind `T`.
-    pub fn one<T: Stored>(&self, key: Key) -> Option<&T> {
+    pub fn one<T: StateObject>(&self, key: Key) -> Option<&T> {
         T::of(self.get(key)?)
     }
 
     /// Returns the object of kind `T` with this raw id, as found in another object or in a request.
-    pub fn by_id<T: Stored>(&self, id: &[u8]) -> Option<&T> {
+    pub fn by_id<T: StateObject>(&self, id: &[u8]) -> Option<&T> {
         self.one(Key::parse(T::KIND, id)?)
     }
 
     /// Returns the object of kind `T` with this name.
-    pub fn named<T: Stored>(&self, name: &str) -> Option<&T> {
+    pub fn named<T: StateObject>(&self, name: &str) -> Option<&T> {
         T::of(self.by_name(T::KIND, name)?)
     }
 
     /// Returns the objects of kind `T` that refer to `target`, such as the tasks of a service.
-    pub fn users_of<'a, T: Stored>(&'a self, target: &'a impl Stored) -> impl Iterator<Item = &'a T> {
+    pub fn users_of<'a, T: StateObject>(
+        &'a self,
+        target: &'a impl StateObject,
+    ) -> impl Iterator<Item = &'a T> {
         target.key().into_iter().flat_map(|key| self.users(key))
     }
 
     /// Returns all objects of kind `T`, ordered by id.
-    pub fn all<T: Stored>(&self) -> impl Iterator<Item = &T> {
+    pub fn all<T: StateObject>(&self) -> impl Iterator<Item = &T> {
         self.list(T::KIND).filter_map(|object| T::of(object))
     }
 
     /// Returns the objects of kind `T` that refer to the key `target`.
-    pub fn users<T: Stored>(&self, target: Key) -> impl Iterator<Item = &T> {
+    pub fn users<T: StateObject>(&self, target: Key) -> impl Iterator<Item = &T> {
         self.users_from(target, &[])
     }
 
     /// Like [`State::users`], but starts at `id`, or at the beginning if `id` is not valid.
-    pub fn users_from<T: Stored>(&self, target: Key, id: &[u8]) -> impl Iterator<Item = &T> {
+    pub fn users_from<T: StateObject>(&self, target: Key, id: &[u8]) -> impl Iterator<Item = &T> {
         let first = Key::parse(T::KIND, id).unwrap_or(Key::first(T::KIND));
         self.referrers_from(target, first)
             .filter_map(|object| T::of(object))

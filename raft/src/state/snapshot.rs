@@ -57,7 +57,7 @@ fn pack_into_chunks<M: Message>(mut messages: impl Iterator<Item = Arc<M>>) -> i
 pub struct Decoder {
     state: State,
     audit: AuditLog,
-    /// Number of objects, and then of records, that are still expected.
+    /// Number of objects that the snapshot has yet to deliver. The audit records follow them.
     objects: u64,
     records: u64,
     digest: [u8; 32],

@@ -297,7 +297,7 @@ fn join_token_enforces_use_limit_and_counts_retry_once() {
 }
 
 #[test]
-fn different_node_with_reused_request_id_is_not_a_retry() {
+fn join_of_different_node_with_reused_request_id_is_not_treated_as_retry() {
     let mut state = State::default();
     let join_token = JoinToken {
         id: id(1),

@@ -18,7 +18,7 @@ use crate::log_store::FlushMode;
 use crate::log_store::Options;
 use crate::log_store::tests::CountingEntropy;
 use crate::runtime::BlockingExecutor;
-use crate::transport::{Binding, Dial, DialError, Network};
+use crate::transport::{DialError, MemberDialer, MemberIdentity, Network};
 use crate::{Replica, ReplicaConfig, StartError, Timing, Vote};
 use std::sync::Arc;
 
@@ -27,7 +27,7 @@ const TEST_TIMEOUT: Duration = Duration::from_secs(20);
 /// A dialer that cannot reach any member.
 struct NoPeers;
 
-impl Dial for NoPeers {
+impl MemberDialer for NoPeers {
     fn channel(&self, _: u64, _: &Member) -> Result<Channel, DialError> {
         Err(DialError("there are no peers".into()))
     }
@@ -68,7 +68,7 @@ async fn try_start(store: &Store) -> Result<Replica, StartError> {
 }
 
 pub(crate) async fn start_with(store: &Store, timing: Timing) -> Result<Replica, StartError> {
-    let binding = Binding {
+    let binding = MemberIdentity {
         cluster: ClusterId::from_bytes([7; 16]),
         epoch: store.sealing.cluster_epoch,
         member: store.sealing.member,
@@ -120,7 +120,7 @@ async fn write(replica: &Replica, n: u8) -> u64 {
 async fn read(store: &Store) -> StoreContents {
     for _ in 0..1_000 {
         match store.read() {
-            Err(OfflineError::Open(OpenError::Locked { .. })) => tokio::task::yield_now().await,
+            Err(OfflineStoreError::Open(OpenError::Locked { .. })) => tokio::task::yield_now().await,
             read => return read.expect("readable"),
         }
     }
@@ -128,7 +128,7 @@ async fn read(store: &Store) -> StoreContents {
 }
 
 #[tokio::test]
-async fn purged_log_without_snapshot_is_data_loss() {
+async fn purged_raft_log_without_snapshot_is_reported_as_data_loss() {
     let fs = SimFileSystem::new();
     let store = store(&fs, "/raft", 1, 1);
     let replica = start(&store).await;
@@ -234,7 +234,7 @@ async fn offline_access_rejects_foreign_raft_store_and_occupied_directory() {
     for foreign in [store(&fs, "/raft", 1, 5), store(&fs, "/raft", 2, 6)] {
         assert!(matches!(
             foreign.read(),
-            Err(OfflineError::Open(OpenError::Foreign { .. }))
+            Err(OfflineStoreError::Open(OpenError::Foreign { .. }))
         ));
     }
     let replica = start(&recovered).await;
@@ -245,6 +245,6 @@ async fn offline_access_rejects_foreign_raft_store_and_occupied_directory() {
     read(&recovered).await;
     assert!(matches!(
         recovered.create_from_state(&State::default(), me()),
-        Err(OfflineError::Occupied(_))
+        Err(OfflineStoreError::Occupied(_))
     ));
 }

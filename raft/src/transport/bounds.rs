@@ -25,13 +25,14 @@ use bulkhead_proto::mutants::{Bug, is_injected};
 
 /// Earliest possible creation time of a cluster: 2025-01-01, in milliseconds since 1970.
 const EARLIEST_CLUSTER_MS: u64 = 1_735_689_600_000;
-/// Maximum cluster age, whatever the clock reports: about 500 years. Keeps all limits far from overflow.
+/// The upper limit on the cluster age from which plausible Raft terms and indexes are computed: about 500
+/// years. It prevents an overflow if the clock is wrong.
 const MAX_CLUSTER_AGE_MS: u64 = 1 << 44;
 /// Highest plausible Raft term that applies even if the clock is before 2025. An election takes at least 1/8 s, so this
 /// many take 36 hours. The limit then grows by one per millisecond.
 const BASE_TERM_LIMIT: u64 = 1 << 20;
-/// Highest plausible log index that applies whatever the clock reports: four months at 100,000 commits per second. The
-/// limit then grows by 1,000 per millisecond.
+/// The Raft log index that is always accepted as plausible, even if the clock is wrong. It equals four months
+/// at 100,000 commits per second. The limit grows from it by 1,000 per millisecond.
 const BASE_INDEX_LIMIT: u64 = 1 << 40;
 const MAX_ENTRIES_PER_MS: u64 = 1_000;
 /// Maximum number of members for which a warning is logged, once each.
@@ -59,15 +60,16 @@ pub enum InvalidMessageError {
     /// The vote names a candidate or leader other than the sender.
     #[error("the message names a leader other than its sender")]
     OtherLeader,
-    /// No leader or candidate can have such a log, or the response does not match the request.
+    /// The message describes a log that no leader or candidate can have, or it is a response that does not
+    /// match its request.
     #[error("the terms and entries of the message contradict each other or the corresponding request")]
     Contradiction,
-    /// The entries are not contiguous. Not malicious: a leader may continue a stream after it purged some
-    /// entries.
+    /// The entries of an append are not contiguous. An honest leader can cause this if it purges entries
+    /// while it is streaming them.
     #[error("the entries of an append are not contiguous: some were purged in the meantime")]
     Gap,
-    /// The member follows another leader. Not malicious: it may have accepted a false claim to lead the same
-    /// term.
+    /// The other member follows a different leader in the same term. That member may be honest, and deceived
+    /// by a false claim of leadership.
     #[error("the member follows another leader of the same term")]
     ConflictingLeader,
 }
@@ -96,15 +98,15 @@ impl From<InvalidMessageError> for Status {
 
 /// The highest plausible term and log index at a given time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Bounds {
+pub struct PlausibilityLimits {
     /// The highest plausible term.
     pub term: u64,
     /// The highest plausible log index.
     pub index: u64,
 }
 
-impl Bounds {
-    /// Returns the bounds at `wall_ms`, in milliseconds since 1970.
+impl PlausibilityLimits {
+    /// Returns the highest plausible term and log index at the time `wall_ms`, in milliseconds since 1970.
     pub fn at(wall_ms: u64) -> Self {
         let age_ms = wall_ms
             .saturating_sub(EARLIEST_CLUSTER_MS)
@@ -129,7 +131,7 @@ impl Bounds {
         )
     }
 
-    /// Checks the id of an entry that existed in term `in_term`.
+    /// Checks that a log id is plausible for an entry that existed in term `in_term`.
     fn check_log_id(&self, id: Option<&LogId>, in_term: u64) -> Result<(), InvalidMessageError> {
         let Some(id) = id else { return Ok(()) };
         self.check_term(id.committed_leader_id().term)?;

@@ -23,7 +23,7 @@ use openraft::raft::{AppendEntriesRequest, StreamAppendError, StreamAppendResult
 use tokio::sync::Notify;
 use tokio::time::sleep;
 
-use super::{APPEND_TIMEOUT, Bounds, InvalidMessageError, votes};
+use super::{APPEND_TIMEOUT, InvalidMessageError, PlausibilityLimits, votes};
 use crate::type_config::{LogId, TypeConfig, Vote};
 use bulkhead_proto::mutants::{Bug, is_injected};
 
@@ -70,7 +70,7 @@ impl AcknowledgedEntries {
 
 /// The appends that were sent to a Raft member and have no response yet.
 #[derive(Debug)]
-pub(super) struct InFlight {
+pub(super) struct InFlightAppends {
     member: u64,
     acknowledged: AcknowledgedEntries,
     state: Mutex<State>,
@@ -85,7 +85,7 @@ struct State {
     waiting: Option<Waker>,
 }
 
-impl InFlight {
+impl InFlightAppends {
     /// Creates the tracker for a new stream to a Raft member.
     pub(super) fn new(member: u64, acknowledged: AcknowledgedEntries) -> Self {
         Self {
@@ -144,7 +144,7 @@ impl InFlight {
     /// would trust it.
     pub(super) fn on_response(
         &self,
-        bounds: &Bounds,
+        bounds: &PlausibilityLimits,
         response: AppendResponse,
     ) -> Result<Option<AppendResponse>, InvalidMessageError> {
         let mut state = self.state();
@@ -179,8 +179,8 @@ impl InFlight {
         Ok(Some(response))
     }
 
-    /// Resolves when a response is overdue: an append is outstanding, and the timeout has passed since this
-    /// call.
+    /// Resolves when a Raft member is too slow to respond: an append is still unanswered, and the timeout has
+    /// passed since this call.
     pub(super) async fn overdue(&self) {
         while self.state().pending.is_empty() {
             self.more.notified().await;
@@ -216,15 +216,15 @@ mod tests {
         }
     }
 
-    fn empty_tracker() -> Arc<InFlight> {
-        Arc::new(InFlight::new(2, AcknowledgedEntries::default()))
+    fn empty_tracker() -> Arc<InFlightAppends> {
+        Arc::new(InFlightAppends::new(2, AcknowledgedEntries::default()))
     }
 
-    fn sent(appends: &[(u64, u64)]) -> Arc<InFlight> {
+    fn sent(appends: &[(u64, u64)]) -> Arc<InFlightAppends> {
         send(empty_tracker(), appends)
     }
 
-    fn send(in_flight: Arc<InFlight>, appends: &[(u64, u64)]) -> Arc<InFlight> {
+    fn send(in_flight: Arc<InFlightAppends>, appends: &[(u64, u64)]) -> Arc<InFlightAppends> {
         let appends: Vec<_> = appends.iter().map(|(prev, last)| append(*prev, *last)).collect();
         let count = appends.len();
         let taken = in_flight.requests(stream::iter(appends)).count().now_or_never();
@@ -233,14 +233,14 @@ mod tests {
     }
 
     fn respond(
-        in_flight: &InFlight,
+        in_flight: &InFlightAppends,
         answer: AppendResponse,
     ) -> Result<Option<AppendResponse>, InvalidMessageError> {
-        in_flight.on_response(&Bounds::at(0), answer)
+        in_flight.on_response(&PlausibilityLimits::at(0), answer)
     }
 
     #[test]
-    fn response_is_withheld_while_empty_append_with_same_index_is_pending() {
+    fn raft_append_response_is_delayed_until_empty_append_with_same_index_is_answered() {
         let in_flight = sent(&[(3, 5), (5, 5), (5, 5), (5, 8)]);
         let delivered = [5, 5, 5, 8].map(|matching| {
             in_flight.on_response_polled();
@@ -287,7 +287,7 @@ mod tests {
                 higher(Vote::new(u64::MAX, 3)),
                 Err(InvalidMessageError::Term {
                     term: u64::MAX,
-                    most: Bounds::at(0).term,
+                    most: PlausibilityLimits::at(0).term,
                 }),
             ),
         ] {
@@ -304,7 +304,7 @@ mod tests {
     #[test]
     fn raft_append_conflict_at_already_acknowledged_entry_is_rejected() {
         let acknowledged = AcknowledgedEntries::default();
-        let stream = |appends| send(Arc::new(InFlight::new(2, acknowledged.clone())), appends);
+        let stream = |appends| send(Arc::new(InFlightAppends::new(2, acknowledged.clone())), appends);
         assert!(respond(&stream(&[(3, 5)]), Ok(Some(id(5)))).is_ok());
         let lacks = |entry| Err(StreamAppendError::Conflict(id(entry)));
         assert_eq!(

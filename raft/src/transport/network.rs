@@ -25,10 +25,10 @@ use tonic::transport::Channel;
 use tonic::{Code, Request, Status};
 use tonic_prost::ProstCodec;
 
-use super::bounds::{Bounds, InvalidMessageError};
-use super::in_flight::{AcknowledgedEntries, InFlight};
+use super::bounds::{InvalidMessageError, PlausibilityLimits};
+use super::in_flight::{AcknowledgedEntries, InFlightAppends};
 use super::message::{self, AppendResult};
-use super::{APPEND_TIMEOUT, Binding, CHUNK_TIMEOUT, LocalPeer, Messages, RollbackDetector, votes};
+use super::{APPEND_TIMEOUT, CHUNK_TIMEOUT, LocalPeer, MemberIdentity, Messages, RollbackDetector, votes};
 use crate::encoding::{from_head, to_vote};
 use crate::state::{State, chunks};
 use crate::state_machine::Snapshot;
@@ -40,7 +40,7 @@ use crate::{Member, TypeConfig, Vote};
 pub struct DialError(pub String);
 
 /// A source of gRPC channels that accept only the given member's certificate.
-pub trait Dial: Send + Sync + 'static {
+pub trait MemberDialer: Send + Sync + 'static {
     /// Returns a channel to a Raft member, which connects lazily and reconnects automatically.
     ///
     /// # Errors
@@ -49,7 +49,7 @@ pub trait Dial: Send + Sync + 'static {
 }
 
 /// A transport that delivers an RPC to a member's [`super::RaftService`] and returns the responses.
-/// Implemented by gRPC over the channels of a [`Dial`], and by the simulated network.
+/// Implemented by gRPC over the channels of a [`MemberDialer`], and by the simulated network.
 pub trait RaftTransport: Send + Sync + 'static {
     /// Calls a method of the `Raft` service. Most methods are unary.
     fn call(&self, to: u64, member: &Member, method: Method, requests: Requests) -> PendingCall;
@@ -64,8 +64,9 @@ pub type Requests = BoxStream<'static, RaftMessage>;
 /// An RPC that is being opened. It resolves to the response stream.
 pub type PendingCall = BoxFuture<'static, Result<Messages, Status>>;
 
-impl<D: Dial> RaftTransport for D {
-    /// Gets the channel for each call, because it is replaced when this Raft member's credentials change.
+impl<D: MemberDialer> RaftTransport for D {
+    /// Makes a gRPC call. The channel is looked up for each call, because it is replaced when this Raft
+    /// member's credentials change.
     fn call(&self, to: u64, member: &Member, method: Method, requests: Requests) -> PendingCall {
         over_grpc(self.channel(to, member), method, requests)
     }
@@ -101,7 +102,7 @@ impl std::fmt::Debug for Network {
 
 impl Network {
     /// Creates a network that sends over `transport` as the member in `binding`.
-    pub fn new(transport: impl RaftTransport, binding: Binding, detector: RollbackDetector) -> Self {
+    pub fn new(transport: impl RaftTransport, binding: MemberIdentity, detector: RollbackDetector) -> Self {
         Self {
             transport: Arc::new(transport),
             local: LocalPeer::new(binding, detector),
@@ -148,12 +149,12 @@ impl Peer {
         // Drain the stream, because the call's status comes last.
         while responses.try_next().await.map_err(to_rpc_error)?.is_some() {}
         self.decode_response(
-            response.ok_or_else(|| Unreachable::from_string("the call ended without a response"))?,
+            response.ok_or_else(|| Unreachable::from_string("the Raft RPC ended without a response"))?,
         )
     }
 
-    /// Checks the vote and log positions (watermarks) in a response for a rollback of this Raft member's store, and
-    /// decodes its payload.
+    /// Decodes the payload of a response. First checks whether the votes and log positions that the response
+    /// reports show that this member's store was rolled back.
     fn decode_response<M: Message + Default>(&self, response: RaftMessage) -> RpcResult<M> {
         let checked = self.network.local.rollback_detector.check_watermarks(&response);
         checked.map_err(|found| Unreachable::new(&found))?;
@@ -202,12 +203,16 @@ impl Peer {
     ) -> RpcResult<RaftVoteResponse> {
         let response = self.call_unary(method, message::from_vote_request(&request), option.hard_ttl());
         let response = message::to_vote_response(response.await?);
-        self.require_valid(Bounds::now().check_vote_response(&response))?;
+        self.require_valid(PlausibilityLimits::now().check_vote_response(&response))?;
         Ok(votes::adjust_response(request.vote, self.target, response))
     }
 
     /// Waits for a step of an append stream, and fails if a response becomes overdue first.
-    async fn unless_overdue<T>(&self, in_flight: &InFlight, step: impl Future<Output = T>) -> RpcResult<T> {
+    async fn unless_overdue<T>(
+        &self,
+        in_flight: &InFlightAppends,
+        step: impl Future<Output = T>,
+    ) -> RpcResult<T> {
         tokio::select! {
             biased;
             done = step => Ok(done),
@@ -218,7 +223,7 @@ impl Peer {
     /// Returns the next response of an append stream to pass to openraft, or `None` if the stream has ended.
     async fn next_append_result(
         &self,
-        in_flight: &InFlight,
+        in_flight: &InFlightAppends,
         responses: &mut Messages,
     ) -> RpcResult<Option<AppendResult>> {
         in_flight.on_response_polled();
@@ -226,7 +231,9 @@ impl Peer {
             let result = message::to_append_result(self.decode_response(response.map_err(to_rpc_error)?)?);
             let result = result.map_err(|error| NetworkError::new(&error))?;
             // A response is withheld if a later one supersedes it.
-            if let Some(delivered) = self.require_valid(in_flight.on_response(&Bounds::now(), result))? {
+            if let Some(delivered) =
+                self.require_valid(in_flight.on_response(&PlausibilityLimits::now(), result))?
+            {
                 return Ok(Some(delivered));
             }
         }
@@ -267,7 +274,10 @@ impl RaftNetworkV2<TypeConfig> for Peer {
         Box::pin(async move {
             // Wait for the first request before dialing, because openraft backs off inside its request
             // stream. Otherwise an unreachable peer would be dialed thousands of times per second.
-            let in_flight = Arc::new(InFlight::new(self.target, self.network.acknowledged.clone()));
+            let in_flight = Arc::new(InFlightAppends::new(
+                self.target,
+                self.network.acknowledged.clone(),
+            ));
             let mut input = in_flight.requests(input);
             let Some(first) = input.next().await else {
                 return Ok(stream::empty().boxed());
@@ -331,7 +341,7 @@ impl RaftNetworkV2<TypeConfig> for Peer {
                 biased;
                 response = &mut sending => {
                     let peer_vote = to_vote(response?.vote);
-                    let checked = Bounds::now().check_term(peer_vote.leader_id().term);
+                    let checked = PlausibilityLimits::now().check_term(peer_vote.leader_id().term);
                     let counts = votes::sanitize_vote(&vote, self.target, peer_vote);
                     if counts == vote {
                         self.network.acknowledged.add(self.target, vote, last);

@@ -25,8 +25,8 @@ use tokio::sync::watch;
 use crate::file_system::{File, FileSystem, OpenMode};
 use crate::log_store::DurableWatermark;
 
-/// Maximum number of members whose reports are kept, and of watermarks (latest durable vote and entry) per report.
-/// Exceeds the number of voters, including replaced ones.
+/// Maximum number of Raft members that the rollback detector tracks. It limits both the stored reports and
+/// the entries per report, and exceeds the number of current and replaced voters.
 const MAX_TRACKED_MEMBERS: usize = 32;
 /// Size of the watermark file, which is enough for the maximum number of watermarks.
 const FILE_BYTES: usize = 80 << 10;
@@ -64,8 +64,8 @@ impl WatermarkKey {
         Self(hmac::Key::new(hmac::HMAC_SHA256, derived.as_ref()))
     }
 
-    /// Returns the HMAC truncated to 64 bits. An attacker gets one guess per message, and a correct guess only forces
-    /// this Raft member to get a new id.
+    /// Returns the HMAC, truncated to 64 bits. This is enough: an attacker gets one guess per message, and a
+    /// forged tag only forces this Raft member to rejoin with a new id.
     fn tag(&self, numbers: &[u64]) -> u64 {
         let bytes: Vec<u8> = numbers.iter().flat_map(|number| number.to_be_bytes()).collect();
         let tag = hmac::sign(&self.0, &bytes);
@@ -97,7 +97,8 @@ struct Inner {
     key: Option<WatermarkKey>,
 }
 
-/// The watermarks that one member reported, its own and relayed ones, keyed by the member that they describe.
+/// The watermarks (latest durable vote and log entry) that one Raft member reported about itself and about
+/// others. The key is the member that each watermark describes.
 type ReportedWatermarks = BTreeMap<u64, Watermark>;
 
 #[derive(Debug, Default)]
@@ -173,8 +174,8 @@ impl WatermarkTable {
     }
 }
 
-/// Merges `mark` into `known`, taking the vote and the last entry each if it is later, or if it is equal and has an
-/// HMAC tag. Returns whether `known` changed.
+/// Updates `known` with the vote and the last entry of `mark`. Each of the two is taken if it is newer, or if
+/// it is equal and has an HMAC tag. Returns whether `known` changed.
 fn merge_watermark(known: &mut Watermark, mark: &Watermark) -> bool {
     let before = *known;
     if mark.vote_term > known.vote_term || (mark.vote_term == known.vote_term && mark.vote_tag != 0) {

@@ -14,10 +14,11 @@ use tokio::sync::Semaphore;
 use tokio::time::timeout;
 use tonic::{Extensions, Request, Response, Status, Streaming};
 
-use super::bounds::{Bounds, InvalidMessageError};
+use super::bounds::{InvalidMessageError, PlausibilityLimits};
 use super::message::{from_append_result, from_vote_response, to_append, to_transfer, to_vote_request};
 use super::{
-    Binding, CHUNK_TIMEOUT, LocalPeer, MAX_SNAPSHOT_BYTES, Messages, PendingCall, RollbackDetector, votes,
+    CHUNK_TIMEOUT, LocalPeer, MAX_SNAPSHOT_BYTES, MemberIdentity, Messages, PendingCall, RollbackDetector,
+    votes,
 };
 use crate::encoding::{MalformedError, from_vote, to_head};
 use crate::state::Decoder;
@@ -29,7 +30,7 @@ type MessageResult = Result<RaftMessage, Status>;
 type Reply<T> = Result<Response<T>, Status>;
 
 /// A mapping from the identity in the TLS handshake to a Raft member.
-pub trait BindPeer: Send + Sync + 'static {
+pub trait MemberAuthenticator: Send + Sync + 'static {
     /// Returns whether the client authenticated as `member`, with the current key of a listed manager.
     fn is_authenticated_as(&self, extensions: &Extensions, member: u64) -> bool;
 }
@@ -39,7 +40,7 @@ pub trait BindPeer: Send + Sync + 'static {
 pub struct RaftService {
     raft: Raft,
     local: LocalPeer,
-    peers: Arc<dyn BindPeer>,
+    peers: Arc<dyn MemberAuthenticator>,
     /// Allows one snapshot transfer at a time, because it is decoded in memory.
     installing: Arc<Semaphore>,
 }
@@ -52,7 +53,12 @@ impl std::fmt::Debug for RaftService {
 
 impl RaftService {
     /// Creates the service for the Raft instance of a replica.
-    pub fn new(raft: &Raft, binding: Binding, peers: Arc<dyn BindPeer>, detector: RollbackDetector) -> Self {
+    pub fn new(
+        raft: &Raft,
+        binding: MemberIdentity,
+        peers: Arc<dyn MemberAuthenticator>,
+        detector: RollbackDetector,
+    ) -> Self {
         Self {
             raft: raft.clone(),
             local: LocalPeer::new(binding, detector),
@@ -89,7 +95,7 @@ impl RaftService {
     fn check(&self, extensions: &Extensions, message: &RaftMessage) -> Result<(), Status> {
         if !self.local.is_recipient_of(message) {
             return Err(Status::failed_precondition(
-                "the message is for another cluster, epoch or member",
+                "the Raft message is for another cluster, epoch or member",
             ));
         }
         if !self.peers.is_authenticated_as(extensions, message.from) {
@@ -121,7 +127,7 @@ impl RaftService {
         let ballot = read(message.payload)?;
         if method == Method::RaftTransferLeader {
             let transfer = to_transfer(ballot);
-            self.require_valid(from, Bounds::now().check_transfer(from, &transfer))?;
+            self.require_valid(from, PlausibilityLimits::now().check_transfer(from, &transfer))?;
             let taken = self
                 .raft
                 .handle_transfer_leader(transfer)
@@ -131,7 +137,7 @@ impl RaftService {
             return Ok(self.local.encode_message(from, &VoteMessage::default()));
         }
         let request = to_vote_request(ballot);
-        self.require_valid(from, Bounds::now().check_vote_request(from, &request))?;
+        self.require_valid(from, PlausibilityLimits::now().check_vote_request(from, &request))?;
         let voted = match method {
             Method::RaftVote => self.raft.vote(votes::adjust_request(request)).await,
             _ => self.raft.pre_vote(votes::adjust_request(request)).await,
@@ -152,7 +158,10 @@ impl RaftService {
     fn decode_append(&self, caller: &Extensions, message: RaftMessage) -> Result<Append, Status> {
         self.check(caller, &message)?;
         let append = to_append(read(message.payload)?).map_err(malformed)?;
-        self.require_valid(message.from, Bounds::now().check_append(message.from, &append))?;
+        self.require_valid(
+            message.from,
+            PlausibilityLimits::now().check_append(message.from, &append),
+        )?;
         Ok(append)
     }
 
@@ -160,7 +169,12 @@ impl RaftService {
     /// appends.
     async fn handle_appends(self, caller: Extensions, mut messages: Messages) -> Result<Messages, Status> {
         // The first message identifies the leader; openraft never opens a stream without one.
-        let Some(first) = next(&mut messages, "timed out waiting for the first append").await? else {
+        let Some(first) = next(
+            &mut messages,
+            "timed out waiting for the first append request of a Raft replication stream",
+        )
+        .await?
+        else {
             return Ok(stream::empty().boxed());
         };
         let leader = first.from;
@@ -197,7 +211,7 @@ impl RaftService {
         let head = next().await?.ok_or_else(missing)?;
         let from = head.from;
         let (vote, meta) = to_head(read(head.payload)?).map_err(malformed)?;
-        self.require_valid(from, Bounds::now().check_snapshot(from, &vote, &meta))?;
+        self.require_valid(from, PlausibilityLimits::now().check_snapshot(from, &vote, &meta))?;
         let mut decoder = Decoder::new(&next().await?.ok_or_else(missing)?.payload).map_err(invalid)?;
         let mut bytes = 0_usize;
         while let Some(chunk) = next().await? {

@@ -25,7 +25,8 @@ use tonic::{Code, Extensions};
 
 use super::message::{from_append, from_transfer, from_vote_request};
 use super::{
-    BindPeer, Binding, Dial, DialError, LocalPeer, Network, RaftService, RollbackDetector, WatermarkKey,
+    DialError, LocalPeer, MemberAuthenticator, MemberDialer, MemberIdentity, Network, RaftService,
+    RollbackDetector, WatermarkKey,
 };
 use crate::encoding::from_head;
 use crate::file_system::{FileSystem as _, SimFileSystem};
@@ -41,7 +42,7 @@ const CLUSTER: ClusterId = ClusterId::from_bytes([7; 16]);
 /// A test authenticator without certificates: any client may act as any member except member 666.
 struct TestAuthenticator;
 
-impl BindPeer for TestAuthenticator {
+impl MemberAuthenticator for TestAuthenticator {
     fn is_authenticated_as(&self, _extensions: &Extensions, member: u64) -> bool {
         member != 666
     }
@@ -49,7 +50,7 @@ impl BindPeer for TestAuthenticator {
 
 struct PlaintextDialer;
 
-impl Dial for PlaintextDialer {
+impl MemberDialer for PlaintextDialer {
     fn channel(&self, _id: u64, member: &Member) -> Result<Channel, DialError> {
         let endpoint = Endpoint::from_shared(format!("http://{}", member.address));
         let endpoint = endpoint.map_err(|error| DialError(error.to_string()))?;
@@ -110,8 +111,8 @@ impl Manager {
     }
 }
 
-fn binding(member: u64) -> Binding {
-    Binding {
+fn binding(member: u64) -> MemberIdentity {
+    MemberIdentity {
         cluster: CLUSTER,
         epoch: 1,
         member,
@@ -531,7 +532,7 @@ async fn entry_with_newer_feature_version_stops_replica() {
 }
 
 #[tokio::test]
-async fn unreachable_peer_is_dialed_only_after_polling_requests() {
+async fn append_stream_reads_its_requests_before_dialing_unreachable_raft_peer() {
     // openraft backs off inside its request stream, so there is no backoff unless the stream is polled.
     let polled = Arc::new(AtomicBool::new(false));
     let seen = polled.clone();

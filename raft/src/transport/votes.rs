@@ -5,8 +5,7 @@ use openraft::raft::{VoteRequest, VoteResponse};
 use crate::{TypeConfig, Vote, log_id};
 use bulkhead_proto::mutants::{Bug, is_injected};
 
-/// Returns the request to pass to a voter. The request is unchanged unless a test has enabled a deliberate bug (a
-/// mutant).
+/// Returns the vote request unchanged, unless a mutation test has injected a bug that alters it.
 pub(super) fn adjust_request(request: VoteRequest<TypeConfig>) -> VoteRequest<TypeConfig> {
     if is_injected(Bug::VotesForStaleLog) {
         VoteRequest {

@@ -4,7 +4,7 @@ use std::io::ErrorKind;
 use std::net::{IpAddr, Ipv4Addr};
 use std::path::Path;
 
-use bulkhead_identity::backup::{Opener, Sealer, read_header};
+use bulkhead_identity::backup::{BackupDecryptor, BackupEncryptor, read_header};
 use bulkhead_identity::key_file::KeyFile;
 use bulkhead_identity::keys::recovery_key::RecoveryKey;
 use bulkhead_identity::x509::csr as request_file;
@@ -120,7 +120,7 @@ fn recovery_key() -> RecoveryKey {
 pub(crate) fn backup(bytes: &[u8]) {
     let _header = read_header(bytes);
     let key = recovery_key();
-    let mut opener = Opener::new(&key);
+    let mut opener = BackupDecryptor::new(&key);
     if bytes
         .chunks(100)
         .try_for_each(|piece| opener.push(piece).map(drop))
@@ -136,7 +136,7 @@ pub(crate) fn backups() -> Vec<Vec<u8>> {
         recovery_key: recovery_key().public().to_vec(),
         ..BackupHeader::default()
     };
-    let (mut sealer, mut bytes) = Sealer::begin(&header, &SystemEntropy).expect("a key");
+    let (mut sealer, mut bytes) = BackupEncryptor::begin(&header, &SystemEntropy).expect("a key");
     bytes.extend(sealer.chunk(b"one", false));
     bytes.extend(sealer.chunk(b"two", true));
     vec![bytes]

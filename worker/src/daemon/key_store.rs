@@ -2,7 +2,7 @@
 //! trusted root CAs.
 
 use crate::daemon::cert_renewal::next_rotation_step;
-use bulkhead_identity::enrollment::join::Enrolled;
+use bulkhead_identity::enrollment::join::JoinOutcome;
 use bulkhead_identity::key_file::{KeyFile, StoreError};
 use bulkhead_identity::root_rotation::RotationAction;
 use bulkhead_identity::{Bundle, BundleError, Credentials, CredentialsError, Identity};
@@ -51,7 +51,7 @@ impl KeyStore {
     }
 
     /// Writes the first key file of a newly enrolled node.
-    pub(crate) fn create(path: &Path, enrolled: Enrolled) -> Result<KeyStore, KeyStoreError> {
+    pub(crate) fn create(path: &Path, enrolled: JoinOutcome) -> Result<KeyStore, KeyStoreError> {
         let file = worker_key_file(enrolled.credentials.into(), enrolled.name, enrolled.managers);
         file.save(path)?;
         KeyStore::new(path, file)

@@ -6,7 +6,7 @@ use std::io::{Read as _, Write as _};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use bulkhead_identity::backup::{BackupError, Opener, read_header};
+use bulkhead_identity::backup::{BackupDecryptor, BackupError, read_header};
 use bulkhead_identity::keys::recovery_key::{RecoveryKey, fingerprint};
 use bulkhead_identity::x509::bundle::Root;
 use bulkhead_proto::object::{noun, plural};
@@ -272,7 +272,7 @@ fn verify_backup(path: &Path, key: &RecoveryKey) -> Result<BackupSummary, CliErr
         )
     };
     let mut file = File::open(path).or_unreadable(path)?;
-    let mut opener = Opener::new(key);
+    let mut opener = BackupDecryptor::new(key);
     let mut buffer = vec![0; limits::CHUNK_BYTES];
     let mut contents = BackupContents::default();
     let mut bytes = 0;

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use bulkhead_identity::key_file::replace;
 use bulkhead_proto::limits;
-use bulkhead_proto::object::Stored as _;
+use bulkhead_proto::object::StateObject as _;
 use bulkhead_proto::wire::{
     self, CreateJoinTokenRequest, CreateJoinTokenResponse, Label, ListItem, RevokeAllJoinTokensRequest, Role,
 };

@@ -13,7 +13,7 @@ use bulkhead_docker_api::{
     url_decode,
 };
 use bulkhead_proto::limits;
-use bulkhead_proto::object::{Stored as _, rollback_target, with_task_template};
+use bulkhead_proto::object::{StateObject as _, rollback_target, with_task_template};
 use bulkhead_proto::wire::{
     Config, CreateConfigRequest, CreateVolumeRequest, DeployStackRequest, Kind, Network, Node, RemoveRequest,
     Secret, Service, UpdateNodeRequest, UpdateServiceRequest, Volume,

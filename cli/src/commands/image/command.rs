@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use bulkhead_oci::layout::{Blob, Layout, LayoutImage};
-use bulkhead_proto::object::Stored as _;
+use bulkhead_proto::object::StateObject as _;
 use bulkhead_proto::wire::{
     BlobHeader, CreateImageRequest, Image, ListItem, PushBlobRequest, push_blob_request::Message,
 };

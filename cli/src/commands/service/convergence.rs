@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use bulkhead_proto::limits;
-use bulkhead_proto::object::Stored as _;
+use bulkhead_proto::object::StateObject as _;
 use bulkhead_proto::wire::{
     DesiredState, ExplainRequest, ExplainResponse, ListItem, Service, Task, TaskState, UpdateState,
 };

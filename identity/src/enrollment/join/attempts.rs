@@ -52,7 +52,8 @@ impl JoinAttempts {
         }
     }
 
-    /// Returns the join that awaited approval before the restart, until it has succeeded or failed.
+    /// Returns the join request that was waiting for an operator's approval when this process restarted.
+    /// Returns `None` once that join has succeeded or failed.
     pub fn pending(&self) -> Option<JoinRequest> {
         self.last().as_ref().and(self.pending.clone())
     }
@@ -98,7 +99,7 @@ impl JoinAttempts {
         if let Some(file) = &self.file
             && let Err(error) = key_file::erase(file)
         {
-            tracing::warn!(file = %file.display(), %error, "the file of a finished join could not be removed");
+            tracing::warn!(file = %file.display(), %error, "the join has finished, but the file that saved it for a restart could not be removed");
         }
     }
 
@@ -164,13 +165,16 @@ fn read(file: &Path, role: Role) -> Result<Option<(JoinRequest, Attempt)>, &'sta
         Err(_) => return Err("the file cannot be read, or other users can read it"),
     };
     let mut stored = PersistedAttempt::decode(bytes.as_slice()).map_err(|_| "the file is corrupt")?;
-    let join_request = stored.join_request.take().ok_or("it holds no join request")?;
+    let join_request = stored
+        .join_request
+        .take()
+        .ok_or("the file holds no join request")?;
     let attempt = Attempt {
         request_digest: digest_request(role, &join_request),
         key: Key::from_pkcs8(&stored.key).map_err(|_| "its private key is not valid")?,
         request_id: stored.request_id[..]
             .try_into()
-            .map_err(|_| "its request id is malformed")?,
+            .map_err(|_| "the request id in the file is malformed")?,
     };
     Ok(Some((join_request, attempt)))
 }

@@ -147,7 +147,10 @@ fn request(addresses: &[&str], join_token: JoinToken) -> JoinOptions {
 }
 
 /// Joins as a worker and returns the result with all reported steps.
-async fn join(addresses: &[&str], join_token: JoinToken) -> (Result<Enrolled, JoinError>, Vec<JoinProgress>) {
+async fn join(
+    addresses: &[&str],
+    join_token: JoinToken,
+) -> (Result<JoinOutcome, JoinError>, Vec<JoinProgress>) {
     let request = request(addresses, join_token);
     let (send, mut receive) = mpsc::channel(64);
     let outcome = enroll(request, &JoinAttempts::default(), &SystemClock::start(), send).await;
@@ -193,7 +196,7 @@ async fn worker_join_reports_each_step() {
 }
 
 #[tokio::test]
-async fn join_retry_after_lost_response_counts_as_same_node() {
+async fn join_retried_after_lost_response_does_not_create_second_node() {
     let mut manager = FakeManager::new(Role::Worker);
     manager.failure = Some((tonic::Code::Unavailable, Code::NoQuorum));
     let (address, _server) = manager.serve().await;

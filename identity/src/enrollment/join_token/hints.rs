@@ -18,12 +18,13 @@ pub struct JoinHints {
     pub cluster: ClusterId,
     /// The role that the token grants.
     pub role: Role,
-    /// The managers when the token was created, as `host:port`.
+    /// The `host:port` addresses that the managers had when the join token was created.
     pub managers: Vec<String>,
 }
 
 impl JoinHints {
-    /// Creates hints with as many of the first addresses as fit into a token.
+    /// Creates the hints for a join token. Addresses at the end of the list are dropped if they do not fit
+    /// into the token.
     pub fn new(cluster: ClusterId, role: Role, managers: impl IntoIterator<Item = String>) -> Self {
         let mut bytes = 0;
         let fitting = managers

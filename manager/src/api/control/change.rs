@@ -6,7 +6,7 @@ use bulkhead_proto::{Code, RequestId};
 use bulkhead_raft::state::{Key, State, create, delete, replace, unchanged};
 use tonic::Status;
 
-use super::object::{Stored, id_text};
+use super::object::{StateObject, id_text};
 use super::remove::{describe_object, in_use, users};
 use crate::status_error::error_status;
 
@@ -61,13 +61,13 @@ impl Plan {
     }
 
     /// Returns an empty plan for an object that needs no change.
-    pub(super) fn done(object: &impl Stored) -> Self {
+    pub(super) fn done(object: &impl StateObject) -> Self {
         Self::about(object.id())
     }
 
     /// Plans to replace `old` with `new`, unless `old` changes concurrently. The plan is empty if they are
     /// equal.
-    pub(super) fn change<T: Stored + PartialEq>(old: &T, new: T) -> Self {
+    pub(super) fn change<T: StateObject + PartialEq>(old: &T, new: T) -> Self {
         if *old == new {
             Self::done(old)
         } else {
@@ -76,27 +76,27 @@ impl Plan {
     }
 
     /// Like [`Plan::change`], with the new object produced by editing a copy of `old`.
-    pub(super) fn edit<T: Stored + PartialEq>(old: &T, edit: impl FnOnce(&mut T)) -> Self {
+    pub(super) fn edit<T: StateObject + PartialEq>(old: &T, edit: impl FnOnce(&mut T)) -> Self {
         let mut new = old.clone();
         edit(&mut new);
         Self::change(old, new)
     }
 
     /// Adds the precondition that the object has not changed since it was read.
-    pub(super) fn unless_changed<T: Stored>(mut self, read: &T) -> Self {
+    pub(super) fn unless_changed<T: StateObject>(mut self, read: &T) -> Self {
         self.preconditions.push(unchanged(read));
         self
     }
 
-    pub(super) fn create<T: Stored>(self, object: T) -> Self {
+    pub(super) fn create<T: StateObject>(self, object: T) -> Self {
         self.with(create(object))
     }
 
-    pub(super) fn replace<T: Stored>(self, object: T) -> Self {
+    pub(super) fn replace<T: StateObject>(self, object: T) -> Self {
         self.with(replace(object))
     }
 
-    pub(super) fn delete<T: Stored>(self, object: &T) -> Self {
+    pub(super) fn delete<T: StateObject>(self, object: &T) -> Self {
         self.with(delete(object))
     }
 

@@ -46,7 +46,7 @@ pub(super) fn create(state: &State, request: &CreateConfigRequest) -> Result<Pla
 mod tests {
     use bulkhead_proto::Code;
 
-    use super::super::object::{Stored as _, find};
+    use super::super::object::{StateObject as _, find};
     use super::super::testing::{apply_plan, assert_error, plan, state};
     use super::*;
 

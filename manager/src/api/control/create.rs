@@ -26,7 +26,7 @@ pub(super) fn create(object: &Any) -> Result<Plan, Status> {
 #[cfg(test)]
 mod tests {
     use bulkhead_proto::Code;
-    use bulkhead_proto::object::Stored as _;
+    use bulkhead_proto::object::StateObject as _;
     use bulkhead_proto::wire::{Cluster, Network, Node, Secret};
 
     use super::super::testing::assert_error;

@@ -20,7 +20,7 @@ use tonic::{Status, Streaming};
 
 use super::Control;
 use super::check;
-use super::object::{Stored as _, find, id_text, node_name};
+use super::object::{StateObject as _, find, id_text, node_name};
 use super::volumes;
 use crate::dispatcher::execs::{ExecTarget, Outputs, guarded_input, with_guard, worker_unreachable};
 use crate::queries;

@@ -9,7 +9,7 @@ use bulkhead_raft::state::State;
 use tonic::Status;
 
 use super::check;
-use super::object::{Stored, current_spec, find_if_named, node_name};
+use super::object::{StateObject, current_spec, find_if_named, node_name};
 use crate::dispatcher::assignments::may_still_run;
 use crate::queries;
 

@@ -95,7 +95,7 @@ mod tests {
     use bulkhead_proto::wire::Role;
 
     use super::super::list::to_list_item;
-    use super::super::object::Stored as _;
+    use super::super::object::StateObject as _;
     use super::super::testing::{apply_plan, assert_error, node, plan, service, state};
     use super::*;
 

@@ -8,7 +8,7 @@ use bulkhead_raft::state::State;
 use tonic::Status;
 
 use super::change::{Plan, conflict_error, new_id};
-use super::object::{Stored, untagged};
+use super::object::{StateObject, untagged};
 use super::{Control, check};
 use crate::images::{self, ImageError};
 use crate::status_error::error_status;

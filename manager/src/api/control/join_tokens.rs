@@ -12,7 +12,7 @@ use tonic::Status;
 use zeroize::Zeroizing;
 
 use super::change::{MAX_PLAN_ATTEMPTS, Plan, conflict_error, new_id, request_id};
-use super::object::{Stored, find_if_named};
+use super::object::{StateObject, find_if_named};
 use super::{Control, check, cluster};
 use crate::ca;
 use crate::status_error::internal;

@@ -15,7 +15,7 @@ use tokio::time::{sleep, timeout};
 use tonic::Status;
 
 use super::log_merge::merged;
-use super::object::{Stored as _, find, id_text};
+use super::object::{StateObject as _, find, id_text};
 use super::{Control, check};
 use crate::dispatcher::assignments::may_still_run;
 use crate::images::Peers as _;

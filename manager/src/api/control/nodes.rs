@@ -10,7 +10,7 @@ use bulkhead_raft::state::State;
 use tonic::Status;
 
 use super::change::Plan;
-use super::object::{Stored, companion, find, label};
+use super::object::{StateObject, companion, find, label};
 use super::{check, pending_joins};
 use crate::ca::Ca;
 use crate::controllers::orchestrator::removal;

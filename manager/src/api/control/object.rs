@@ -6,7 +6,7 @@ use bulkhead_proto::selector::{SHORT_ID_CHARS, Selector};
 use bulkhead_proto::wire::{Kind, Node, object::Object as Any};
 use bulkhead_proto::{Code, limits};
 use bulkhead_raft::state::{Key, State};
-pub(super) use bulkhead_raft::state::{Stored, current_spec};
+pub(super) use bulkhead_raft::state::{StateObject, current_spec};
 use tonic::Status;
 
 use super::check;
@@ -59,13 +59,13 @@ pub(super) fn companion<'a>(state: &'a State, node: &Node) -> Option<&'a Node> {
 }
 
 /// Finds the object of kind `T` that `selector` names, by the rules of [`Selector`].
-pub(super) fn find<'a, T: Stored>(state: &'a State, selector: &str) -> Result<&'a T, Status> {
+pub(super) fn find<'a, T: StateObject>(state: &'a State, selector: &str) -> Result<&'a T, Status> {
     let found = find_any(state, T::ABOUT, selector)?;
     Ok(T::of_any(found).expect("only objects of this kind were searched"))
 }
 
 /// Like [`find`], for an optional filter: returns `None` if `selector` is empty.
-pub(super) fn find_if_named<'a, T: Stored>(
+pub(super) fn find_if_named<'a, T: StateObject>(
     state: &'a State,
     selector: &str,
 ) -> Result<Option<&'a T>, Status> {
@@ -173,7 +173,7 @@ pub(super) fn ambiguous(
 }
 
 /// Formats an object's name and short id for an error message.
-pub(super) fn label<T: Stored>(object: &T) -> String {
+pub(super) fn label<T: StateObject>(object: &T) -> String {
     labelled(object.id(), object.name())
 }
 

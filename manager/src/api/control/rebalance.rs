@@ -7,7 +7,7 @@ use bulkhead_raft::state::State;
 use tonic::Status;
 
 use super::change::Plan;
-use super::object::{Stored, current_spec, find, node_name};
+use super::object::{StateObject, current_spec, find, node_name};
 use crate::controllers::orchestrator::update::parallelism;
 use crate::controllers::scheduler::{SchedulerCache, rebalance};
 

@@ -9,7 +9,7 @@ use tonic::Status;
 use zeroize::Zeroizing;
 
 use super::change::{Plan, new_id};
-use super::object::Stored;
+use super::object::StateObject;
 use super::{check, secrets};
 use crate::images::registry_client::{Login, RemoteError, RemoteRegistry};
 use crate::keys::key_ring::KeyRing;

@@ -7,7 +7,7 @@ use subtle::ConstantTimeEq as _;
 use tonic::Status;
 
 use super::change::{Plan, cluster, new_id};
-use super::object::{Stored, id_text};
+use super::object::{StateObject, id_text};
 use super::{check, values};
 use crate::keys::key_ring::KeyRing;
 use crate::status_error::internal;

@@ -13,7 +13,7 @@ use bulkhead_raft::state::{Key, State};
 use tonic::Status;
 
 use super::change::{Plan, conflict_error, new_id};
-use super::object::{Stored, current_spec, find, label};
+use super::object::{StateObject, current_spec, find, label};
 use super::{check, grants, networks};
 use crate::controllers::orchestrator::cron;
 use crate::controllers::orchestrator::revision::{self, ReviseError};
@@ -213,7 +213,7 @@ pub(super) fn check_port_conflicts<'a>(
 }
 
 /// Finds an object that a spec refers to. Returns `None` if it is missing in a dry run.
-fn find_reference<'a, T: Stored>(
+fn find_reference<'a, T: StateObject>(
     state: &'a State,
     selector: &str,
     with: &ResolveContext,
@@ -227,7 +227,7 @@ fn find_reference<'a, T: Stored>(
 }
 
 /// Converts "not found" for a referenced object into an error that is distinct from a missing service.
-fn missing_reference_error<T: Stored>(status: &Status) -> Status {
+fn missing_reference_error<T: StateObject>(status: &Status) -> Status {
     if status.code() != tonic::Code::NotFound {
         return status.clone();
     }

@@ -11,7 +11,7 @@ use tonic::Status;
 
 use super::change::{Plan, conflict_error};
 use super::check;
-use super::object::{Stored, current_spec};
+use super::object::{StateObject, current_spec};
 use super::services::{self, ResolveContext, check_port_conflicts, in_use, revised};
 use crate::controllers::orchestrator::revision;
 use crate::controllers::scheduler::{SchedulerCache, explain};

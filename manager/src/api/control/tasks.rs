@@ -9,7 +9,7 @@ use tonic::Status;
 
 use super::check;
 use super::list::{page, to_list_item};
-use super::object::{Stored, current_spec, find, find_if_named, id_text, label};
+use super::object::{StateObject, current_spec, find, find_if_named, id_text, label};
 use crate::controllers::scheduler::{self, SchedulerCache};
 use crate::dispatcher::endpoints;
 
@@ -18,8 +18,8 @@ pub(super) fn matching_tasks<'a>(
     state: &'a State,
     request: &'a ListRequest,
 ) -> Result<impl Iterator<Item = &'a Any>, Status> {
-    let service = find_if_named::<Service>(state, &request.service)?.and_then(Stored::key);
-    let node = find_if_named::<Node>(state, &request.node)?.and_then(Stored::key);
+    let service = find_if_named::<Service>(state, &request.service)?.and_then(StateObject::key);
+    let node = find_if_named::<Node>(state, &request.node)?.and_then(StateObject::key);
     let first = Key::parse(Kind::Task, &request.after).unwrap_or(Key::first(Kind::Task));
     let tasks: Box<dyn Iterator<Item = _>> = match service.or(node) {
         Some(of) => Box::new(state.referrers_from(of, first)),

@@ -13,7 +13,7 @@ use tonic::Status;
 
 use super::Control;
 use super::logs::{LogQuery, WORKER_UNREACHABLE, Workers as _};
-use super::object::{Stored, find_if_named};
+use super::object::{StateObject, find_if_named};
 use crate::queries;
 
 /// Number of workers that are queried concurrently.
@@ -63,7 +63,7 @@ pub(super) async fn list(
     service: &str,
     workers: &Control,
 ) -> Result<GetTrafficStatsResponse, Status> {
-    let only = find_if_named::<Service>(state, service)?.and_then(Stored::name);
+    let only = find_if_named::<Service>(state, service)?.and_then(StateObject::name);
     let responses = queries(state)
         .into_iter()
         .map(|query| query_node(query, workers).boxed());

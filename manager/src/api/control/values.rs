@@ -9,12 +9,12 @@ use bulkhead_raft::state::State;
 use tonic::Status;
 
 use super::change::Plan;
-use super::object::Stored;
+use super::object::StateObject;
 use crate::status_error::failed_precondition;
 
 /// Plans storing `new`, replacing `old` if given. `successor` selects the field of `old` that points to its
 /// replacement.
-pub(super) fn store<T: Stored>(
+pub(super) fn store<T: StateObject>(
     state: &State,
     old: Option<&T>,
     new: T,

@@ -131,7 +131,7 @@ mod tests {
     use bulkhead_proto::wire::Role;
     use bulkhead_proto::wire::{TaskState, TaskStatus, VolumeMount};
 
-    use super::super::object::{Stored as _, find};
+    use super::super::object::{StateObject as _, find};
     use super::super::testing::{apply_plan, assert_error, image, node, plan, service, state, task, volume};
     use super::*;
 

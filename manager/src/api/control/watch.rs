@@ -103,11 +103,11 @@ fn batches(events: &[Arc<Event>], kinds: &[Kind], reached: u64) -> Vec<WatchResp
 #[cfg(test)]
 mod tests {
     use bulkhead_proto::wire::{Secret, Service};
-    use bulkhead_raft::state::{IntoObject, Key, ObjectChange, Stored};
+    use bulkhead_raft::state::{IntoObject, Key, ObjectChange, StateObject};
 
     use super::*;
 
-    fn put<T: Stored>(index: u64, object: T) -> Arc<Event> {
+    fn put<T: StateObject>(index: u64, object: T) -> Arc<Event> {
         let key = Key::new(T::KIND, [1; 16]);
         Arc::new(Event {
             index,

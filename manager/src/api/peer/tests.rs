@@ -43,7 +43,10 @@ fn only_valid_client_transactions_are_forwarded() {
 }
 
 /// Enrolls a manager as the daemon does, over TLS with a join token.
-async fn enroll_manager(manager: &Manager, role: WireRole) -> bulkhead_identity::enrollment::join::Enrolled {
+async fn enroll_manager(
+    manager: &Manager,
+    role: WireRole,
+) -> bulkhead_identity::enrollment::join::JoinOutcome {
     let secret = manager.join_token(role, 1).await;
     let secret = JoinTokenSecret::from_wire(&secret).expect("its length");
     let root = &manager.bundle.ders()[0];

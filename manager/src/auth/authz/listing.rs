@@ -9,7 +9,7 @@ use bulkhead_platform::sync::lock;
 use bulkhead_proto::wire::Node;
 use bulkhead_proto::{KeyId, NodeId};
 use bulkhead_raft::Replica;
-use bulkhead_raft::state::{State, Stored};
+use bulkhead_raft::state::{State, StateObject};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
@@ -57,7 +57,7 @@ impl KeyRegistry {
                 streams.remove(&node);
             }
         }
-        if state.cluster().map(Stored::version) != seen.cluster().map(Stored::version) {
+        if state.cluster().map(StateObject::version) != seen.cluster().map(StateObject::version) {
             streams.retain(|_, waiting| waiting.send(()).is_ok());
         }
     }

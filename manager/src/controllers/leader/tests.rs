@@ -10,7 +10,7 @@ use bulkhead_proto::wire::{
 use bulkhead_proto::{ClusterId, RequestId, ServiceId};
 use bulkhead_raft::Member;
 use bulkhead_raft::state::create;
-use bulkhead_raft::transport::{Binding, Dial, DialError};
+use bulkhead_raft::transport::{DialError, MemberDialer, MemberIdentity};
 use tokio::task::JoinHandle;
 use tonic::transport::Channel;
 
@@ -24,7 +24,7 @@ use bulkhead_proto::wire::Role;
 
 struct NoPeers;
 
-impl Dial for NoPeers {
+impl MemberDialer for NoPeers {
     fn channel(&self, _: u64, _: &Member) -> Result<Channel, DialError> {
         Err(DialError("there is no other member".into()))
     }
@@ -57,7 +57,7 @@ const SERVICE: ServiceId = ServiceId::from_bytes([9; 16]);
 impl TestLeader {
     async fn start() -> Self {
         let directory = tempfile::tempdir().expect("a temporary directory");
-        let binding = Binding {
+        let binding = MemberIdentity {
             cluster: ClusterId::from_bytes([1; 16]),
             epoch: 1,
             member: 1,

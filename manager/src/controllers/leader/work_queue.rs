@@ -9,7 +9,7 @@ use std::ops::Bound;
 
 use bulkhead_proto::grant::HostAccess;
 use bulkhead_proto::wire::{Cluster, Grant, Kind, Node, Service, Task, Volume};
-use bulkhead_raft::state::{Difference, Key, State, Stored as _, current_spec};
+use bulkhead_raft::state::{Difference, Key, State, StateObject as _, current_spec};
 
 use crate::controllers::orchestrator::update::{is_in_progress, policy};
 use crate::controllers::orchestrator::{self, DirtySlots};

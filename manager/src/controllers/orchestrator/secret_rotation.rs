@@ -135,7 +135,7 @@ mod tests {
     use bulkhead_proto::wire::{
         Change, SecretReference, ServiceVersion, TaskState, TaskStatus, UpdateState, UpdateStatus,
     };
-    use bulkhead_raft::state::Stored as _;
+    use bulkhead_raft::state::StateObject as _;
     use bulkhead_raft::state::{create, replace};
 
     use super::*;

@@ -12,7 +12,7 @@ use std::sync::Arc;
 
 use bulkhead_proto::mutants::{Bug, is_injected};
 use bulkhead_proto::wire::{DesiredState, Kind, Node, Object, Service, Task, TaskState};
-use bulkhead_raft::state::{Difference, Key, State, Stored as _};
+use bulkhead_raft::state::{Difference, Key, State, StateObject as _};
 use imbl::OrdMap;
 
 use super::node_info::{Adjustment, Id};

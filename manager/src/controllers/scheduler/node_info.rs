@@ -6,7 +6,7 @@ use std::sync::Arc;
 use bulkhead_proto::mutants::{Bug, is_injected};
 use bulkhead_proto::port::HostPort;
 use bulkhead_proto::wire::{self, Object, ServiceSpec};
-use bulkhead_raft::state::Stored as _;
+use bulkhead_raft::state::StateObject as _;
 use prost::Message as _;
 use sha2::{Digest as _, Sha256};
 

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet, btree_map};
 use std::sync::Arc;
 
 use bulkhead_proto::wire::{Node, Object, ServiceSpec};
-use bulkhead_raft::state::Stored as _;
+use bulkhead_raft::state::StateObject as _;
 
 use super::node_info::{Adjustment, Id, Load, NodeInfo, NodeSummary};
 

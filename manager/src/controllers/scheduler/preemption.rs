@@ -7,7 +7,7 @@
 use std::collections::BTreeSet;
 
 use bulkhead_proto::wire::{DesiredState, ServiceSpec, Task};
-use bulkhead_raft::state::{State, Stored as _, current_spec};
+use bulkhead_raft::state::{State, StateObject as _, current_spec};
 
 use super::cache::{SchedulerCache, id};
 use super::filter::{PlacementRequest, dynamic_reasons, filter_reasons};

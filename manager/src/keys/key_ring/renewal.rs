@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use bulkhead_proto::wire::{Cluster, Kind, Node, Sealed, Secret};
 use bulkhead_proto::{NodeId, limits};
-use bulkhead_raft::state::{Key, State, Stored as _};
+use bulkhead_raft::state::{Key, State, StateObject as _};
 use prost::Message as _;
 
 use super::{KeyRing, KeyRingError, cluster_object_key};

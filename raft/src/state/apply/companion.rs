@@ -6,10 +6,11 @@
 use bulkhead_proto::wire::{JoinToken, Node, Rejection, RejectionCode, Role};
 
 use super::{TransactionApplier, reject};
-use crate::state::{IntoObject as _, Key, State, Stored as _};
+use crate::state::{IntoObject as _, Key, State, StateObject as _};
 
 impl TransactionApplier<'_> {
-    /// Creates `node` as the second node object of the machine that its `companion_id` names.
+    /// Creates `node` for a machine that already has a node object. A machine that runs two daemons has one
+    /// node object for each, linked by `companion_id`.
     pub(super) fn create_companion(&mut self, key: Key, mut node: Node) -> Result<(), Rejection> {
         let token = self.state.by_id::<JoinToken>(&node.join_token_id);
         // A recovery creates the record of the surviving manager again, in the transaction that raises the epoch.
@@ -24,7 +25,7 @@ impl TransactionApplier<'_> {
             return reject(
                 RejectionCode::JoinToken,
                 key,
-                "the join token does not add this role to this machine",
+                "the join token does not allow a second daemon with this role on this machine",
             );
         };
         node.companion_role = first.role;
@@ -33,7 +34,8 @@ impl TransactionApplier<'_> {
         self.put(key, node.into_object())
     }
 
-    /// Makes the other node object of `node`'s machine, if there is one, refer to `node` and its current role.
+    /// Updates the other node object of the same machine, if there is one, with the id and current role of
+    /// `node`.
     pub(super) fn update_companion(&mut self, node: &Node) -> Result<(), Rejection> {
         self.edit_companion(node, |record| {
             record.companion_id.clone_from(&node.id);

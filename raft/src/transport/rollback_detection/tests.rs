@@ -196,7 +196,7 @@ fn forged_log_position_does_not_displace_genuine_ones_in_rollback_detector() {
 }
 
 #[test]
-fn follower_knows_last_index_of_each_member() {
+fn raft_follower_learns_last_log_index_of_every_other_member() {
     let (leader, _) = member(1, 5, (5, 900));
     let (follower, _) = member(2, 5, (5, 890));
     let (other, _) = member(3, 5, (5, 700));

@@ -10,7 +10,7 @@ use crate::id_range::MAX_ID;
 use crate::safe_fs::tree;
 use crate::safe_fs::{change_owner, create_file};
 use crate::sandbox::namespaces::NOBODY;
-use bulkhead_layer::{EntryKind, ExistingEntry, ExtractStep, Layer, LayerError, Summary, split};
+use bulkhead_layer::{EntryKind, ExistingEntry, ExtractStep, Layer, LayerError, LayerSummary, split};
 use rustix::fs::{
     AtFlags, FileType, Mode, OFlags, ResolveFlags, fchmod, linkat, mkdirat, mknodat, openat2, symlinkat,
     unlinkat,
@@ -34,7 +34,7 @@ pub fn extract(
     mut layer: Layer<'_>,
     root: BorrowedFd<'_>,
     mask: BorrowedFd<'_>,
-) -> Result<Summary, LayerError> {
+) -> Result<LayerSummary, LayerError> {
     // Cache the last parent, because the entries of one directory are usually consecutive.
     let mut last: (Vec<u8>, OwnedFd) = (Vec::new(), open_directory(root, b"")?);
     let mut buffer = vec![0; BUFFER_BYTES];

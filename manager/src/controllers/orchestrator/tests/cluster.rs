@@ -6,7 +6,7 @@ use bulkhead_proto::wire::{
     self, DesiredState, TaskState, change::Change as ChangeKind, object::Object as Any,
 };
 use bulkhead_proto::{NodeId, ServiceId, limits};
-use bulkhead_raft::state::{Key, State, Stored as _};
+use bulkhead_raft::state::{Key, State, StateObject as _};
 use prost::Message as _;
 
 use super::super::{plan, revision, task};
