@@ -36,16 +36,16 @@ pub(crate) enum Outcome {
 }
 
 impl From<Option<Rejection>> for Outcome {
-    /// Converts the cluster's response into an attack outcome. An attack that got no error counts as ignored, so the
-    /// caller must check that it had no effect.
+    /// Converts the cluster's response into an attack outcome. If the cluster returned no error, the outcome
+    /// is `Rejection::Ignored`, and the caller must check that the attack had no effect.
     fn from(rejection: Option<Rejection>) -> Self {
         Self::Blocked(rejection.unwrap_or(Rejection::Ignored))
     }
 }
 
 impl Outcome {
-    /// Combines the responses of all managers. The attack counts as rejected only if all rejected it, and as
-    /// ignored otherwise.
+    /// Combines the responses of all managers into one attack outcome. The outcome is a rejection only if
+    /// every manager rejected the attack. Otherwise it is `Rejection::Ignored`.
     fn from_responses(responses: Vec<Result<(), Rejection>>) -> Self {
         let rejections: Option<Vec<Rejection>> = responses.into_iter().map(Result::err).collect();
         rejections.and_then(|all| all.first().copied()).into()
@@ -59,12 +59,12 @@ type AttackResult = anyhow::Result<Outcome>;
 #[derive(Debug)]
 pub(crate) struct AttackReport {
     pub(crate) case: &'static AttackCase,
-    /// An error means that the attack could not be run.
+    /// The outcome of the attack, or an error if the attack could not be run.
     pub(crate) outcome: anyhow::Result<Outcome>,
 }
 
 impl AttackReport {
-    /// Returns whether the attack was blocked by the expected check.
+    /// Returns whether the cluster blocked the attack with the rejection that the attack catalog expects.
     pub(crate) fn blocked_as_expected(&self) -> bool {
         matches!(&self.outcome, Ok(Outcome::Blocked(rejection)) if *rejection == self.case.expected)
     }

@@ -12,7 +12,8 @@ use std::collections::BTreeMap;
 
 use crate::rules::{Rule, Violation};
 
-/// An operation on one object. No two writes in a history write the same value.
+/// A read or a compare-and-swap on one object, as the linearizability check sees it. No two writes in a
+/// history write the same value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Action {
     /// A compare-and-swap that writes `to` if the object's value is `from`.
@@ -36,7 +37,8 @@ pub enum OperationOutcome {
     Done,
     /// The comparison failed: the object had a different value.
     Stale,
-    /// The operation was applied at most once, at any time after its invocation.
+    /// The client does not know the outcome. The operation was either never applied, or applied once at any
+    /// time after the client sent it.
     Unknown,
 }
 
@@ -51,17 +53,19 @@ pub struct Operation {
     pub action: Action,
     /// The outcome that the client saw.
     pub outcome: OperationOutcome,
-    /// The log index in the response, if any: the entry of a write, or the state that a read saw.
+    /// The Raft log index in the response, if any. For a write, this is the index of its entry. For a read,
+    /// it is the index of the state that was read.
     pub index: Option<u64>,
 }
 
-/// The search visits at most this many configurations, plus [`BUDGET_PER_OPERATION`] for each operation on
-/// the object.
+/// The base limit on the number of states that the linearizability search visits for one object. Each
+/// operation on the object adds [`BUDGET_PER_OPERATION`] to the limit.
 const BUDGET: usize = 200_000;
 const BUDGET_PER_OPERATION: usize = 100;
 
-/// The histories of contended objects, by object number. An operation is recorded when it is sent, because
-/// other clients may see its effect even if its own client stops.
+/// The operation histories of the objects that several clients update concurrently, keyed by object number.
+/// An operation is recorded when it is sent, because other clients may see its effect even if its sender
+/// stops.
 #[derive(Debug, Default)]
 pub(crate) struct Histories(BTreeMap<usize, Vec<Option<Operation>>>);
 
@@ -76,8 +80,8 @@ pub(crate) struct CheckSummary {
 }
 
 impl Histories {
-    /// Records an invocation, with an unknown outcome until the response arrives. Returns the operation's
-    /// index.
+    /// Records that a client sent an operation, and returns the operation's index in the history. The outcome
+    /// is unknown until the response is recorded.
     pub(crate) fn record_call(&mut self, object: usize, called: u64, action: Action) -> usize {
         let history = self.0.entry(object).or_default();
         history.push(Some(Operation {
@@ -164,7 +168,8 @@ impl Histories {
     }
 }
 
-/// Returns the value after `operation`, or `None` if the operation cannot happen at `value`.
+/// Applies `operation` to an object that holds `value`, and returns the new value. Returns `None` if the
+/// operation's recorded result is impossible for `value`.
 fn step(value: Option<u64>, operation: &Operation) -> Option<Option<u64>> {
     match (operation.action, operation.outcome) {
         // An operation that was never applied changes nothing, so the search can leave it out.

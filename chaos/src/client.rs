@@ -21,17 +21,18 @@ use crate::sim::rng::SimRng;
 
 /// The image of the services that clients create.
 pub(crate) const IMAGE: &str = "bulkhead-chaos:probe";
-/// The number of contended registers. A register is a service without replicas whose label holds the value.
+/// The number of objects that all clients compete to update. Each of these registers is a service with no
+/// replicas, and a label of the service holds its value.
 pub(crate) const REGISTERS: usize = 4;
 const LABEL: &str = "value";
 /// Timeout for one RPC; much longer than a manager takes to respond, even when there is no leader.
 pub(crate) const RPC_TIMEOUT: Duration = Duration::from_secs(2);
-/// A writer tries the next manager after this time, so that it measures the cluster and not one stalled
-/// manager.
+/// The time after which a writing client gives up on one manager and tries the next. This way the client
+/// measures the availability of the cluster, not of one stalled manager.
 const FAILOVER_TIMEOUT: Duration = Duration::from_millis(400);
 /// Time limit for retrying a write before its outcome is recorded as unknown.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(10);
-/// The delay between attempts, for managers that fail immediately.
+/// The delay between attempts of a request. It prevents a busy loop when managers return errors immediately.
 const RETRY_DELAY: Duration = Duration::from_millis(5);
 /// Maximum number of secrets per client. Older ones are removed, so that a long run does not fill the store.
 const MAX_SECRETS: usize = 200;
@@ -299,8 +300,7 @@ pub(crate) async fn create_registers(control: &mut Control, history: &History) -
     Ok(())
 }
 
-/// Builds a request to create a service. Like the requests below, it has a new request ID, so it is safe to
-/// retry.
+/// Builds a request to create a service. The request has a new request ID, so it is safe to retry.
 pub(crate) fn create_service_request(spec: ServiceSpec) -> anyhow::Result<CreateServiceRequest> {
     Ok(CreateServiceRequest {
         request_id: new_id()?,

@@ -18,7 +18,7 @@ use clap::{Parser, Subcommand};
 use crate::live::{DIRECTORY, clean_up};
 use crate::report::Verdict;
 
-/// The exit code for a failure of the harness, as opposed to one of the cluster.
+/// The exit code that means that the test tool itself failed, and not the cluster under test.
 const EXIT_HARNESS_ERROR: u8 = 3;
 
 /// Inject faults into clusters and check their invariants.
@@ -27,7 +27,7 @@ const EXIT_HARNESS_ERROR: u8 = 3;
 /// failed.
 #[derive(Debug, Parser)]
 #[command(name = "bulkhead-chaos", version, arg_required_else_help = true)]
-struct Arguments {
+struct ChaosArgs {
     #[command(subcommand)]
     command: Command,
 }
@@ -36,26 +36,26 @@ struct Arguments {
 enum Command {
     /// Simulate one cluster per seed in this process, with real Raft replicas and log stores or with complete
     /// daemons.
-    Sim(sim::Sim),
+    Sim(sim::SimArgs),
     /// Measure write recovery time and leader changes in partitioned, simulated five-member clusters. Exits
     /// with 1 if any topology needs more than 2 s or more than 2 leader changes.
-    Partitions(partitions::Partitions),
+    Partitions(partitions::PartitionsArgs),
     /// Flood three in-process managers with writes in real time, so that consensus, snapshots and log purges
     /// compete for minutes. Exits with 1 if the leader changed or an invariant was violated, and with 2 if no
     /// write was acknowledged.
-    Flood(flood::Flood),
+    Flood(flood::FloodArgs),
     /// Inject faults into a new local cluster with one network namespace per node. With --target, use an
     /// existing cluster created with --allow-fault-injection. Requires root, `ip` and `nft`.
-    Live(live::Live),
+    Live(live::LiveArgs),
     /// Inject faults into a new or running docker-compose cluster. Requires root, docker, docker-compose and
     /// `nft`.
-    Compose(live::Compose),
+    Compose(live::ComposeArgs),
     /// Run a scenario file; see docs/how-to/fault-injection.md.
-    Run(live::Run),
+    Run(live::RunArgs),
     /// Replay every attack that once succeeded against a new cluster, using keys from its data directories,
     /// and report how each was blocked. Exits with 1 if an attack succeeded or was blocked by an unexpected
     /// check. Requires root.
-    Attack(attack::Attack),
+    Attack(attack::AttackArgs),
     /// Revert whatever a killed run left behind.
     Cleanup {
         /// Directory of the journals.
@@ -64,12 +64,12 @@ enum Command {
     },
     /// Enable each mutant (injected bug) in turn, and count the simulation seeds needed to detect it.
     #[cfg(feature = "mutants")]
-    Mutants(mutants::Mutants),
+    Mutants(mutants::MutantsArgs),
 }
 
 /// Parses the command line and runs the command.
 pub fn main() -> ExitCode {
-    let arguments = match Arguments::try_parse() {
+    let arguments = match ChaosArgs::try_parse() {
         Ok(arguments) => arguments,
         Err(error) => {
             let failed = error.use_stderr();

@@ -25,9 +25,9 @@ pub(crate) enum Counter {
     FailedReads,
     /// Successful conditional writes.
     ConditionalWrites,
-    /// Operations on contended objects that were verified as linearizable.
+    /// The number of concurrent operations on shared objects that were verified as linearizable.
     LinearizedOperations,
-    /// Objects for which the linearizability check exhausted its budget.
+    /// The number of objects for which the linearizability check reached its work limit without a result.
     InconclusiveChecks,
     /// Retries of writes that may already have been applied.
     RetriedWrites,
@@ -39,7 +39,8 @@ pub(crate) enum Counter {
     Kills,
     /// Power losses, each of one machine.
     PowerLosses,
-    /// Cluster-wide power losses. Each also counts once per machine in `PowerLosses`.
+    /// The number of times that all machines lost power at once. Each such event also adds one per machine to
+    /// `PowerLosses`.
     ClusterPowerLosses,
     /// The number of times that a process was paused.
     Pauses,
@@ -56,7 +57,7 @@ pub(crate) enum Counter {
     DelayedMessages,
     /// Requested leadership transfers.
     LeadershipTransfers,
-    /// Messages from hostile members.
+    /// The number of forged Raft messages that malicious members sent.
     HostileMessages,
     /// Raft terms that had a leader.
     Terms,
@@ -66,7 +67,8 @@ pub(crate) enum Counter {
     WatchEvents,
     /// The number of times that a watch had to list all objects again because its events were compacted.
     WatchRelists,
-    /// Workers that were drained, crashed or lost power, and tasks that exited on their own.
+    /// The number of times that a worker was drained, crashed or lost power, or that a task exited on its
+    /// own.
     WorkerFaults,
     /// Tasks assigned to a node.
     AssignedTasks,
@@ -74,11 +76,12 @@ pub(crate) enum Counter {
     ConvergenceChecks,
 }
 
-/// A minimum rate: `.0` events per `.1` runs.
+/// The minimum frequency that an event must have for sufficient coverage, as `(events, runs)`.
 type MinRate = (u64, u64);
 const NONE: MinRate = (0, 1);
 
-/// The counters of simulations, each with its label and its minimum rate at the core and wire levels.
+/// The events that simulations count. Each entry has a label and two minimum frequencies: one for Raft-only
+/// simulations (`core`) and one for simulations of complete daemons (`wire`).
 const SIMULATED: &[(Counter, &str, MinRate, MinRate)] = &[
     (
         Counter::AcknowledgedWrites,
@@ -185,7 +188,8 @@ impl Counts {
         Self(these.iter().map(|counter| (*counter, self[*counter])).collect())
     }
 
-    /// Returns the coverage requirements for `runs` runs at `level`, with the actual counts.
+    /// Returns how often each kind of event must occur in `runs` simulations at `level`, together with how
+    /// often it did occur.
     pub(crate) fn coverage(&self, level: Level, runs: u64) -> Vec<CoverageItem> {
         let rows = SIMULATED.iter().map(|(counter, label, core, wire)| {
             let (share, of) = match level {

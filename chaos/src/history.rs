@@ -26,9 +26,9 @@ pub(crate) enum WriteOutcome {
     Removed,
 }
 
-/// An acknowledged write, with the times of its first attempt and of its response.
+/// The timing of an acknowledged write: when the client first sent it, and when the response arrived.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Ack {
+pub(crate) struct AcknowledgedWrite {
     pub(crate) sent_us: u64,
     pub(crate) done_us: u64,
 }
@@ -37,9 +37,9 @@ pub(crate) struct Ack {
 #[derive(Debug, Default)]
 pub(crate) struct HistoryData {
     pub(crate) counts: Counts,
-    /// The objects that have a single writer, by name.
+    /// The last known write outcome of each object that only one client writes, keyed by object name.
     pub(crate) objects: BTreeMap<String, WriteOutcome>,
-    pub(crate) acks: Vec<Ack>,
+    pub(crate) acks: Vec<AcknowledgedWrite>,
     /// The log index of the latest acknowledged write. A read that starts now must see it.
     pub(crate) last_acked_index: u64,
     /// The operation histories of the objects that several clients updated concurrently.
@@ -123,7 +123,7 @@ impl History {
         let mut data = self.lock();
         data.counts.count(Counter::AcknowledgedWrites, 1);
         data.objects.insert(name.to_owned(), outcome);
-        data.acks.push(Ack { sent_us, done_us });
+        data.acks.push(AcknowledgedWrite { sent_us, done_us });
         data.last_acked_index = data.last_acked_index.max(index);
     }
 

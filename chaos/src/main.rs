@@ -1,6 +1,7 @@
 //! `bulkhead-chaos`: injects faults into clusters and checks their invariants.
 
-/// In a flood, three replicas and a thousand clients share one heap across all CPUs.
+/// The memory allocator. It must scale across CPUs, because the write flood test runs three Raft replicas and
+/// a thousand clients in this process.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 

@@ -31,11 +31,11 @@ const SCHEMA: u32 = 2;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub(crate) enum Verdict {
-    /// All invariants held, with sufficient coverage.
+    /// All invariants held, and the run exercised enough faults and operations.
     Pass = 0,
     /// An invariant was violated.
     Violation = 1,
-    /// All invariants held, but coverage was insufficient.
+    /// All invariants held, but the run exercised too few faults or operations to count as a pass.
     Coverage = 2,
 }
 
@@ -77,7 +77,8 @@ pub(crate) struct RuleResult {
 }
 
 impl RuleResult {
-    /// Derives the status from the evidence. `exercised` matters only if there is no evidence of a violation.
+    /// Creates the result for an invariant. Any `evidence` means that the invariant was violated. Without
+    /// evidence, `exercised` tells whether the run tested the invariant at all.
     pub(crate) fn new(rule: Rule, exercised: bool, evidence: Vec<String>) -> Self {
         Self {
             rule,
@@ -141,7 +142,8 @@ pub(crate) fn write(
     fs::write(directory.join("timeline.png"), picture.png()?)
 }
 
-/// The actual and the required count of one kind of event.
+/// The number of times that one kind of event occurred in a run, and the number required for sufficient test
+/// coverage.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub(crate) struct CoverageItem {
     /// The report's label for the kind of event that is counted.
@@ -170,9 +172,9 @@ impl BuildInfo {
     }
 }
 
-/// A range of seeds and a summary of their runs.
+/// A summary of the simulations for a range of random seeds.
 #[derive(Clone, Debug, Serialize)]
-pub(crate) struct Seeds {
+pub(crate) struct SeedRangeSummary {
     /// The first random seed of the simulated range.
     pub(crate) from: u64,
     /// The number of random seeds that were simulated.
@@ -185,7 +187,7 @@ pub(crate) struct Seeds {
     pub(crate) wall_clock_s: f64,
 }
 
-impl Seeds {
+impl SeedRangeSummary {
     /// Summarizes `count` runs, starting at seed `from`.
     pub(crate) fn new(
         (from, count): (u64, u64),
@@ -204,7 +206,8 @@ impl Seeds {
     }
 }
 
-/// The details of one run: the shrunk failing run, or else the last one.
+/// The details of the one simulation that a report shows. This is the minimized failing run if there was a
+/// failure, and the last run otherwise.
 #[derive(Clone, Debug, Serialize)]
 pub(crate) struct RunDetails {
     plan: Plan,
@@ -244,7 +247,7 @@ impl RunDetails {
 pub(crate) struct Document {
     #[serde(flatten)]
     head: ReportHeader,
-    seeds: Seeds,
+    seeds: SeedRangeSummary,
     rules: Vec<RuleResult>,
     counts: Counts,
     coverage: Vec<CoverageItem>,
@@ -254,7 +257,7 @@ pub(crate) struct Document {
 impl Document {
     /// Builds the report for a range of seeds.
     pub(crate) fn new(
-        seeds: Seeds,
+        seeds: SeedRangeSummary,
         counts: Counts,
         coverage: Vec<CoverageItem>,
         broken: &[(u64, Violation)],
@@ -291,7 +294,8 @@ impl Document {
     }
 }
 
-/// Evaluates an invariant. It counts as not exercised if nothing in the runs could have violated it.
+/// Returns whether an invariant held, was violated or was not tested. An invariant counts as not tested if
+/// nothing in the runs could have violated it.
 fn evaluate_rule(rule: Rule, counts: &Counts, broken: &[(u64, Violation)]) -> RuleResult {
     let ended = counts[Counter::Kills] + counts[Counter::PowerLosses] > 0;
     let exercised = match rule {
@@ -329,14 +333,14 @@ mod tests {
     fn document(coverage: Vec<CoverageItem>, broken: &[(u64, Violation)]) -> Document {
         let plan = Plan::for_core(3);
         let report = plan.clone().run();
-        let seeds = Seeds::new((3, 1), broken, report.elapsed_us, Duration::from_millis(100));
+        let seeds = SeedRangeSummary::new((3, 1), broken, report.elapsed_us, Duration::from_millis(100));
         let counts = report.counts.clone();
         let run_details = RunDetails::new(plan, report, "bulkhead-chaos sim --replay 3".into());
         Document::new(seeds, counts, coverage, broken, run_details).expect("read the test executable")
     }
 
     #[test]
-    fn every_report_format_has_the_run_and_its_verdict() {
+    fn every_report_format_describes_the_simulation_and_its_verdict() {
         let directory = tempfile::tempdir().expect("create a temporary directory");
         let broken = Violation {
             rule: Rule::NoStaleReads,

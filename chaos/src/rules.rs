@@ -6,7 +6,8 @@ use std::fmt;
 use clap::ValueEnum;
 use serde::Serialize;
 
-/// An invariant. A run reports each as held, violated or not exercised.
+/// An invariant of the cluster that fault injection runs check. A run reports each invariant as held,
+/// violated or not exercised.
 ///
 /// No flag takes a rule. `ValueEnum` is derived only for its list of variants, whose order is the order in
 /// reports.
@@ -19,7 +20,8 @@ pub(crate) enum Rule {
     RejectedWritesNotApplied,
     OneStatePerIndex,
     OneLeaderPerTerm,
-    /// Each object version has at most one successor, and an uncontended write is never rejected as stale.
+    /// At most one conditional write succeeds on each version of an object, and a write with no competitor is
+    /// never rejected as stale.
     OneSuccessorPerVersion,
     NoStaleReads,
     Linearizable,
@@ -27,7 +29,7 @@ pub(crate) enum Rule {
     LeaderCompleteness,
     /// Replacing a member never leaves too few voters.
     EnoughVoters,
-    /// A watch receives every change once and in order, or is told to list again.
+    /// A watch client receives every change exactly once and in order, or is told to list all objects again.
     NoMissedWatchEvents,
     /// An honest member's message is never rejected as invalid.
     HonestMessagesAccepted,
@@ -37,9 +39,9 @@ pub(crate) enum Rule {
     /// After all faults are reverted, a write succeeds within 10 s.
     WritesResume,
     ReplicasConverge,
-    /// Every manager can decrypt the issuing root's key.
+    /// Every manager can decrypt the private key of the root CA that issues certificates.
     RootKeyDecryptable,
-    /// No certificate from a retired root is committed.
+    /// The cluster never commits a certificate issued by a root CA that it has rotated away from.
     NoRetiredRootCertificates,
     /// A root rotation completes by its deadline and leaves only the new root.
     RotationCompletes,
@@ -61,7 +63,8 @@ pub(crate) enum Rule {
     RevokedClientsDenied,
 }
 
-/// Bit flags for the levels that check an invariant: simulated replicas, simulated daemons and live clusters.
+/// The bit flag for invariants that the Raft-only simulation checks. The other flags are for simulated
+/// daemons and for live clusters.
 pub(crate) const CORE: u8 = 1;
 pub(crate) const WIRE: u8 = 2;
 pub(crate) const LIVE: u8 = 4;
@@ -69,7 +72,7 @@ const DAEMON_LEVELS: u8 = WIRE | LIVE;
 const ALL: u8 = CORE | DAEMON_LEVELS;
 
 impl Rule {
-    /// Returns the invariants that the given levels check.
+    /// Returns the invariants that the given kinds of test run check. `levels` is a set of bit flags.
     pub(crate) fn for_levels(levels: u8) -> impl Iterator<Item = Rule> {
         let all = Self::value_variants().iter().copied();
         all.filter(move |rule| rule.entry().0 & levels != 0)
@@ -80,7 +83,8 @@ impl Rule {
         self.entry().1
     }
 
-    /// Returns the levels that check the invariant, and its description.
+    /// Returns the kinds of test run that check this invariant, as bit flags, and the invariant's
+    /// description.
     fn entry(self) -> (u8, &'static str) {
         match self {
             Self::NoLostWrites => (ALL, "an acknowledged write is never lost"),

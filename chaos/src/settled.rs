@@ -13,8 +13,8 @@ use crate::rules::Rule;
 
 /// After all faults are reverted, a write must succeed within this time.
 pub(crate) const WRITE_RECOVERY_TIMEOUT: Duration = Duration::from_secs(10);
-/// After all faults are reverted, the cluster must converge within this time. A worker that was paused for
-/// long is marked down, rejoins and gets tasks again.
+/// The time within which the cluster must converge after all faults are reverted. It allows for a worker that
+/// was marked down during a long pause to rejoin and get tasks again.
 pub(crate) const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// Checks that all managers are up to date, one root CA is left, every node is ready and `replicas` tasks are running.
@@ -44,11 +44,16 @@ pub(crate) async fn check_converged(
             Err(_) => return Err(not_converged(format!("{name} does not respond"))),
         };
         if status.stale {
-            return Err(not_converged(format!("{name} is not current")));
+            return Err(not_converged(format!(
+                "manager {name} reports that its copy of the cluster state is stale"
+            )));
         }
         if status.roots.len() != 1 {
             let roots = status.roots.len();
-            return Err((Rule::RotationCompletes, format!("{name} trusts {roots} roots")));
+            return Err((
+                Rule::RotationCompletes,
+                format!("manager {name} trusts {roots} root CAs, but should trust exactly one"),
+            ));
         }
         issuers.insert(status.issuer);
     }
@@ -81,7 +86,10 @@ pub(crate) async fn check_converged(
     let all = tasks.iter().filter_map(ListItem::of::<Task>);
     let slots: BTreeSet<_> = all.map(|task| (&task.service_id, task.slot)).collect();
     if slots.len() != tasks.len() {
-        return Err((Rule::DesiredTasksRunning, "a slot has two running tasks".into()));
+        return Err((
+            Rule::DesiredTasksRunning,
+            "two tasks are running for the same replica slot of a service".into(),
+        ));
     }
     Ok(tasks)
 }

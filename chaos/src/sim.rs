@@ -36,10 +36,10 @@ use tokio::time::{Instant, sleep, timeout};
 
 use self::client::Client;
 use self::cluster::Cluster;
-use self::nemesis::Nemesis;
+use self::nemesis::FaultInjector;
 use self::record::Report;
 use self::rng::SimRng;
-pub(crate) use self::shape::Shape;
+pub(crate) use self::shape::PartitionTopology;
 use self::world::SimClock;
 use crate::rules::Rule;
 use crate::settled::WRITE_RECOVERY_TIMEOUT;
@@ -69,14 +69,14 @@ pub(crate) struct Plan {
     pub(crate) seed: u64,
     /// The number of managers.
     pub(crate) members: u64,
-    /// The number of workers, which is 0 at the core level.
+    /// The number of workers. It is 0 in a simulation of only Raft replicas.
     pub(crate) workers: u64,
     pub(crate) clients: u64,
     /// The length of the fault phase, in simulated time.
     pub(crate) fault_phase: Duration,
     /// The number of entries between snapshots.
     pub(crate) snapshot_every: u64,
-    /// The number of entries retained before a snapshot.
+    /// The number of Raft log entries before the latest snapshot that are kept when the log is purged.
     pub(crate) keep: u64,
     /// The maximum flush latency, in microseconds.
     pub(crate) flush_micros: u64,
@@ -86,7 +86,7 @@ pub(crate) struct Plan {
     pub(crate) events: usize,
     /// Whether faults are injected. If not, the run applies only load.
     pub(crate) faults: bool,
-    /// The numbers of the faults to skip, used for shrinking.
+    /// The sequence numbers of the faults to skip. Skipping faults reduces a failing run to a minimal one.
     pub(crate) without: BTreeSet<u32>,
     /// Whether the trace includes every message between replicas.
     pub(crate) every_message: bool,
@@ -101,7 +101,8 @@ impl Plan {
         }
     }
 
-    /// Derives a core-level plan: three or five managers, frequent or rare snapshots, fast or slow disks.
+    /// Derives the parameters of a Raft-only simulation from `seed`. The seed selects three or five managers,
+    /// frequent or rare snapshots, and fast or slow disks.
     pub(crate) fn for_core(seed: u64) -> Self {
         let rng = SimRng::new(seed, 0);
         Self {
@@ -127,8 +128,8 @@ impl Plan {
         }
     }
 
-    /// Derives a wire-level plan: usually three managers and two workers, and a large cluster for one seed in
-    /// eight.
+    /// Derives the parameters of a simulation of complete daemons from `seed`. Most seeds give three managers
+    /// and two workers. One seed in eight gives a large cluster.
     fn for_wire(seed: u64) -> Self {
         let (size, store) = (SimRng::new(seed, 0), SimRng::new(seed, 1));
         let (members, workers) = match size.below(8) {
@@ -150,7 +151,8 @@ impl Plan {
         }
     }
 
-    /// Derives a cheap wire-level plan: three managers, two workers and half the fault phase.
+    /// Derives the parameters of a short simulation of complete daemons. It has three managers and two
+    /// workers, and injects faults for half the usual time.
     #[cfg(any(test, feature = "mutants"))]
     pub(crate) fn small(seed: u64) -> Self {
         Self {
@@ -161,7 +163,7 @@ impl Plan {
         }
     }
 
-    /// Returns the seed for one incarnation of a machine's process, so that each has its own RNG.
+    /// Returns the random seed for one start of a machine's process. Each restart gets a different seed.
     pub(crate) fn incarnation_seed(&self, machine: u64, incarnation: u64) -> u64 {
         self.seed ^ (machine << 32) ^ (incarnation << 48)
     }
@@ -200,8 +202,8 @@ impl Plan {
     }
 }
 
-/// Bootstraps a cluster and runs `simulation` in this thread, on a paused clock that jumps from one timer to
-/// the next.
+/// Bootstraps a simulated cluster and runs `simulation` on this thread. Time is simulated: the clock jumps
+/// directly to the next timer.
 fn run_single_threaded<T>(plan: Plan, simulation: impl AsyncFnOnce(Arc<Cluster>) -> T) -> T {
     let runtime = Builder::new_current_thread()
         .enable_time()
@@ -232,7 +234,7 @@ async fn simulate(cluster: Arc<Cluster>) -> Report {
         ));
     }
     let reconciler = tokio::spawn(cluster.clone().reconcile_members());
-    let mut nemesis = Nemesis::new(cluster.clone());
+    let mut nemesis = FaultInjector::new(cluster.clone());
     let pauses = SimRng::new(plan.seed, 5);
     let fault_phase_end = Instant::now() + plan.fault_phase;
     while Instant::now() < fault_phase_end && !record.violated() {

@@ -35,7 +35,8 @@ use crate::sim::{Plan, REPLICA_CONVERGENCE_TIMEOUT, START_MS};
 
 /// The port on which each manager listens, at its own address.
 const PORT: u16 = 7_443;
-/// The time slice for which each host runs in turn. Halving it doubles the cost of a run.
+/// The amount of simulated time for which each host runs before the next host gets its turn. Halving it
+/// doubles the cost of a simulation.
 const TICK: Duration = Duration::from_millis(2);
 /// The minimum and maximum message latency on a healthy network.
 const MIN_LATENCY: Duration = Duration::from_millis(1);
@@ -130,7 +131,7 @@ fn set_up(record: &Record, directory: &Path) -> (turmoil::Sim<'static>, Rc<RunCo
     (sim, context)
 }
 
-/// A run in progress. Its faults are in [`nemesis`].
+/// A running simulation of complete daemons. The [`nemesis`] module injects its faults.
 struct Run<'a> {
     sim: turmoil::Sim<'static>,
     context: &'a RunContext,
@@ -171,7 +172,7 @@ impl Run<'_> {
         record.check_contended();
     }
 
-    /// Advances all hosts by one tick and checks them.
+    /// Advances all simulated hosts by one time slice, and checks the invariants.
     fn step(&mut self) {
         let record = &self.context.record;
         let stepped = self.sim.step();
@@ -220,7 +221,8 @@ impl Run<'_> {
         }
     }
 
-    /// Starts the stopped daemons that are due, from the state on their disks.
+    /// Restarts each stopped daemon for which `is_due` returns true. A daemon starts from the state on its
+    /// simulated disk.
     fn restart(&mut self, is_due: impl Fn(ProcessState) -> bool) {
         for machine in &self.context.machines {
             if machine.state.get() != ProcessState::Running && is_due(machine.state.get()) {

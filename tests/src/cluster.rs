@@ -97,7 +97,7 @@ impl TestCluster {
         cluster
     }
 
-    /// Reserves a directory and a network without creating a cluster.
+    /// Reserves a directory and a loopback network for a test, but starts no nodes.
     pub fn empty() -> Self {
         let place = TestSlot::acquire();
         Self {
@@ -111,7 +111,7 @@ impl TestCluster {
         self.slot.directory()
     }
 
-    /// Returns the local cluster's directory.
+    /// Returns the directory in which `bulkhead dev` keeps this cluster's state.
     pub fn dev(&self) -> PathBuf {
         self.directory().join("dev")
     }

@@ -13,14 +13,17 @@ use tempfile::TempDir;
 
 use crate::wait::within;
 
-/// The time limit for acquiring a test slot. It is long because other tests have to finish first.
+/// The time limit for a test to get its own directory and network (a `TestSlot`). The limit is long because
+/// other tests may have to finish first.
 const SLOT_TIMEOUT: Duration = Duration::from_secs(600);
 /// The limit on concurrent clusters, regardless of the number of CPUs.
 const MAX_CLUSTERS: usize = 8;
-/// The second octet of the first slot's network. Slot N uses the networks from 127.(140 + N).0 upward.
+/// The second octet of the first loopback network that tests use. Test slot N uses the networks from 127.(140
+/// + N).0 upward.
 const FIRST_NETWORK: u8 = 140;
 
-/// A directory and a network that no other test uses.
+/// A reservation of a directory and a loopback network for one test. No other test uses them at the same
+/// time.
 #[derive(Debug)]
 pub struct TestSlot {
     directory: TempDir,
@@ -30,13 +33,16 @@ pub struct TestSlot {
 }
 
 impl TestSlot {
-    /// Waits for a free slot. There are two per CPU, because a cluster spends more than half of its time
-    /// waiting for timeouts and startups. More would only slow each other down.
+    /// Waits until a test slot is free, and reserves it. There are two slots per CPU, because a test cluster
+    /// spends more than half of its time waiting for timeouts and startups. More concurrent clusters would
+    /// only slow each other down.
     pub fn acquire() -> Self {
         let slots = (2 * available_parallelism().map_or(2, usize::from)).min(MAX_CLUSTERS);
         let (number, turn) = within(SLOT_TIMEOUT, "a free test slot", || {
             let free = (0..slots).find_map(|number| Some((number, try_lock_slot(number)?)));
-            free.ok_or_else(|| "all slots are in use by other tests".into())
+            free.ok_or_else(|| {
+                "other tests are already running the maximum number of concurrent clusters".into()
+            })
         });
         let second = FIRST_NETWORK + u8::try_from(number).expect("there are at most 8 slots");
         // A cluster left by a killed test may still be listening.

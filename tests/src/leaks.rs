@@ -6,14 +6,15 @@ use std::path::{Path, PathBuf};
 
 use bulkhead_harness::claims_of;
 
-/// The resources that must be removed with a cluster.
+/// A check that a test cluster leaves no resources behind when it is removed.
 #[derive(Debug)]
 pub(crate) struct LeakCheck {
     groups: BTreeSet<PathBuf>,
 }
 
 impl LeakCheck {
-    /// Records the cgroups of a running cluster, which could not be identified after its removal.
+    /// Records the cgroups of a running cluster for a later leak check. They cannot be identified after the
+    /// cluster is removed.
     pub(crate) fn record(dev: &Path) -> Self {
         let groups = members(dev).into_iter().flat_map(groups_of).collect();
         Self { groups }
@@ -60,7 +61,7 @@ fn collect(group: &Path, found: &mut BTreeSet<i32>) {
     }
 }
 
-/// Returns a process's cgroups that a launcher or `dev` created, in every hierarchy.
+/// Returns the cgroups of a process that a launcher or `bulkhead dev` created, from every cgroup hierarchy.
 fn groups_of(pid: i32) -> Vec<PathBuf> {
     let text = fs::read_to_string(format!("/proc/{pid}/cgroup")).unwrap_or_default();
     let of_line = |line: &str| {

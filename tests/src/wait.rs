@@ -4,8 +4,8 @@ use std::time::{Duration, Instant};
 
 /// The default time limit for a condition. It is generous because tests run debug builds on busy machines.
 pub const DEFAULT_TIMEOUT: Duration = Duration::from_secs(60);
-/// The initial poll interval. It grows with the elapsed time, because most checks start a process, which costs
-/// CPU time.
+/// The initial interval between checks of a condition. The interval grows over time, because most checks
+/// start a process, which costs CPU time.
 const MIN_POLL_INTERVAL: Duration = Duration::from_millis(50);
 const MAX_POLL_INTERVAL: Duration = Duration::from_millis(250);
 

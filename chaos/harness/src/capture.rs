@@ -15,7 +15,7 @@ use nix::sys::time::{TimeVal, TimeValLike as _};
 use serde::Serialize;
 use tokio::sync::oneshot;
 
-use crate::scan::{Finding, Needles};
+use crate::scan::{Finding, SecretPatterns};
 
 /// Upper bound for a frame, including coalesced segments (Linux, `GSO_MAX_SIZE`).
 const MAX_FRAME_BYTES: usize = 512 << 10;
@@ -37,7 +37,7 @@ pub struct CaptureSummary {
     pub bytes: u64,
     /// Number of frames dropped because the buffer was full.
     pub missed: u64,
-    /// The first occurrences of a secret value.
+    /// The first few places where a secret value appeared in the captured traffic.
     #[serde(skip)]
     pub findings: Vec<Finding>,
 }
@@ -52,11 +52,11 @@ pub struct Capture {
 }
 
 impl Capture {
-    /// Starts capturing.
+    /// Starts capturing network traffic and searching it for the given secret values.
     ///
     /// # Errors
     /// Fails without the privilege to open a packet socket, which root has.
-    pub fn start(needles: Vec<Needles>) -> io::Result<Self> {
+    pub fn start(needles: Vec<SecretPatterns>) -> io::Result<Self> {
         let frames = socket(
             AddressFamily::Packet,
             SockType::Raw,
@@ -76,7 +76,7 @@ impl Capture {
         Ok(Self { stop_guard, thread })
     }
 
-    /// Stops capturing and returns the result.
+    /// Stops the packet capture and returns a summary of the traffic and of any leaked secrets.
     ///
     /// # Errors
     /// Fails if frames could not be read.
@@ -91,7 +91,7 @@ impl Capture {
 /// Inspects frames until a stop is requested, then drains the frames that are already queued.
 fn capture_loop(
     frames: &OwnedFd,
-    needles: &[Needles],
+    needles: &[SecretPatterns],
     stop_signal: &oneshot::Sender<()>,
 ) -> io::Result<CaptureSummary> {
     let mut captured = CaptureSummary::default();
@@ -178,7 +178,7 @@ mod tests {
             let (socket, ends) = (UdpSocket::bind("127.0.0.1:0")?, AtomicBool::new(false));
             let (address, started) = (socket.local_addr()?, Barrier::new(2));
             std::thread::scope(|scope| {
-                let capture = Capture::start(vec![Needles::of(VALUE)])?;
+                let capture = Capture::start(vec![SecretPatterns::of(VALUE)])?;
                 scope.spawn(|| {
                     let exchange = || {
                         socket
@@ -206,7 +206,7 @@ mod tests {
         let namespace = Namespace::new().expect("a namespace");
         namespace.tool("ip link set lo up", "").expect("ip");
         let captured = namespace.run(|| {
-            let capture = Capture::start(vec![Needles::of(VALUE)])?;
+            let capture = Capture::start(vec![SecretPatterns::of(VALUE)])?;
             let to = UdpSocket::bind("127.0.0.1:0")?;
             let from = UdpSocket::bind("127.0.0.1:0")?;
             let endpoints = format!("from {} to {}", from.local_addr()?, to.local_addr()?);

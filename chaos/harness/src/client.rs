@@ -24,7 +24,7 @@ use tonic::transport::Channel;
 use tonic::{Code, Status};
 use zeroize::Zeroizing;
 
-/// The control service of one manager, over one connection.
+/// A gRPC client for one manager's control API. It uses a single connection.
 pub type Control = ControlClient<Channel>;
 
 /// An operator's credentials, such as those that `cluster init` wrote. Clones share the same identity.
@@ -33,7 +33,7 @@ pub struct Operator {
     identity: Identity,
     /// The key file, or `None` for an in-memory identity.
     file: Option<PathBuf>,
-    /// The file of another user, of which `file` is a copy.
+    /// The path of the original key file, if it belongs to another user and `file` is only a copy.
     original: Option<PathBuf>,
     /// Serializes credential refreshes, because a newer key supersedes an older one.
     refresh_lock: Arc<Mutex<()>>,
@@ -62,8 +62,8 @@ impl Operator {
         })
     }
 
-    /// Loads another user's key file, which only that user's processes may load. It is copied into the
-    /// directory `copy_dir`, and changes are written back.
+    /// Loads a key file that belongs to another user. Only that user's processes may load the original, so
+    /// this function loads a copy in `copy_dir`. Later changes are written back to the original.
     ///
     /// # Errors
     /// Fails if the file cannot be read or copied.
@@ -96,9 +96,9 @@ impl Operator {
         Ok(tls::channel(&self.identity, address, ExpectedServer::AnyManager)?)
     }
 
-    /// Adopts the cluster's trust bundle and renews the certificate under the signing root, as the CLI does
-    /// with each command. The credentials change only once per root rotation. New connections use the new
-    /// credentials.
+    /// Updates the operator's credentials after a root CA rotation, as the CLI does before each command.
+    /// Adopts the cluster's trust bundle and renews the certificate under the root CA that now signs. The
+    /// credentials change only once per rotation, and only new connections use the new ones.
     ///
     /// # Errors
     /// Fails if no certificate can be issued now, or the key file cannot be written.
@@ -225,7 +225,8 @@ pub fn new_id() -> anyhow::Result<Vec<u8>> {
     Ok(id)
 }
 
-/// Returns a request that creates a secret with this value. Its ids are chosen here, so it is safe to retry.
+/// Returns a request that creates a secret with this value. The request carries client-generated ids, so it
+/// is safe to retry.
 pub fn secret(value: Vec<u8>) -> anyhow::Result<CreateSecretRequest> {
     let id = new_id()?;
     Ok(CreateSecretRequest {
@@ -266,7 +267,8 @@ pub async fn retry_unavailable<T>(
     }
 }
 
-/// Polls until `holds` returns true. The timeout error names the condition `what`.
+/// Polls until `holds` returns true. On a timeout, the error message includes `what`, which describes the
+/// condition.
 pub async fn poll_until(
     what: &str,
     limit: Duration,

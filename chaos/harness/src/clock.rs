@@ -19,7 +19,8 @@ use crate::system::{mappings, send_signal};
 
 /// Upper bound for the size of a vDSO.
 const MAX_VDSO_BYTES: u64 = 1 << 20;
-/// Maximum number of attempts to stop a process outside the patched functions.
+/// Maximum number of attempts to pause a process at a moment when no thread is running the vDSO functions
+/// that will be patched.
 const MAX_ATTEMPTS: usize = 1_000;
 
 /// Offsets a process's wall clock by `offset` seconds; 0 restores it. Returns whether anything changed.
@@ -54,7 +55,8 @@ pub fn set(pid: u32, offset: i32) -> anyhow::Result<bool> {
     Ok(true)
 }
 
-/// Guard for a stopped process with no thread inside the code to be patched. The process resumes on drop.
+/// A guard that keeps a process paused while its vDSO is patched. No thread of the process is inside the
+/// patched code. The process resumes when the guard is dropped.
 struct StoppedProcess(u32);
 
 impl StoppedProcess {
@@ -72,7 +74,7 @@ impl StoppedProcess {
             send_signal(pid, Signal::SIGCONT);
             yield_now();
         }
-        bail!("failed to stop process {pid} outside the vDSO")
+        bail!("could not pause process {pid} at a moment when none of its threads was running vDSO code")
     }
 }
 
@@ -82,8 +84,8 @@ impl Drop for StoppedProcess {
     }
 }
 
-/// Returns whether a thread of the process is inside one of these functions, or `None` while a thread is
-/// still running. The last field of `proc_pid_syscall(5)` is the program counter.
+/// Returns whether a thread of the process is executing one of the vDSO functions in `patches`. Returns
+/// `None` if a thread has not stopped yet. The program counter is the last field of `proc_pid_syscall(5)`.
 fn any_thread_inside(pid: u32, start: u64, patches: &[VdsoPatch]) -> anyhow::Result<Option<bool>> {
     let mut any = false;
     for thread in fs::read_dir(format!("/proc/{pid}/task"))?.flatten() {
@@ -123,15 +125,16 @@ fn image() -> anyhow::Result<Vec<u8>> {
     let Range { start, end } = vdso(std::process::id())?.context("this kernel has no vDSO")?;
     ensure!(
         end - start <= MAX_VDSO_BYTES,
-        "this kernel's vDSO is of an unknown kind"
+        "cannot skew the clock: this kernel's vDSO has an unsupported format"
     );
     let mut image = vec![0; usize::try_from(end - start)?];
     File::open("/proc/self/mem")?.read_exact_at(&mut image, start)?;
     Ok(image)
 }
 
-/// Returns x86-64 replacement code for each vDSO function that reads the wall clock, by name. Each makes the
-/// system call of the same name, which takes the same argument registers, and adds the offset to the seconds.
+/// Returns the name and the x86-64 replacement code of each vDSO function that reads the wall clock. The
+/// replacement makes the system call of the same name, which takes its arguments in the same registers. It
+/// then adds `offset` to the seconds of the result.
 fn replacements(offset: i32) -> [(&'static str, Vec<u8>); 3] {
     let [a, b, c, d] = offset.to_le_bytes();
     let clock_gettime = vec![
@@ -187,7 +190,8 @@ fn patches(offset: i32) -> anyhow::Result<Vec<VdsoPatch>> {
         let symbol = file
             .dynamic_symbols()
             .find(|candidate| candidate.name() == Ok(name));
-        let symbol = symbol.with_context(|| format!("this kernel's vDSO has no {name}"))?;
+        let symbol = symbol
+            .with_context(|| format!("cannot skew the clock: this kernel's vDSO has no function {name}"))?;
         ensure!(
             code.len() as u64 <= symbol.size(),
             "{name} of this kernel's vDSO is too short to be replaced"
@@ -209,8 +213,8 @@ mod tests {
     use super::*;
     use crate::testing::Shell;
 
-    /// Bash reads the time through one of the three functions, depending on its version; `date` uses the
-    /// first.
+    /// Bash reads the time through one of the three patched vDSO functions, depending on its version. `date`
+    /// uses the first of them.
     #[test]
     fn wall_clock_of_another_process_is_skewed_and_restored() {
         let mut shell = Shell::spawn("printf '%(%s)T\\n' -1");

@@ -33,12 +33,12 @@ pub fn limit(pid: u32, descriptors: u64) -> anyhow::Result<()> {
 /// # Errors
 /// Fails if the process has exited or `prlimit` is missing.
 pub fn exhaust(pid: u32) -> anyhow::Result<()> {
-    let open = system::open_descriptors(pid).with_context(|| format!("process {pid} is gone"))?;
+    let open = system::open_descriptors(pid).with_context(|| format!("process {pid} has exited"))?;
     limit(pid, open)
 }
 
 fn prlimit(pid: u32, arguments: &[&str]) -> anyhow::Result<String> {
-    let id = |name| system::status_field(pid, name).with_context(|| format!("process {pid} is gone"));
+    let id = |name| system::status_field(pid, name).with_context(|| format!("process {pid} has exited"));
     let mut command = tool::command(&["prlimit", "--pid", &pid.to_string()]);
     command.args(arguments).uid(id("Uid:")?).gid(id("Gid:")?);
     tool::run(command, "")

@@ -44,7 +44,8 @@ pub fn remove_cgroups(data: &Path) {
 /// directory.
 const CLAIMS_DIR: &str = "/run/bulkhead/id-ranges";
 
-/// Returns the user id range claims of launchers whose data is below a directory.
+/// Returns the files with which launchers have reserved user id ranges. Includes only launchers whose data
+/// directory is below `directory`.
 pub fn claims_of(directory: &Path) -> Vec<PathBuf> {
     let claims = fs::read_dir(CLAIMS_DIR).into_iter().flatten().flatten();
     let is_below_directory = |claim: &PathBuf| {
@@ -56,7 +57,8 @@ pub fn claims_of(directory: &Path) -> Vec<PathBuf> {
         .collect()
 }
 
-/// Removes the user id range claims of launchers below `directory`, for nodes that are removed permanently.
+/// Releases the user id ranges reserved by launchers whose data directory is below `directory`. Use this only
+/// for nodes that are removed permanently.
 pub fn remove_claims(directory: &Path) {
     for claim in claims_of(directory) {
         let _ = fs::remove_file(claim); // it may be gone already

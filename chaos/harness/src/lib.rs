@@ -35,7 +35,7 @@ use tokio::time::Instant;
 use client::{Control, Operator, poll_until};
 pub use groups::{claims_of, launcher_cgroups, remove_cgroups, remove_claims};
 pub use machine::Machine;
-use namespace::Switch;
+use namespace::NetworkBridge;
 pub use system::{send_signal, supervisors};
 
 /// Timeout for every wait on a test cluster. It is far longer than any wait should take.
@@ -66,7 +66,7 @@ pub enum Network {
     /// Each node has a loopback address that starts with these three octets.
     Loopback(String),
     /// Each node has its own network namespace.
-    Namespaces(Switch),
+    Namespaces(NetworkBridge),
 }
 
 impl TestClusterConfig {
@@ -161,7 +161,10 @@ impl TestCluster {
 
     /// Runs `init` on the first manager, creates join tokens, and joins all other nodes concurrently.
     async fn form(&mut self) -> anyhow::Result<()> {
-        let (first, others) = self.managers.split_first().context("no manager")?;
+        let (first, others) = self
+            .managers
+            .split_first()
+            .context("the test cluster has no managers")?;
         self.run_on_node(first, &["init", "--allow-fault-injection"])
             .await?;
         let key = self.path().join("config/bulkhead/contexts/default/key");
@@ -183,7 +186,8 @@ impl TestCluster {
         try_join_all(joins.into_iter().map(join)).await.map(drop)
     }
 
-    /// Runs `cluster init` or `cluster join` on a node, as soon as its daemon's socket exists.
+    /// Runs `cluster init` or `cluster join` on a node, as soon as the node's daemon has created its local
+    /// socket.
     async fn run_on_node(&self, machine: &Machine, subcommand: &[&str]) -> anyhow::Result<()> {
         let (socket, what) = (
             machine.socket(),
@@ -228,7 +232,7 @@ impl TestCluster {
         Ok(tool::output(&self.cli_command()?, line).await?.trim().to_owned())
     }
 
-    /// Creates a join token for `uses` nodes.
+    /// Creates a join token that `uses` nodes can use to join the cluster.
     pub async fn join_token(&self, role: &str, uses: usize) -> anyhow::Result<String> {
         let uses = uses.to_string();
         let line = [
@@ -336,7 +340,8 @@ impl Drop for TestCluster {
     }
 }
 
-/// Stores the binary `probe` as an image with this tag, using the command line `bulkhead`.
+/// Builds an image from the test web server at the path `probe`, and stores it in the cluster as `tag`.
+/// `bulkhead` is the command line that runs the CLI.
 pub async fn pack_probe(bulkhead: &[String], probe: &str, tag: &str) -> anyhow::Result<()> {
     let pack = ["image", "pack", probe, "-t", tag];
     let entry = ["--entrypoint", "/bin/bulkhead-probe", "--entrypoint", "serve"];

@@ -22,7 +22,7 @@ use crate::{Network, PORT, TestClusterConfig, WAIT_TIMEOUT};
 /// The base user id. Manager number N runs as `FIRST_UID + N`, which belongs to no account.
 const FIRST_UID: u32 = 77_001;
 
-/// A node: its daemon, data directory and address.
+/// One node of a test cluster, with its daemon process, data directory and address.
 #[derive(Debug)]
 pub struct Machine {
     /// The node's name in the cluster.
@@ -42,7 +42,8 @@ pub struct Machine {
 }
 
 impl Machine {
-    /// Prepares the node with this number among those of its role. `host` is the last octet of its address.
+    /// Prepares a node of a test cluster. `number` identifies the node among the nodes with the same role.
+    /// `host` is the last octet of its IP address.
     pub(crate) fn new(config: &TestClusterConfig, role: Role, number: u8, host: u8) -> anyhow::Result<Self> {
         let (name, binary) = match role {
             Role::Manager => (format!("manager-{number}"), "bulkhead-manager"),
@@ -82,7 +83,7 @@ impl Machine {
         })
     }
 
-    /// Returns the daemon's pid. For a worker, this is the launcher's.
+    /// Returns the pid of the node's daemon. On a worker node, that daemon is the launcher.
     ///
     /// # Errors
     /// Fails if the daemon is not running.
@@ -117,7 +118,7 @@ impl Machine {
     /// Fails if there is no such process.
     pub fn pid_of(&self, binary: &str) -> anyhow::Result<u32> {
         let found = system::find(binary, system::tree(self.pid()?));
-        found.with_context(|| format!("{} has no {binary}", self.name))
+        found.with_context(|| format!("node {} has no running {binary} process", self.name))
     }
 
     /// Starts the daemon.

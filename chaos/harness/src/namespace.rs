@@ -12,10 +12,11 @@ use nix::sched::{CloneFlags, setns, unshare};
 
 use crate::tool;
 
-/// The name of the bridge, which is in its creator's namespace.
+/// The name of the Linux bridge that connects the test nodes. The bridge is in the network namespace of the
+/// process that created it.
 const BRIDGE: &str = "br0";
-/// This process's address on the bridge. The network has its own namespace, so it cannot conflict with
-/// another.
+/// The IP address of this process on the test bridge. The test network is in a separate namespace, so the
+/// address cannot conflict with the host's networks.
 pub const OWN_ADDRESS: Ipv4Addr = Ipv4Addr::new(10, 77, 0, 254);
 
 /// A network namespace. It exists as long as this handle or a process in it does.
@@ -72,20 +73,21 @@ fn on_a_thread<T: Send>(action: impl FnOnce() -> io::Result<T> + Send) -> io::Re
 
 /// A bridge in this process's own namespace, to which the nodes' namespaces are connected.
 #[derive(Debug, Clone)]
-pub struct Switch(());
+pub struct NetworkBridge(());
 
-impl Switch {
+impl NetworkBridge {
     /// Moves this process into new network and mount namespaces, and creates the bridge there. Must be called
     /// before any other thread exists, because other threads would stay in the old namespaces.
     ///
     /// # Errors
     /// Fails without root, or if `ip` is missing or fails.
     pub fn create() -> anyhow::Result<Self> {
-        unshare(CloneFlags::CLONE_NEWNET | CloneFlags::CLONE_NEWNS).context("namespaces need root")?;
+        unshare(CloneFlags::CLONE_NEWNET | CloneFlags::CLONE_NEWNS)
+            .context("creating network and mount namespaces requires root")?;
         // Later mounts are visible only to processes started from here, and disappear with them.
         let private = MsFlags::MS_PRIVATE | MsFlags::MS_REC;
         mount(None::<&str>, "/", None::<&str>, private, None::<&str>)
-            .context("mounts cannot be made private")?;
+            .context("could not make the mounts of the new mount namespace private")?;
         run_line("ip link set lo up", "")?;
         run_line(&format!("ip link add {BRIDGE} type bridge"), "")?;
         run_line(&format!("ip addr add {OWN_ADDRESS}/24 dev {BRIDGE}"), "")?;

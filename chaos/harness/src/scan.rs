@@ -10,14 +10,16 @@ use memchr::memmem;
 
 use crate::system::{Mapping, mappings};
 
-/// Size of one read. A value that spans two reads is found through their overlap.
+/// The number of bytes that the secret scan reads at a time. Consecutive reads overlap, so the scan also
+/// finds a value that spans two reads.
 const CHUNK_BYTES: usize = 1 << 20;
-/// Overlap between reads, which bounds the length of an encoded value.
+/// The number of bytes by which consecutive reads of the secret scan overlap. An encoded secret value must
+/// not be longer than this.
 const OVERLAP_BYTES: usize = 1 << 10;
 
 /// Search patterns for a secret value, one for each encoding in which the value might appear.
 #[derive(Debug, Clone)]
-pub struct Needles {
+pub struct SecretPatterns {
     forms: Vec<(String, Vec<u8>)>,
 }
 
@@ -32,8 +34,9 @@ pub struct Finding {
     pub at: u64,
 }
 
-impl Needles {
-    /// Encodes `value` as raw bytes, as hexadecimal, and as base64 at each of the three alignments.
+impl SecretPatterns {
+    /// Builds the search patterns for `value`: its raw bytes, its hexadecimal form, and its base64 form at
+    /// each of the three possible alignments.
     pub fn of(value: &[u8]) -> Self {
         let mut forms = vec![
             ("raw".to_owned(), value.to_vec()),
@@ -51,7 +54,7 @@ impl Needles {
         Self { forms }
     }
 
-    /// Searches a byte slice for the value.
+    /// Searches a byte slice for every encoding of the secret value.
     pub(crate) fn find_in(&self, bytes: &[u8], place: &str) -> Vec<Finding> {
         let mut found = Vec::new();
         self.search(bytes, 0, place, &mut found);
@@ -90,8 +93,8 @@ impl Needles {
     }
 }
 
-/// Searches all files below a directory for the value.
-pub fn search_files(directory: &Path, needles: &Needles) -> Vec<Finding> {
+/// Searches all files below `directory` for every encoding of a secret value.
+pub fn search_files(directory: &Path, needles: &SecretPatterns) -> Vec<Finding> {
     let mut found = Vec::new();
     for entry in fs::read_dir(directory).into_iter().flatten().flatten() {
         let Ok(kind) = entry.file_type() else { continue };
@@ -107,11 +110,11 @@ pub fn search_files(directory: &Path, needles: &Needles) -> Vec<Finding> {
     found
 }
 
-/// Searches a process's writable and anonymous memory for the value.
+/// Searches a process's writable and anonymous memory for every encoding of a secret value.
 ///
 /// # Errors
 /// Fails if the process has exited or cannot be read.
-pub fn search_memory(pid: i32, needles: &Needles) -> std::io::Result<Vec<Finding>> {
+pub fn search_memory(pid: i32, needles: &SecretPatterns) -> std::io::Result<Vec<Finding>> {
     let mappings = mappings(pid)?;
     let memory = fs::File::open(format!("/proc/{pid}/mem"))?;
     let mut found = Vec::new();
@@ -132,7 +135,7 @@ mod tests {
     const VALUE: &[u8] = b"a value that is long enough to be found";
 
     fn forms_in(bytes: &[u8]) -> Vec<String> {
-        let found = Needles::of(VALUE).find_in(bytes, "x");
+        let found = SecretPatterns::of(VALUE).find_in(bytes, "x");
         found.into_iter().map(|finding| finding.form).collect()
     }
 
@@ -154,11 +157,11 @@ mod tests {
         let mut content = vec![b'.'; CHUNK_BYTES + OVERLAP_BYTES - 10];
         content.extend_from_slice(VALUE);
         fs::write(directory.path().join("f"), &content).expect("written");
-        let found = search_files(directory.path(), &Needles::of(VALUE));
+        let found = search_files(directory.path(), &SecretPatterns::of(VALUE));
         assert_eq!(found.len(), 1, "{found:?}");
 
         let own_pid = i32::try_from(std::process::id()).expect("a pid");
-        let found = search_memory(own_pid, &Needles::of(VALUE)).expect("its own memory");
+        let found = search_memory(own_pid, &SecretPatterns::of(VALUE)).expect("its own memory");
         assert!(found.iter().any(|finding| finding.form == "raw"), "{found:?}");
         drop(content);
     }

@@ -14,7 +14,7 @@ pub const TICK: Duration = Duration::from_millis(10);
 
 /// CPU time of a process (`proc_pid_stat(5)`, fields 14 and 15) and of its reaped children (16, 17).
 #[derive(Debug, Clone, Copy)]
-pub struct Stat {
+pub struct ProcessStat {
     parent: u32,
     /// Start time in ticks since boot (field 22).
     started: u64,
@@ -23,15 +23,15 @@ pub struct Stat {
 }
 
 /// Reads a process's statistics. Returns `None` if it has exited.
-pub fn stat(pid: u32) -> Option<Stat> {
+pub fn stat(pid: u32) -> Option<ProcessStat> {
     parse_stat(&fs::read_to_string(format!("/proc/{pid}/stat")).ok()?)
 }
 
-fn parse_stat(text: &str) -> Option<Stat> {
+fn parse_stat(text: &str) -> Option<ProcessStat> {
     let after_name = text.rsplit_once(')')?.1;
     let fields: Vec<&str> = after_name.split_whitespace().collect();
     let ticks = |at: usize| fields.get(at)?.parse::<u32>().ok().map(|ticks| TICK * ticks);
-    Some(Stat {
+    Some(ProcessStat {
         parent: fields.get(1)?.parse().ok()?,
         started: fields.get(19)?.parse().ok()?,
         own: ticks(11)? + ticks(12)?,
@@ -92,8 +92,8 @@ pub fn processes_with_path(directory: &Path) -> impl Iterator<Item = u32> {
     processes().into_iter().filter(mentions_directory)
 }
 
-/// Returns the supervisors of the tasks below a directory. They deliberately outlive their launcher, and keep
-/// the directory open.
+/// Returns the pids of the task supervisor processes that use `directory`. Supervisors keep running after
+/// their launcher exits, and they keep the directory open.
 pub fn supervisors(directory: &Path) -> Vec<u32> {
     // Match on argv[0]: the supervisor is executed from a memfd, and since Linux 6.14 its `comm` is derived
     // from that.

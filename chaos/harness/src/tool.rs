@@ -62,7 +62,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn tool_gets_stdin_and_error_includes_stderr() {
+    fn external_command_receives_stdin_and_its_error_includes_stderr() {
         assert_eq!(run(command(&["cat"]), "fed").expect("it runs"), "fed");
         let failed = run(command(&["sh", "-c", "echo no $((6 * 7)) >&2; false"]), "").expect_err("false");
         assert!(failed.to_string().ends_with("failed: no 42"), "{failed}");

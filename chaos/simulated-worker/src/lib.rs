@@ -61,9 +61,9 @@ struct SessionState {
     is_connected: bool,
 }
 
-/// Joins one worker per name, using a join token with enough uses. Workers are assigned to `lists`
-/// round-robin and join at the first manager of their list. If a session fails, a worker tries the next
-/// manager in its list.
+/// Joins one simulated worker to the cluster for each name. The join token must have enough uses. Each worker
+/// gets one of the manager address lists in `lists`, round-robin, and joins through the first manager in it.
+/// If its session fails, the worker tries the next manager in its list.
 ///
 /// # Errors
 /// Returns the first join error. Workers that had already joined are dropped.
@@ -182,7 +182,7 @@ impl SimulatedWorker {
         self.sessions.borrow().count
     }
 
-    /// Waits until the worker is connected in a new session, after the `previous_count` sessions that it had opened.
+    /// Waits until the worker has opened more than `previous_count` sessions and is connected.
     ///
     /// # Errors
     /// Fails if the worker has stopped.

@@ -11,13 +11,14 @@ use clap::Parser;
 use futures::future::try_join_all;
 use zeroize::Zeroizing;
 
-/// Number of workers that join before their keys are saved. A failure wastes the token uses of the batch.
+/// Number of simulated workers that join in one batch. Keys are saved after each batch, so a failure wastes
+/// the join token uses of that batch.
 const JOIN_BATCH_SIZE: usize = 100;
 
 /// Simulate many workers that run no tasks; started by 'bulkhead dev up --simulated-workers'
 #[derive(Debug, Parser)]
 #[command(name = "bulkhead-simulated-worker", version)]
-struct Arguments {
+struct SimulatedWorkerArgs {
     /// Number of workers
     count: u16,
     /// Addresses of the managers
@@ -34,14 +35,14 @@ struct Arguments {
     ready_file: PathBuf,
 }
 
-impl Arguments {
+impl SimulatedWorkerArgs {
     fn key_file(&self, worker_name: &str) -> PathBuf {
         self.data.join(format!("{worker_name}.keys"))
     }
 }
 
 fn main() -> ExitCode {
-    let arguments = Arguments::parse();
+    let arguments = SimulatedWorkerArgs::parse();
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let result = runtime
         .context("cannot start the runtime")
@@ -55,8 +56,8 @@ fn main() -> ExitCode {
     }
 }
 
-/// Runs the workers. Workers with saved keys reuse them, and the others join.
-async fn run(arguments: &Arguments) -> anyhow::Result<()> {
+/// Runs the simulated workers. A worker with a saved key reuses it. The other workers join the cluster first.
+async fn run(arguments: &SimulatedWorkerArgs) -> anyhow::Result<()> {
     remove_if_exists(&arguments.ready_file)?;
     let names = (1..=arguments.count).map(|number| format!("simulated-{number}"));
     let (known, new): (Vec<String>, Vec<String>) = names.partition(|name| arguments.key_file(name).exists());
@@ -94,8 +95,8 @@ async fn run(arguments: &Arguments) -> anyhow::Result<()> {
 }
 
 /// Joins one worker for each name, in batches, and saves their keys.
-async fn join(arguments: &Arguments, names: &[String]) -> anyhow::Result<Vec<SimulatedWorker>> {
-    let Arguments {
+async fn join(arguments: &SimulatedWorkerArgs, names: &[String]) -> anyhow::Result<Vec<SimulatedWorker>> {
+    let SimulatedWorkerArgs {
         managers, token_file, ..
     } = arguments;
     let tokens = std::fs::read_to_string(token_file).map(Zeroizing::new);

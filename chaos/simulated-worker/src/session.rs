@@ -106,8 +106,8 @@ async fn run_session(
     }
 }
 
-/// Applies the manager's trust bundle and issuer. Returns whether the credentials changed, which requires a
-/// new session.
+/// Updates the worker's credentials to match the trust bundle and the issuing root CA that the manager sent.
+/// Returns whether the credentials changed, in which case the worker needs a new session.
 async fn update_credentials(
     identity: &Identity,
     managers: &Managers,

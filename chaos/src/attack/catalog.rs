@@ -10,8 +10,8 @@ use super::denial::Rejection::{self, Code as Coded, Status};
 use super::fixture::AttackFixture;
 use super::{demoted_manager, host, impostor, operators, unauthenticated, workers};
 
-/// One attack. Attacks run in catalog order on a shared cluster, so each sees the state that the previous one
-/// left.
+/// An attack that the test suite runs against a cluster. All attacks run in order on one cluster, so each
+/// attack sees the state that the previous one left.
 #[derive(Debug)]
 pub(crate) struct AttackCase {
     /// The name that `--only` selects.
@@ -20,7 +20,8 @@ pub(crate) struct AttackCase {
     pub(crate) attack: &'static str,
     /// The attacker's capabilities.
     pub(crate) capabilities: &'static str,
-    /// The way in which the cluster must reject the attack. Any other rejection may be accidental.
+    /// The rejection that the cluster must respond with. Any other rejection does not count, because the
+    /// attack may have failed by accident.
     pub(crate) expected: Rejection,
     /// Whether the attack takes many seconds even when it is blocked.
     pub(crate) slow: bool,

@@ -27,7 +27,7 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 type Connection = BufReader<TlsStream<TcpStream>>;
 
-/// A key and the certificate chain that is presented with it.
+/// A private key and a certificate chain that an attacker presents in a TLS handshake.
 #[derive(Clone, Debug)]
 pub(super) struct StolenIdentity(CertifiedKey);
 

@@ -28,7 +28,7 @@ const UNKNOWN_MEMBER: u64 = 1 << 40;
 /// A function that selects the identity that the attacker uses.
 type IdentitySource = fn(&AttackFixture) -> anyhow::Result<RogueMember>;
 
-/// Requests votes as a demoted manager, with each of its old keys.
+/// Runs an attack in which a demoted manager requests Raft votes with each of its old keys.
 pub(super) async fn former_manager_leads(fixture: &mut AttackFixture) -> AttackResult {
     match seize_leadership(fixture, last_key).await? {
         Outcome::Blocked(_) => {
@@ -41,7 +41,8 @@ pub(super) async fn former_manager_leads(fixture: &mut AttackFixture) -> AttackR
     }
 }
 
-/// Requests a vote in the highest possible term, after which no election can follow.
+/// Runs an attack that requests a Raft vote in the highest possible term. If a member adopted that term, it
+/// could never hold another election.
 pub(super) async fn last_term(fixture: &mut AttackFixture, identity_source: IdentitySource) -> AttackResult {
     check_control_case(fixture).await?;
     let attacker = identity_source(fixture)?;
@@ -52,7 +53,8 @@ pub(super) async fn last_term(fixture: &mut AttackFixture, identity_source: Iden
     Ok(Outcome::from_responses(responses))
 }
 
-/// Sends forged log watermarks, so that each member concludes that its store was restored from a copy.
+/// Runs an attack that lies to each Raft member about how far that member's log had advanced (its watermark).
+/// A member that believed this would conclude that its store was restored from an old copy.
 pub(super) async fn forged_watermarks(
     fixture: &mut AttackFixture,
     identity_source: IdentitySource,
@@ -81,12 +83,12 @@ pub(super) fn current_manager(fixture: &AttackFixture) -> anyhow::Result<RogueMe
     RogueMember::from_key_file(&key_file(&fixture.cluster.managers[0])?)
 }
 
-/// Returns the identity of a demoted manager, with its last key.
+/// Returns a Raft identity for the attacker that uses the last key of a demoted manager.
 pub(super) fn last_key(fixture: &AttackFixture) -> anyhow::Result<RogueMember> {
     as_unknown_member(&fixture.stolen_keys.former_manager[0])
 }
 
-/// Returns the identity in an old copy of a manager's key file.
+/// Returns a Raft identity for the attacker that uses an outdated copy of a manager's key file.
 pub(super) fn old_copy(fixture: &AttackFixture) -> anyhow::Result<RogueMember> {
     as_unknown_member(&fixture.stolen_keys.superseded)
 }
@@ -108,7 +110,8 @@ pub(super) fn forged(fixture: &AttackFixture) -> anyhow::Result<RogueMember> {
     })
 }
 
-/// Returns an identity with this key that claims an unknown member id.
+/// Returns a Raft identity for the attacker that uses the key in `file` and claims a member id that the
+/// cluster does not know.
 fn as_unknown_member(file: &KeyFile) -> anyhow::Result<RogueMember> {
     Ok(RogueMember {
         member: UNKNOWN_MEMBER,
@@ -123,23 +126,29 @@ async fn others(fixture: &mut AttackFixture, attacker: &RogueMember) -> anyhow::
     Ok(members)
 }
 
-/// Control case: checks that the same client is served with a current key, so that a rejection is due to the
-/// key.
+/// Checks that a manager accepts the attacker's Raft client when it uses a current manager's key. This shows
+/// that the attack was rejected because of its key, and not because the client is broken.
 async fn check_control_case(fixture: &mut AttackFixture) -> anyhow::Result<()> {
     let listed = current_manager(fixture)?;
     let others = others(fixture, &listed).await?;
-    let other = others.first().context("there is no other manager")?;
+    let other = others
+        .first()
+        .context("the cluster has no second manager to send Raft messages to")?;
     let response = listed.probe(other, &[]).await;
-    response.context("a current manager was rejected too")?;
+    response.context(
+        "the attack proves nothing: a Raft request with a current manager's key was also rejected",
+    )?;
     Ok(())
 }
 
-/// Makes the attacker the Raft leader and commits an operator join token, which only an operator may create.
+/// Tries to make the attacker the Raft leader and to commit a join token for the operator role. Normally,
+/// only an operator may create such a token.
 pub(super) async fn seize_leadership(
     fixture: &mut AttackFixture,
     identity_source: IdentitySource,
 ) -> AttackResult {
-    /// Number of attempts. One can fail if the previous leader commits an entry at the same time.
+    /// Number of attempts to take over the Raft leadership. An attempt can fail if the previous leader
+    /// commits an entry at the same time.
     const ATTEMPTS: usize = 3;
     check_control_case(fixture).await?;
     let attacker = &identity_source(fixture)?;
@@ -181,7 +190,8 @@ async fn newest_term(attacker: &RogueMember, members: &[MemberStatus]) -> Result
     newest
 }
 
-/// Requests votes, then has every member append and commit a join token. Returns the number of votes.
+/// Requests Raft votes for the attacker, and then tells every member to append and commit an entry that
+/// creates a join token. Returns the number of votes received.
 async fn elect_and_commit(
     attacker: &RogueMember,
     term: u64,

@@ -17,7 +17,8 @@ use super::fixture::{AttackFixture, demotion, follower};
 use super::rogue_worker::RogueWorker;
 use super::{AttackResult, Outcome, Rejection};
 
-/// The clock offset, which is longer than any revoked key stays on the revocation list.
+/// The amount by which the attack moves the leader's clock forward. It exceeds the time for which any revoked
+/// key stays on the revocation list.
 const CLOCK_SKEW_SECONDS: i32 = 130 * 86_400;
 /// Maximum number of attempts to remove a node through a leader with a skewed clock.
 const MAX_ATTEMPTS: u32 = 5;
@@ -62,7 +63,8 @@ async fn remove_while_ahead(fixture: &AttackFixture, node: NodeId) -> anyhow::Re
     anyhow::bail!("could not remove a node while the leader's clock was ahead: {last_error}")
 }
 
-/// Demotes a manager that does not cooperate: its host prevents it from writing a new key.
+/// Runs an attack in which a manager resists its demotion: its host prevents the daemon from writing a new
+/// key.
 pub(super) async fn resists_demotion(fixture: &mut AttackFixture) -> AttackResult {
     let leader = fixture.cluster.leader().await?;
     let at = follower(leader);

@@ -7,8 +7,8 @@ use bulkhead_proto::{CODE_KEY, Code};
 use rustls::AlertDescription;
 use tonic::Status;
 
-/// The rejection that blocked an attack. The catalog names the expected rejection for each attack, because any other
-/// failure may be accidental.
+/// The way in which the cluster blocked an attack. Each attack must be blocked in one specific way, because
+/// any other failure may be accidental.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Rejection {
     /// The TLS handshake failed with this alert: the certificate is not trusted.
@@ -23,7 +23,7 @@ pub(crate) enum Rejection {
     TimedOut,
     /// The requests were accepted but rate-limited.
     RateLimited,
-    /// The action is permitted, and the audit log names the actor.
+    /// The cluster permits the action, but records in the audit log who performed it.
     Audited,
     /// The request appeared to succeed but had no effect.
     Ignored,

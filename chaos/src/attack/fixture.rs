@@ -28,11 +28,12 @@ pub(super) const ALLOWED_CLIENT: &str = "leaky";
 /// The secret value of the victim service `vault`, and the port on which its task serves the value.
 pub(super) const VAULT_SECRET: &str = "of the vault";
 pub(super) const VAULT_PORT: u16 = 18_077;
-/// Time without a response after which the operator suspects its certificate and re-enrolls.
+/// If no manager responds for this long, the test operator assumes that its certificate is no longer trusted
+/// and enrolls again.
 const REENROLL_AFTER: Duration = Duration::from_secs(2);
 /// Delay between polls or write attempts.
 const RETRY_DELAY: Duration = Duration::from_millis(50);
-/// Final number of managers; one more is demoted during setup.
+/// The number of managers in the attacked cluster. Setup starts one additional manager and demotes it.
 const MANAGERS: u8 = 3;
 const WORKERS: u8 = 2;
 
@@ -123,13 +124,15 @@ impl AttackFixture {
         &self.cluster.managers[0].address
     }
 
-    /// Returns the host of the worker that was never offline. That worker runs `vault`, the victim service.
+    /// Returns the host address of the worker that stayed online during setup. That worker runs `vault`, the
+    /// service that the attacks target.
     pub(super) fn worker_host(&self) -> anyhow::Result<&str> {
         let host = self.cluster.workers[0].address.split(':').next();
         host.context("the worker's address has no host")
     }
 
-    /// Creates a probe service on this node. `options` is split at spaces.
+    /// Creates a service that runs `bulkhead-probe`, the test web server, on `node`. `options` holds
+    /// additional CLI flags, separated by spaces.
     pub(super) async fn create_service(&self, node: NodeId, options: &str) -> anyhow::Result<()> {
         self.cluster.pack_probe("probe:1").await?;
         let line = format!("service create {options} --constraint node.id=={node} probe:1");
@@ -203,7 +206,7 @@ pub(super) fn follower(leader: usize) -> usize {
     if leader == 0 { 1 } else { 0 }
 }
 
-/// Reads a node's key file, as root on its host can.
+/// Reads a node's key file directly, as the root user on the node's host could.
 pub(super) fn key_file(machine: &Machine) -> anyhow::Result<KeyFile> {
     let path = machine.directory.join(match machine.role {
         Role::Manager => "keys",
@@ -273,7 +276,7 @@ pub(super) fn demotion(name: &str) -> anyhow::Result<NodeRequest> {
     })
 }
 
-/// Demotes a manager, and waits until it is a standby.
+/// Demotes a manager, and waits until it is a standby (a manager node that is no longer a Raft member).
 async fn demote(mut control: Control, name: &str) -> anyhow::Result<()> {
     let request = demotion(name)?;
     retry_unavailable(STEP_TIMEOUT, async || control.change_node(request.clone()).await).await?;

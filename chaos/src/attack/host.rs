@@ -41,9 +41,9 @@ fn parse_error_code(printed: &str) -> Rejection {
     code().map_or(Rejection::Closed, Rejection::Code)
 }
 
-/// Checks that a worker's directory is never world-writable at its first start, as it briefly would be if it
-/// were created first and restricted afterward. The start cannot finish here, because the worker's user
-/// cannot reach the directory by its path, so that window would stay open.
+/// Checks that the launcher never leaves a new worker directory world-writable, as it briefly would if it
+/// created the directory first and restricted it afterward. The test puts the directory below a parent that
+/// the worker's user cannot enter. Startup then cannot finish, so a temporary mode would remain visible.
 pub(super) async fn world_writable_directory(fixture: &mut AttackFixture) -> AttackResult {
     let closed = fixture.cluster.path().join("closed");
     std::fs::DirBuilder::new().mode(0o700).create(&closed)?;

@@ -32,7 +32,8 @@ use super::{AttackResult, Outcome, Rejection};
 /// Time that a worker may take to reconnect to the real managers.
 const REJOIN_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Restarts the offline worker, so that it connects first to an impostor on the demoted manager's host.
+/// Runs an attack in which a fake manager listens on a demoted manager's host. A worker that was offline
+/// during the demotion is restarted, and connects to the fake manager first.
 pub(super) async fn former_manager_captures_worker(fixture: &mut AttackFixture) -> AttackResult {
     let at = fixture.cluster.workers.len() - 1;
     anyhow::ensure!(
@@ -77,11 +78,12 @@ pub(super) async fn former_manager_captures_worker(fixture: &mut AttackFixture) 
     })
 }
 
-/// A fake manager that claims an unreachably high epoch, and tells a worker to stop all its tasks.
+/// A fake manager that tells a worker to stop all its tasks. It claims a higher cluster epoch than any real
+/// manager can reach.
 #[derive(Clone)]
 struct Impostor {
     node: Vec<u8>,
-    /// Canceled once the worker reports that it has applied the assignments.
+    /// A signal that fires when the worker reports that it has applied the fake manager's assignments.
     obeyed: CancellationToken,
 }
 

@@ -44,7 +44,8 @@ pub(super) async fn bidi_override(fixture: &mut AttackFixture) -> AttackResult {
     Ok(Outcome::Blocked(Rejection::Ignored))
 }
 
-/// Removes the unlock key file. The error must report a missing file, not a file without a key.
+/// Removes the file that holds a manager's unlock key. The manager must report that the file is missing, and
+/// not that the file contains no key.
 pub(super) async fn missing_key_file(fixture: &mut AttackFixture) -> AttackResult {
     let data = fixture.cluster.path().join("locked");
     std::fs::create_dir(&data)?;
@@ -65,7 +66,7 @@ pub(super) async fn missing_key_file(fixture: &mut AttackFixture) -> AttackResul
                 return anyhow::Ok(line);
             }
         }
-        anyhow::bail!("the manager did not report the missing file")
+        anyhow::bail!("the manager did not report that its unlock key file is missing")
     };
     let error_line = timeout(RESPONSE_TIMEOUT, error_line).await??;
     manager.kill().await?;
@@ -76,13 +77,14 @@ pub(super) async fn missing_key_file(fixture: &mut AttackFixture) -> AttackResul
     })
 }
 
-/// Attaches another user's secret to a service as an operator, and reads the value through that service.
+/// Runs an attack in which an operator attaches another user's secret to a service and then reads the
+/// secret's value through that service.
 pub(super) async fn foreign_secret(fixture: &mut AttackFixture) -> AttackResult {
     let task = fixture.vault().await?;
     anyhow::ensure!(
         task.status
             .is_some_and(|status| status.state() == TaskState::Running),
-        "the task is not running"
+        "the task that should expose the secret is not running"
     );
     let name = fixture.vault_secret.clone();
     let response = timeout(RESPONSE_TIMEOUT, fetch_secret(fixture.worker_host()?, &name)).await??;

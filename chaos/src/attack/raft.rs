@@ -28,7 +28,7 @@ impl RogueMember {
         let part = file
             .manager
             .as_ref()
-            .context("this is not a manager's key file")?;
+            .context("the key file does not belong to a manager")?;
         Ok(Self {
             identity: StolenIdentity::of(&file.credentials),
             cluster: file.subject().cluster.to_wire(),
@@ -37,7 +37,8 @@ impl RogueMember {
         })
     }
 
-    /// Returns a vote for this member. A committed vote claims leadership.
+    /// Returns a Raft vote for the member that the attacker claims to be. With `committed` set, the vote
+    /// claims that this member is already the leader.
     pub(super) fn own_vote(&self, term: u64, committed: bool) -> Option<LeaderVote> {
         Some(LeaderVote {
             term,
@@ -63,8 +64,8 @@ impl RogueMember {
         Ok(decode_vote(self.client(to).await?.vote(message).await?))
     }
 
-    /// Requests a pre-vote that no member grants, but that each answers with its term. `marks` are the
-    /// watermarks that the attacker claims to have seen from the members.
+    /// Sends a Raft pre-vote request in order to learn a member's current term. No member grants the request.
+    /// `marks` are the log positions (watermarks) that the attacker claims the members have reached.
     pub(super) async fn probe(
         &self,
         to: &MemberStatus,

@@ -90,8 +90,8 @@ impl Session {
             .unwrap_or(Err(Rejection::TimedOut))
     }
 
-    /// Requests a certificate for `key`, for a task or for its application. Returns the certificate, which
-    /// may be empty, and the trusted issuers.
+    /// Requests a certificate for `key`, either for a task's proxy identity or for the application in the
+    /// task. Returns the certificate, which may be empty, and the trusted issuers.
     pub(super) async fn certify(
         &mut self,
         task_id: Vec<u8>,

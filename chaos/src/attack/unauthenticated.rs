@@ -88,7 +88,7 @@ pub(super) async fn long_path(fixture: &mut AttackFixture) -> AttackResult {
     })
 }
 
-/// Sends two messages where a method takes one.
+/// Runs an attack that sends two request messages to a gRPC method that accepts only one.
 pub(super) async fn second_message(fixture: &mut AttackFixture) -> AttackResult {
     check_control_case(fixture.address()).await?;
     Ok(match call(fixture.address(), GET_ROOT, 2).await {
@@ -97,10 +97,11 @@ pub(super) async fn second_message(fixture: &mut AttackFixture) -> AttackResult 
     })
 }
 
-/// Control case: checks that the same client is served when it makes a valid call.
+/// Checks that the manager accepts a valid call from the attacker's client. This shows that the attack was
+/// not rejected merely because the client is broken.
 async fn check_control_case(address: &str) -> anyhow::Result<()> {
     let response = call(address, GET_ROOT, 1).await;
-    response.context("a valid call was rejected too")
+    response.context("the attack proves nothing: the manager also rejected a valid call")
 }
 
 /// Calls an arbitrary method with this number of messages.
@@ -115,7 +116,8 @@ async fn call(address: &str, path: &str, messages: usize) -> Result<(), Rejectio
     Ok(())
 }
 
-/// Guesses join tokens from an address that is shared with a client that has a valid token.
+/// Runs an attack that guesses join tokens. A legitimate client with a valid token shares the attacker's IP
+/// address, and must still be able to join.
 pub(super) async fn wrong_join_tokens(fixture: &mut AttackFixture) -> AttackResult {
     const GUESSES: usize = 100;
     let with = |secret: &[u8]| enrollment(secret, &Key::generate()?);

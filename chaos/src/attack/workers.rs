@@ -48,8 +48,8 @@ async fn count_secrets(address: &str, copy: &StolenIdentity) -> Result<usize, Re
     session.wait_for(count).await
 }
 
-/// Joins with another node's ID as the name. An operator's command for that ID must not affect the attacker's
-/// node.
+/// Runs an attack in which a worker joins with another node's ID as its name. An operator's command for that
+/// ID must not affect the attacker's node.
 pub(super) async fn name_is_an_id(fixture: &mut AttackFixture) -> AttackResult {
     let victim = key_file(&fixture.cluster.workers[0])?.subject().node;
     let joined = RogueWorker::join(fixture, &victim.to_string(), NodeDescription::default()).await?;
@@ -70,7 +70,10 @@ pub(super) async fn name_is_an_id(fixture: &mut AttackFixture) -> AttackResult {
         changed.retain(|node| node.availability() == availability);
         let hit = |id: &[u8]| changed.iter().any(|node| node.id == id);
         if !hit(victim.as_bytes()) {
-            anyhow::ensure!(hit(&rogue.id), "neither of the two nodes was changed");
+            anyhow::ensure!(
+                hit(&rogue.id),
+                "the operator's command changed neither the victim's node nor the attacker's node"
+            );
             let name = rogue.name;
             return Ok(Outcome::Succeeded(format!(
                 "an update of node {victim} was applied to node '{name}'"
@@ -95,7 +98,9 @@ pub(super) async fn foreign_log_lines(fixture: &mut AttackFixture) -> AttackResu
         Down::Logs(request) => Some(request.stream),
         _ => None,
     });
-    let stream = stream.await.context("the manager did not request the log")?;
+    let stream = stream
+        .await
+        .context("the manager sent no log request to the attacker's worker")?;
     let line = |task: &Task, text: &str| LogUp {
         stream,
         lines: vec![LogLine {
@@ -119,7 +124,8 @@ pub(super) async fn foreign_log_lines(fixture: &mut AttackFixture) -> AttackResu
     })
 }
 
-/// Requests a certificate for another worker's task, in order to impersonate it to its upstreams.
+/// Runs an attack in which a worker requests a certificate for a task on another worker. With that
+/// certificate, it could impersonate the task to the services that the task may call.
 pub(super) async fn foreign_task(fixture: &mut AttackFixture) -> AttackResult {
     let victim = fixture.vault().await?;
     let (mut session, _) = rogue_worker_with_task(fixture, "impersonator").await?;
@@ -149,8 +155,8 @@ pub(super) async fn task_is_a_node(fixture: &mut AttackFixture) -> AttackResult 
     })
 }
 
-/// Abuses a worker's right to forward ingress traffic, to connect to an unpublished port of a task on another
-/// worker.
+/// Runs an attack in which a worker connects to an unpublished port of a task on another worker. The attacker
+/// abuses the permission of workers to forward traffic for published ports.
 pub(super) async fn ingress_to_unpublished_port(fixture: &mut AttackFixture) -> AttackResult {
     let (mut session, _) = rogue_worker_with_task(fixture, "doorman").await?;
     connect_as(fixture, &mut session, (Vec::new(), false)).await
@@ -162,7 +168,8 @@ pub(super) async fn unauthorized_task(fixture: &mut AttackFixture) -> AttackResu
     connect_as(fixture, &mut session, (own_task.id, false)).await
 }
 
-/// Connects to a task with a Workload API key, as the proxy on that application's node would.
+/// Runs an attack that connects to a task through the service mesh with a key from the Workload API. Such a
+/// key is meant for an application, not for a node's proxy.
 pub(super) async fn workload_key_in_mesh(fixture: &mut AttackFixture) -> AttackResult {
     let (mut session, own_task) = rogue_worker_with_task(fixture, ALLOWED_CLIENT).await?;
     connect_as(fixture, &mut session, (own_task.id, true)).await
@@ -178,7 +185,7 @@ async fn connect_as(
     let victim = TaskId::try_from(&*fixture.vault().await?.id)?;
     let key = Key::generate()?;
     let issued = session.certify(task, for_application, &key).await;
-    let (certificate, issuers) = issued.context("no certificate")?;
+    let (certificate, issuers) = issued.context("the attacker could not get a certificate for its task")?;
     let svid = Svid {
         workload: Workload::from_certificate(&certificate)?,
         certificate,
@@ -211,9 +218,11 @@ async fn connect_as(
 
 /// Sends status reports as fast as possible. The disk writes that this causes on a manager must be bounded.
 pub(super) async fn flood_of_reports(fixture: &mut AttackFixture) -> AttackResult {
-    /// The initial period in which a burst is allowed, as when hundreds of tasks start.
+    /// The initial period of the flood, in which the manager may accept a burst of status reports. An honest
+    /// worker sends such a burst when hundreds of tasks start.
     const BURST: Duration = Duration::from_secs(25);
-    /// The measurement period that follows the burst.
+    /// The period in which the manager's disk writes are measured. It starts after the initial burst of
+    /// status reports.
     const FLOOD: Duration = Duration::from_secs(5);
     /// Maximum disk write rate that one worker may cause on a manager. A busy honest worker causes 1% of this rate.
     const BYTES_PER_SECOND: u64 = 1 << 20;
@@ -238,7 +247,8 @@ pub(super) async fn flood_of_reports(fixture: &mut AttackFixture) -> AttackResul
             Err(_) => observed_rejection = Some(Rejection::RateLimited),
         }
     }
-    let (start, before) = measured.context("the flood ended before it was measured")?;
+    let (start, before) = measured
+        .context("the flood of status reports ended before the manager's disk writes were measured")?;
     let rate = (bytes_written(pid)? - before) / start.elapsed().as_secs().max(1);
     Ok(if rate > BYTES_PER_SECOND {
         Outcome::Succeeded(format!("the reports made a manager write {} KiB/s", rate >> 10))
@@ -247,7 +257,8 @@ pub(super) async fn flood_of_reports(fixture: &mut AttackFixture) -> AttackResul
     })
 }
 
-/// Announces restarts until the manager rejects one.
+/// Runs an attack in which a worker repeatedly announces that it is restarting, until the manager rejects an
+/// announcement.
 pub(super) async fn flood_of_announcements(fixture: &mut AttackFixture) -> AttackResult {
     /// Number of announcements to send: several times the burst that the rate limit allows.
     const ANNOUNCEMENTS: usize = 2_000;

@@ -15,21 +15,23 @@ use super::{Operation, OperationOutcome, step};
 pub enum Verdict {
     /// The history is linearizable: a sequential order of the operations explains every response.
     Linearizable,
-    /// No valid order explains the response of the operation with this index.
+    /// The history is not linearizable: no order of the operations explains the response to the operation at
+    /// this index.
     NotLinearizable(usize),
     /// The linearizability search reached its work limit without a result.
     Unknown,
 }
 
-/// A possible state of the search: the register's value, and the pending operations that are linearized.
+/// One state of the linearizability search. It holds the object's value and the in-flight operations that
+/// have already been placed in the order.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-struct Configuration {
+struct SearchState {
     value: Option<u64>,
     /// The pending operations that are already linearized, sorted by index.
     placed: Vec<usize>,
 }
 
-impl Configuration {
+impl SearchState {
     fn with(&self, number: usize, value: Option<u64>) -> Self {
         let mut placed = self.placed.clone();
         let at = placed.partition_point(|other| *other < number);
@@ -45,8 +47,8 @@ enum Event {
     Return(usize),
 }
 
-/// Searches for a valid order of the operations on one object, which is initially absent. Visits at most
-/// `budget` configurations.
+/// Searches for a linearizable order of the operations on one object. The object does not exist initially.
+/// The search visits at most `budget` states.
 pub fn check(operations: &[Operation], budget: usize) -> Verdict {
     let mut events: Vec<(u64, Event)> = Vec::with_capacity(2 * operations.len());
     for (number, operation) in operations.iter().enumerate() {
@@ -56,7 +58,7 @@ pub fn check(operations: &[Operation], budget: usize) -> Verdict {
         }
     }
     events.sort_unstable();
-    let mut possible = HashSet::from([Configuration {
+    let mut possible = HashSet::from([SearchState {
         value: None,
         placed: Vec::new(),
     }]);
@@ -81,17 +83,17 @@ pub fn check(operations: &[Operation], budget: usize) -> Verdict {
     Verdict::Linearizable
 }
 
-/// Returns the configurations in which operation `number` is linearized before its response, with that
-/// operation removed from the pending set. Returns `None` if the budget runs out.
+/// Returns the search states in which operation `number` has taken effect before its response. The operation
+/// is no longer pending in those states. Returns `None` if the search reaches its work limit.
 fn linearize_operation(
     operations: &[Operation],
     pending: &[usize],
     number: usize,
-    possible: HashSet<Configuration>,
+    possible: HashSet<SearchState>,
     left: &mut usize,
-) -> Option<HashSet<Configuration>> {
+) -> Option<HashSet<SearchState>> {
     let mut next = HashSet::new();
-    let mut open: Vec<Configuration> = possible.iter().cloned().collect();
+    let mut open: Vec<SearchState> = possible.iter().cloned().collect();
     let mut seen = possible;
     while let Some(mut configuration) = open.pop() {
         *left = left.checked_sub(1)?;

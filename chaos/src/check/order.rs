@@ -8,15 +8,16 @@ use super::{Action, Operation, OperationOutcome};
 /// The reason why a history is not linearizable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum OrderError {
-    /// In log order, the operation at this position got an impossible response.
+    /// When the operations are replayed in Raft log order, the response to the operation at this position is
+    /// impossible.
     WrongResponse(usize),
     /// The second operation began after the first returned, but has an earlier log index.
     RealTimeOrder(usize, usize),
 }
 
-/// Checks the operations on one object, which is initially absent. An operation without a log index, such as
-/// one with an unknown outcome, may have been applied anywhere. It is assumed to have been applied where its
-/// value is first seen.
+/// Checks that the operations on one object are linearizable in the order of their Raft log indexes. The
+/// object does not exist initially. An operation without a log index, such as one with an unknown outcome, is
+/// assumed to have taken effect where its value is first seen.
 ///
 /// # Errors
 /// Returns an [`OrderError`] for the first violation.
@@ -52,8 +53,8 @@ pub fn check(operations: &[Operation]) -> Result<(), OrderError> {
     check_real_time_order(operations, &known)
 }
 
-/// Consumes the writes with unknown outcome that lead from `from` to `to`. Returns `None` if there is no such
-/// chain.
+/// Finds a sequence of writes with unknown outcomes that changes the object's value from `from` to `to`, and
+/// marks those writes as used. Returns `None` if there is no such sequence.
 fn consume_unknown_writes(
     from: Option<u64>,
     mut to: Option<u64>,

@@ -37,7 +37,7 @@ fn at_index(index: u64, operation: Operation) -> Operation {
 }
 
 #[test]
-fn unanswered_write_may_have_been_applied() {
+fn linearizability_check_allows_that_a_write_without_a_response_was_applied() {
     let mut all = Histories::default();
     let first = all.record_call(0, 0, Action::Swap { from: None, to: 1 });
     all.record_response(0, first, 1, Some((OperationOutcome::Done, Some(1))));
@@ -132,7 +132,7 @@ fn linearizability_check_is_inconclusive_when_its_budget_runs_out() {
 }
 
 #[test]
-fn log_indexes_must_match_results_and_real_time() {
+fn log_order_check_rejects_indexes_that_contradict_responses_or_real_time() {
     let written = at_index(5, swap(0, 1, None, 1));
     assert_eq!(order(&[written, at_index(5, read(2, 3, Some(1)))]), Ok(()));
     assert_eq!(order(&[written, at_index(4, read(0, 3, None))]), Ok(()));
@@ -224,8 +224,9 @@ impl Specification for Register {
     }
 }
 
-/// Runs a published checker (`todc-utils`: Wing and Gong's search, as described by Horn and Kroening). It
-/// does not support unknown outcomes, so each such operation either returns at the very end or is left out.
+/// Checks linearizability with the independent `todc-utils` crate (Wing and Gong's search, as described by
+/// Horn and Kroening). That crate does not support unknown outcomes, so each such operation is either left
+/// out or treated as returning last.
 fn reference_check(operations: &[Operation]) -> bool {
     let unknown = operations
         .iter()
@@ -291,8 +292,8 @@ proptest! {
         prop_assert_ne!(found, Verdict::Unknown);
     }
 
-    /// Uses histories too long for brute force: those of a register, with some responses altered and some
-    /// unknown.
+    /// Compares the two checkers on register histories that are too long for brute force. Some responses in
+    /// them are altered, and some are unknown.
     #[test]
     fn linearizability_search_agrees_with_reference_checker(
         steps in prop::collection::vec((0..3_u8, 0..40_u64, 0..40_u64, 0..12_u8), 0..24),

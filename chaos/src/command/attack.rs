@@ -10,7 +10,7 @@ use crate::attack::{self, ATTACKS, AttackCase, AttackReport, Outcome};
 use crate::report::Verdict;
 
 #[derive(Debug, clap::Args)]
-pub(super) struct Attack {
+pub(super) struct AttackArgs {
     /// Run only the named attacks.
     #[arg(long, value_name = "NAME", value_delimiter = ',')]
     only: Vec<String>,
@@ -35,7 +35,7 @@ enum Format {
     Json,
 }
 
-impl Attack {
+impl AttackArgs {
     /// Runs the attacks. The run passes if each attack was blocked by the expected check.
     pub(super) fn run(self) -> anyhow::Result<Verdict> {
         let mut cases = select_attacks(&self.only)?;
@@ -78,8 +78,8 @@ fn select_attacks(names: &[String]) -> anyhow::Result<Vec<&'static AttackCase>> 
     Ok(ATTACKS.iter().filter(is_chosen).collect())
 }
 
-/// Returns the overall verdict. One successful attack is a violation; an attack that could not be run is a
-/// coverage gap.
+/// Returns the overall verdict of the attacks. Any successful attack is a violation. An attack that could not
+/// be run counts as insufficient coverage.
 fn verdict(all: &[AttackReport]) -> Verdict {
     if all
         .iter()

@@ -8,7 +8,7 @@ use crate::report::{Verdict, rank};
 use crate::sim::flood;
 
 #[derive(Debug, clap::Args)]
-pub(super) struct Flood {
+pub(super) struct FloodArgs {
     /// Duration of the write load, in minutes.
     #[arg(long, value_name = "N", default_value_t = 1.0, value_parser = minutes)]
     minutes: f64,
@@ -17,7 +17,7 @@ pub(super) struct Flood {
     snapshot_every: u64,
 }
 
-impl Flood {
+impl FloodArgs {
     /// Floods a cluster with writes and prints the results.
     pub(super) fn run(&self, out: &mut impl Write) -> anyhow::Result<Verdict> {
         let length = Duration::from_secs_f64(self.minutes * 60.0);

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use bulkhead_harness::Network;
-use bulkhead_harness::namespace::Switch;
+use bulkhead_harness::namespace::NetworkBridge;
 
 use super::{Directories, minutes, nodes, runtime};
 use crate::live::{self, Campaign, ClusterKind, ClusterSize, Plan, Scenario, validate_targets};
@@ -42,7 +42,7 @@ struct PathArgs {
 }
 
 #[derive(Debug, clap::Args)]
-pub(super) struct Live {
+pub(super) struct LiveArgs {
     /// Number of managers and workers, e.g. 3+3.
     #[arg(long, value_name = "M+W", default_value = "3+3", value_parser = nodes)]
     nodes: (u8, u8),
@@ -57,7 +57,7 @@ pub(super) struct Live {
 }
 
 #[derive(Debug, clap::Args)]
-pub(super) struct Compose {
+pub(super) struct ComposeArgs {
     /// The compose file.
     #[arg(long, value_name = "FILE", default_value = "chaos/compose/docker-compose.yml")]
     file: PathBuf,
@@ -71,7 +71,7 @@ pub(super) struct Compose {
 }
 
 #[derive(Debug, clap::Args)]
-pub(super) struct Run {
+pub(super) struct RunArgs {
     /// The scenario file (YAML).
     scenario: PathBuf,
     /// Use this context's cluster instead of a new one. It must have been created with
@@ -88,7 +88,7 @@ pub(super) struct Run {
     paths: PathArgs,
 }
 
-impl Live {
+impl LiveArgs {
     pub(super) fn run(self) -> anyhow::Result<Verdict> {
         let (directories, (managers, workers)) = (&self.paths.directories, self.nodes);
         let (cluster_kind, cluster_flags) = match self.target {
@@ -110,7 +110,7 @@ impl Live {
     }
 }
 
-impl Compose {
+impl ComposeArgs {
     pub(super) fn run(self) -> anyhow::Result<Verdict> {
         let file = self.file;
         let project = self.project;
@@ -122,7 +122,7 @@ impl Compose {
 }
 
 impl RandomScenarioArgs {
-    /// Generates a scenario from the plan and the seed, and runs it.
+    /// Generates a random fault scenario from the selected plan and seed, and runs it.
     fn run(self, cluster_kind: ClusterKind, line: &str, paths: PathArgs) -> anyhow::Result<Verdict> {
         let Self { plan, minutes, seed } = self;
         let seed = seed.unwrap_or_else(|| std::process::id().into()); // differs for each run; the report includes it
@@ -135,7 +135,7 @@ impl RandomScenarioArgs {
     }
 }
 
-impl Run {
+impl RunArgs {
     /// Runs the scenario file.
     pub(super) fn run(self) -> anyhow::Result<Verdict> {
         let path = self.scenario.display().to_string();
@@ -178,7 +178,7 @@ impl Run {
 }
 
 impl PathArgs {
-    /// Runs a campaign in these directories and prints its progress.
+    /// Runs a fault injection scenario in the directories that these options name, and prints its progress.
     fn run(self, scenario: Scenario, cluster_kind: ClusterKind, replay: String) -> anyhow::Result<Verdict> {
         let campaign = Campaign {
             scenario,
@@ -207,7 +207,7 @@ fn namespaces(
     nodes: ClusterSize,
     fills_disks: bool,
 ) -> anyhow::Result<ClusterKind> {
-    let mut config = directories.cluster_config("cluster.", Network::Namespaces(Switch::create()?))?;
+    let mut config = directories.cluster_config("cluster.", Network::Namespaces(NetworkBridge::create()?))?;
     config.disk = fills_disks.then_some(DISK_BYTES);
     Ok(ClusterKind::Namespaces { config, nodes })
 }

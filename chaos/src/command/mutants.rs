@@ -14,7 +14,7 @@ use crate::sim::sweep::sweep;
 use crate::sim::{Level, Plan};
 
 #[derive(Debug, clap::Args)]
-pub(super) struct Mutants {
+pub(super) struct MutantsArgs {
     /// Test only the named mutants.
     #[arg(long, value_name = "NAME", value_delimiter = ',')]
     bug: Vec<String>,
@@ -28,7 +28,7 @@ enum Detector {
     Seeds(Level),
     /// A `bulkhead-chaos` command that must report a violation.
     Campaign(&'static [&'static str]),
-    /// The unit tests of root rotation, which try every interleaving.
+    /// The unit tests of root CA rotation, which try every order of events.
     Tests,
 }
 
@@ -66,12 +66,16 @@ fn plan(level: Level, seed: u64) -> Plan {
     }
 }
 
-/// Runs `command` with `bug` enabled, if any, and returns whether it exits with `code`.
+/// Runs `command` and returns whether it exits with `code`. If `bug` is given, that injected bug is enabled
+/// for the command.
 fn fails(command: &mut Command, bug: Option<Bug>, code: i32) -> anyhow::Result<bool> {
     let name = bug.map_or(String::new(), |bug| format!("{bug:?}"));
     let command = command.env(VARIABLE, name).stdout(Stdio::null());
     let status = command.stderr(Stdio::null()).status();
-    Ok(status.context("could not start the campaign")?.code() == Some(code))
+    Ok(status
+        .context("could not run the command that should detect the injected bug")?
+        .code()
+        == Some(code))
 }
 
 /// Returns the command that runs the tests. Both a test failure and a build failure exit with 101.
@@ -83,8 +87,9 @@ fn tests() -> Command {
     command
 }
 
-impl Mutants {
-    /// Tries to detect each mutant. For a single mutant, also prints the shortest run that detects it.
+impl MutantsArgs {
+    /// Checks that the tests detect each mutant (a deliberately injected bug). If only one mutant is
+    /// selected, also prints the shortest run that detects it.
     pub(super) fn run(&self, out: &mut impl Write) -> anyhow::Result<Verdict> {
         let named = |bug: &&Bug| self.bug.is_empty() || self.bug.contains(&format!("{bug:?}"));
         let bugs: Vec<Bug> = Bug::ALL.iter().filter(named).copied().collect();
@@ -97,7 +102,10 @@ impl Mutants {
             .iter()
             .any(|bug| matches!(detector_for(*bug), Detector::Tests));
         let baseline_passes = !needs_tests || !fails(&mut tests(), None, 101)?;
-        anyhow::ensure!(baseline_passes, "the manager's tests fail even without a mutant");
+        anyhow::ensure!(
+            baseline_passes,
+            "the manager's unit tests fail even when no bug is injected"
+        );
         // Panics are expected here, so suppress their backtraces.
         std::panic::set_hook(Box::new(|_| {}));
         let mut seeds_needed = Vec::new();

@@ -5,12 +5,12 @@ use std::time::Duration;
 
 use super::jobs;
 use crate::report::{Verdict, rank};
-use crate::sim::Shape;
+use crate::sim::PartitionTopology;
 use crate::sim::partition::{self, PartitionResult};
 use crate::sim::sweep::sweep;
 
 #[derive(Debug, clap::Args)]
-pub(super) struct Partitions {
+pub(super) struct PartitionsArgs {
     /// Number of seeds for each partition topology.
     #[arg(long, value_name = "N", default_value_t = 100, value_parser = clap::value_parser!(u64).range(1..=1_000_000))]
     seeds: u64,
@@ -19,8 +19,8 @@ pub(super) struct Partitions {
     jobs: Option<usize>,
 }
 
-impl Partitions {
-    /// Runs the seeds for each topology and prints a table.
+impl PartitionsArgs {
+    /// Simulates each network partition topology with every seed, and prints a table of the results.
     pub(super) fn run(&self, out: &mut impl Write) -> anyhow::Result<Verdict> {
         let seeds = self.seeds;
         let head = row("shape", ["p50", "p99", "max"].map(str::to_owned), "changes");
@@ -29,7 +29,7 @@ impl Partitions {
             "{head}  {seeds} seeds each; ms to the next acknowledged write"
         )?;
         let mut verdict = Verdict::Pass;
-        for shape in Shape::ALL {
+        for shape in PartitionTopology::ALL {
             let mut results: Vec<(u64, PartitionResult)> = Vec::new();
             let run = |seed| (seed, partition::run(*shape, seed));
             sweep(0..seeds, jobs(self.jobs), run, |result| {
@@ -53,7 +53,7 @@ fn row(shape: &str, [p50, p99, max]: [String; 3], changes: impl std::fmt::Displa
     format!("{shape:<12} {p50:>9} {p99:>9} {max:>9} {changes:>9}")
 }
 
-/// Formats a percentile of the time to the first write, in milliseconds.
+/// Formats a percentile of the time from a partition to the first acknowledged write, in milliseconds.
 fn format_percentile(sorted: &[(u64, PartitionResult)], percent: usize) -> String {
     let result = sorted.get(rank(sorted.len(), percent));
     let time = result.and_then(|(_, result)| result.first_write);

@@ -9,18 +9,19 @@ use anyhow::Context as _;
 
 use super::{jobs, nodes};
 use crate::counts::{Counter, Counts};
-use crate::report::{CoverageItem, Document, RunDetails, Seeds, Verdict};
+use crate::report::{CoverageItem, Document, RunDetails, SeedRangeSummary, Verdict};
 use crate::rules::Violation;
 use crate::sim::record::Report;
 use crate::sim::shrink::shrink;
 use crate::sim::sweep::sweep;
 use crate::sim::{Level, Plan};
 
-/// A sweep stops after this many failing seeds, because more would add no information.
+/// The number of failing seeds after which the simulation of a seed range stops. More failures would add no
+/// information.
 const MAX_FAILED_SEEDS: usize = 10;
 
 #[derive(Debug, clap::Args)]
-pub(super) struct Sim {
+pub(super) struct SimArgs {
     /// Simulation level (default: core, or wire if --nodes includes workers).
     #[arg(long, value_enum)]
     level: Option<Level>,
@@ -67,7 +68,7 @@ fn now() -> Instant {
     Instant::now()
 }
 
-impl Sim {
+impl SimArgs {
     /// Runs the simulation, prints its progress and writes the report.
     pub(super) fn run(&self, out: &mut impl Write) -> anyhow::Result<Verdict> {
         if let Some(filter) = &self.log {
@@ -79,7 +80,7 @@ impl Sim {
         }
         let has_workers = self.nodes.is_some_and(|(_, workers)| workers > 0);
         let level = match (self.level, has_workers) {
-            (Some(Level::Core), true) => anyhow::bail!("workers require --level wire"),
+            (Some(Level::Core), true) => anyhow::bail!("simulating workers requires --level wire"),
             (None, false) => Level::Core,
             (level, _) => level.unwrap_or(Level::Wire),
         };
@@ -120,7 +121,7 @@ impl Sim {
         writeln!(out, "digest {}", report.digest)?;
         let broken = violations_with_seed(&report);
         print_violations(&broken, out)?;
-        let seeds = Seeds::new((seed, 1), &broken, report.elapsed_us, start.elapsed());
+        let seeds = SeedRangeSummary::new((seed, 1), &broken, report.elapsed_us, start.elapsed());
         // A replay is for debugging, so it has no coverage requirements.
         let (counts, covered) = (report.counts.clone(), Vec::new());
         let details = RunDetails::new(plan.clone(), report, replay_command(&plan));
@@ -151,7 +152,7 @@ impl Sim {
         });
         all_violations.sort_by_key(|(seed, violation)| (*seed, violation.at_us));
         print_violations(&all_violations, out)?;
-        let seeds = Seeds::new((self.from, done), &all_violations, elapsed_us, start.elapsed());
+        let seeds = SeedRangeSummary::new((self.from, done), &all_violations, elapsed_us, start.elapsed());
         let (plan, report) = match seeds.failed.first() {
             Some(seed) => shrink_failure(self.plan(level, *seed), out)?,
             None => (self.plan(level, end - 1), self.plan(level, end - 1).run()),
@@ -183,7 +184,7 @@ impl Sim {
     }
 }
 
-/// Shrinks a failing seed to the shortest run that violates one of the same invariants.
+/// Reduces a failing simulation to the shortest run that still violates one of the same invariants.
 pub(super) fn shrink_failure(plan: Plan, out: &mut impl Write) -> anyhow::Result<(Plan, Report)> {
     let limit = match plan.level {
         Level::Core => 400,
@@ -278,7 +279,7 @@ mod tests {
     #[test]
     fn simulation_replay_is_deterministic_and_prints_digest() {
         let directory = tempfile::tempdir().expect("create a temporary directory");
-        let mut sim = Sim {
+        let mut sim = SimArgs {
             level: None,
             seeds: 1,
             from: 0,

@@ -18,7 +18,7 @@ use tokio::time::{Instant, sleep};
 use super::cluster::{Cluster, ClusterKind};
 use super::driver::Driver;
 use super::fault::validate_targets;
-use super::journal::{Journal, PREFIX, Undo};
+use super::journal::{Journal, PREFIX, UndoAction};
 use super::judge::RunResult;
 use super::record::{EventKind, Record};
 use super::scenario::Scenario;
@@ -31,7 +31,8 @@ use crate::settled::{CONVERGENCE_TIMEOUT, WRITE_RECOVERY_TIMEOUT, check_converge
 
 const INTERRUPTED: &str = "interrupted; all faults were reverted";
 
-/// A scenario, its target cluster, and the directories of the run.
+/// A fault injection run against real processes. It holds the scenario, the target cluster and the
+/// directories that the run uses.
 #[derive(Debug)]
 pub(crate) struct Campaign {
     pub(crate) scenario: Scenario,
@@ -49,7 +50,8 @@ pub(crate) struct Campaign {
 /// A request to stop a run early.
 #[derive(Debug, Default)]
 pub(super) struct StopFlag {
-    /// Whether the cluster is up, in which case the run reverts its own faults.
+    /// Whether the cluster has started. From then on, a run that is asked to stop reverts its faults before
+    /// it exits.
     up: Cell<bool>,
     requested: Cell<bool>,
 }
@@ -68,7 +70,7 @@ impl StopFlag {
 }
 
 impl Campaign {
-    /// Runs the campaign, prints its progress and writes its report.
+    /// Runs the fault injection scenario, prints its progress and writes its report.
     ///
     /// # Errors
     /// Fails if the cluster cannot be created or reached, if the harness fails, or if a signal interrupts the
@@ -119,8 +121,8 @@ impl Campaign {
         report::write(self, &run).with_context(|| format!("could not write the report to {directory}"))
     }
 
-    /// Creates or connects to the cluster and runs the scenario. Restores an existing cluster to its previous
-    /// state.
+    /// Creates the cluster or connects to an existing one, and runs the scenario. Afterward, an existing
+    /// cluster is restored to its previous state.
     async fn with_cluster(
         &self,
         run_dir: &Path,
@@ -130,7 +132,7 @@ impl Campaign {
         if self.target.is_temporary() {
             println!("starting the cluster");
             let directory = run_dir.to_owned();
-            journal.record(Undo::Remove { directory })?;
+            journal.record(UndoAction::Remove { directory })?;
         }
         let mut cluster = Cluster::open(&self.target, run_dir, journal).await?;
         ensure_faults_allowed(&mut cluster.client()?).await?;

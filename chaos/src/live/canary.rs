@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use anyhow::Context as _;
 use bulkhead_harness::client::secret;
-use bulkhead_harness::scan::{Finding, Needles, search_files, search_memory};
+use bulkhead_harness::scan::{Finding, SecretPatterns, search_files, search_memory};
 use bulkhead_platform::environment::{Entropy as _, SystemEntropy};
 use bulkhead_proto::wire::CreateSecretRequest;
 use data_encoding::HEXLOWER;
@@ -14,13 +14,14 @@ use nix::errno::Errno;
 use super::cluster::Cluster;
 use super::scenario::Service;
 
-/// A random secret value for one service, which the run searches for to detect leaks.
+/// A random secret value that is given to one service. The fault injection run searches for the value to
+/// detect leaks.
 #[derive(Debug)]
 pub(super) struct Canary {
     /// The request that creates the secret.
     pub(super) request: CreateSecretRequest,
-    pub(super) needles: Needles,
-    /// Whether only the first worker may hold the secret.
+    pub(super) needles: SecretPatterns,
+    /// Whether the service runs only on the first worker. If so, no other worker may hold the secret.
     pinned: bool,
 }
 
@@ -42,7 +43,7 @@ pub(super) fn canaries(services: &[Service]) -> anyhow::Result<Vec<Canary>> {
         let mut request = secret(HEXLOWER.encode(&bytes).into_bytes())?;
         request.name = name;
         canaries.push(Canary {
-            needles: Needles::of(&request.value),
+            needles: SecretPatterns::of(&request.value),
             pinned: service.pinned,
             request,
         });
@@ -50,8 +51,8 @@ pub(super) fn canaries(services: &[Service]) -> anyhow::Result<Vec<Canary>> {
     Ok(canaries)
 }
 
-/// Searches for the canaries in the cluster's files and the saved logs. For a pinned canary, also searches
-/// the memory of the other workers' processes.
+/// Searches the cluster's files and the saved logs for leaked test secrets (canaries). If a secret's service
+/// runs on only one worker, also searches the memory of the other workers' processes.
 pub(super) async fn leaks(
     canaries: &[Canary],
     cluster: &Cluster,

@@ -15,9 +15,9 @@ use nix::sys::signal::Signal;
 use serde::Serialize;
 
 use super::compose::{self, Compose};
-use super::dev::{self, Dev};
+use super::dev::{self, ExistingCluster};
 use super::fault::{Fault, FaultAction};
-use super::journal::{Journal, Undo};
+use super::journal::{Journal, UndoAction};
 use super::scenario::ClusterSize;
 
 /// A node of the target cluster.
@@ -46,7 +46,8 @@ pub(crate) enum ClusterKind {
         /// A running project, or `None` to create a temporary one.
         project: Option<String>,
     },
-    /// An existing cluster, created with `--allow-fault-injection` and named by a context.
+    /// An existing cluster that the user selected by its CLI context. It must have been created with
+    /// `--allow-fault-injection`.
     Context {
         /// The context's directory.
         directory: PathBuf,
@@ -91,10 +92,10 @@ impl ClusterKind {
     }
 }
 
-/// The file that fills a manager's in-memory disk.
+/// The name of the file that the disk-full fault creates to use up a manager's tmpfs.
 const FILLER: &str = "filler";
 
-/// A running cluster. Nodes are identified by their index.
+/// A running cluster into which faults are injected. Its methods identify a node by its index in `nodes`.
 #[derive(Debug)]
 pub(super) struct Cluster {
     /// All nodes, with the managers first.
@@ -110,10 +111,10 @@ pub(super) struct Cluster {
 /// The system that runs the nodes' daemons.
 #[derive(Debug)]
 pub(super) enum Backend {
-    /// Child processes of the harness, which exit with it.
+    /// The daemons are child processes of the test tool, and exit when it exits.
     Namespaces(Box<TestCluster>),
     Compose(Compose),
-    Dev(Dev),
+    Dev(ExistingCluster),
 }
 
 impl Cluster {
@@ -203,9 +204,10 @@ impl Cluster {
         tool::output(&self.cli_command, arguments).await
     }
 
-    /// Returns the undo log entry to write before `action` is applied to a node. Entries for individual processes are
-    /// not included. A cluster of child processes needs no entry, because it exits with the harness.
-    pub(super) fn undo(&self, action: FaultAction, at: usize) -> anyhow::Result<Option<Undo>> {
+    /// Returns the undo log entry that reverts `action` on a node. The caller records it before it applies
+    /// the action. Entries for individual processes are not included. If the daemons are child processes of
+    /// the test tool, no entry is needed, because they exit with the tool.
+    pub(super) fn undo(&self, action: FaultAction, at: usize) -> anyhow::Result<Option<UndoAction>> {
         let name = &self.nodes[at].name;
         Ok(match (&self.backend, action) {
             (Backend::Namespaces(_), _) => None,
@@ -219,7 +221,7 @@ impl Cluster {
             (_, FaultAction::Drain) => {
                 let mut arguments: Vec<&str> = self.cli_command.iter().map(String::as_str).collect();
                 arguments.extend(["node", "update", "--availability", "active", name]);
-                Some(Undo::run(format!("the drain of {name}"), &arguments, None))
+                Some(UndoAction::run(format!("the drain of {name}"), &arguments, None))
             }
             _ => None,
         })
@@ -295,7 +297,7 @@ impl Cluster {
         };
         anyhow::ensure!(
             test_cluster.config().disk.is_some(),
-            "the managers use this machine's disk; --plan disk gives them their own"
+            "cannot fill the disk that the managers share with this machine; use --plan disk"
         );
         let filler = test_cluster.machine(at).directory.join(FILLER);
         if !full {
@@ -316,7 +318,7 @@ impl Cluster {
             Backend::Namespaces(test_cluster) => test_cluster
                 .managers
                 .get(at)
-                .context("only managers have a store")?
+                .context("the target node is a worker, and only managers have a Raft store")?
                 .directory
                 .clone(),
             Backend::Compose(compose) => compose.data(at)?,
@@ -330,7 +332,7 @@ impl Cluster {
                 stores.push(entry.path());
             }
         }
-        anyhow::ensure!(!stores.is_empty(), "there is no store in {}", data.display());
+        anyhow::ensure!(!stores.is_empty(), "there is no Raft store in {}", data.display());
         Ok(stores)
     }
 
@@ -396,8 +398,8 @@ impl Cluster {
         }
     }
 
-    /// Returns the cgroups that the launchers created. Those of Docker or of an existing cluster are not the
-    /// harness's concern.
+    /// Returns the cgroups that the test cluster's launchers created. Does not include the cgroups of Docker
+    /// containers or of an existing cluster, because this tool does not manage them.
     pub(super) fn cgroups(&self) -> Vec<PathBuf> {
         match &self.backend {
             Backend::Namespaces(test_cluster) => test_cluster

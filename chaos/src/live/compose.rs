@@ -12,7 +12,7 @@ use bulkhead_harness::tool;
 use serde_json::Value;
 
 use super::cluster::{Backend, Cluster, Node};
-use super::journal::{Journal, Undo};
+use super::journal::{Journal, UndoAction};
 
 /// The time allowed for the first start of all containers on a busy machine.
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(120);
@@ -28,7 +28,7 @@ pub(super) struct Compose {
     pub(super) gateway: Option<Ipv4Addr>,
 }
 
-/// The container of a node, as `docker inspect` described it last.
+/// The Docker container that runs one node, as last reported by `docker inspect`.
 #[derive(Debug)]
 struct Container {
     id: String,
@@ -40,7 +40,8 @@ struct Container {
     pid: Cell<u32>,
     /// The host path of the volume that holds `--data`.
     data: Option<PathBuf>,
-    /// `IPAddress` and `Gateway` for the name of each network.
+    /// The container's networks from `docker inspect`. Maps each network name to its `IPAddress` and
+    /// `Gateway`.
     networks: Value,
 }
 
@@ -110,7 +111,11 @@ pub(super) async fn open(
     let compose = ["docker-compose", "-f", &path, "-p", name];
     if project.is_none() {
         let down = [&compose[..], &["down", "-v", "--remove-orphans", "-t", "2"]].concat();
-        journal.record(Undo::run(format!("the compose project {name}"), &down, None))?;
+        journal.record(UndoAction::run(
+            format!("the compose project {name}"),
+            &down,
+            None,
+        ))?;
         tool::output(&compose, &["up", "-d"]).await?;
     }
     let mut containers = Vec::new();
@@ -124,7 +129,7 @@ pub(super) async fn open(
     let networks = containers[0].networks.as_object();
     let network = networks
         .and_then(|networks| networks.keys().min())
-        .context("no network")?
+        .context("the Compose project's container is not attached to a network")?
         .clone();
     let mut nodes = Vec::new();
     for container in &containers {
@@ -165,16 +170,16 @@ impl Compose {
     }
 
     /// Returns the undo log entries that remove the harness's nftables rules from each container.
-    pub(super) fn rules(&self) -> impl Iterator<Item = Undo> {
-        self.containers.iter().map(|container| Undo::Rules {
+    pub(super) fn rules(&self) -> impl Iterator<Item = UndoAction> {
+        self.containers.iter().map(|container| UndoAction::Rules {
             container: container.id.clone(),
         })
     }
 
     /// Returns the undo log entry that restarts a container.
-    pub(super) fn start(&self, at: usize) -> Undo {
+    pub(super) fn start(&self, at: usize) -> UndoAction {
         let id = &self.containers[at].id;
-        Undo::run(
+        UndoAction::run(
             format!("the shutdown of container {id}"),
             &["docker", "start", id],
             None,
@@ -182,11 +187,11 @@ impl Compose {
     }
 
     /// Returns the undo log entry that reconnects a container to its network.
-    pub(super) fn connect(&self, at: usize) -> Undo {
+    pub(super) fn connect(&self, at: usize) -> UndoAction {
         let (Container { id, name, .. }, network) = (&self.containers[at], &self.network);
         let connect = ["docker", "network", "connect", "--alias", name, network, id];
         let what = format!("container {id} without network {network}");
-        Undo::run(what, &connect, Some("already exists"))
+        UndoAction::run(what, &connect, Some("already exists"))
     }
 
     /// Runs a docker command with a container as its last argument.

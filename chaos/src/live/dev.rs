@@ -14,12 +14,12 @@ use bulkhead_proto::wire::{self, Role};
 use serde_json::Value;
 
 use super::cluster::{Backend, Cluster, Node};
-use super::journal::Undo;
+use super::journal::UndoAction;
 use crate::settled::is_machine;
 
 /// Access to an existing cluster that the user selected by the name of a CLI context.
 #[derive(Debug)]
-pub(super) struct Dev {
+pub(super) struct ExistingCluster {
     context: String,
     /// The addresses of the managers' control API.
     pub(super) endpoints: Vec<String>,
@@ -72,7 +72,7 @@ pub(super) async fn open(directory: &Path, cli_binary: &Path) -> anyhow::Result<
         operator,
         cli_command: arguments,
         probe: cli_binary.with_file_name("bulkhead-probe").display().to_string(),
-        backend: Backend::Dev(Dev {
+        backend: Backend::Dev(ExistingCluster {
             context,
             endpoints,
             directory,
@@ -107,7 +107,7 @@ fn node(node: &wire::Node) -> anyhow::Result<Node> {
     })
 }
 
-impl Dev {
+impl ExistingCluster {
     /// Returns the data directory. Fails if the cluster is not local.
     pub(super) fn directory(&self) -> anyhow::Result<&Path> {
         self.directory.as_deref().with_context(|| {
@@ -120,10 +120,14 @@ impl Dev {
     }
 
     /// Returns the undo log entry that restarts a node with the CLI binary `cli_binary`.
-    pub(super) fn start(&self, cli_binary: &str, name: &str) -> anyhow::Result<Undo> {
+    pub(super) fn start(&self, cli_binary: &str, name: &str) -> anyhow::Result<UndoAction> {
         let directory = format!("BULKHEAD_DEV_DIR={}", self.directory()?.display());
         let arguments = ["env", &directory, cli_binary, "dev", "start", name];
-        Ok(Undo::run(format!("the shutdown of {name}"), &arguments, None))
+        Ok(UndoAction::run(
+            format!("the shutdown of {name}"),
+            &arguments,
+            None,
+        ))
     }
 
     /// Returns a node's processes, identified by its data directory.

@@ -16,7 +16,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 use super::campaign::StopFlag;
 use super::cluster::{Backend, Cluster};
 use super::fault::{Fault, FaultAction, FaultScope, ScheduledFault, Target};
-use super::journal::{Journal, PriorState, Undo};
+use super::journal::{Journal, PriorState, UndoAction};
 use super::judge::FaultRecord;
 use super::links::{self, Layout, Links, NetworkFault, Redirect};
 use super::record::{EventKind, Record};
@@ -33,7 +33,7 @@ const SAMPLE_INTERVAL: Duration = Duration::from_secs(2);
 /// A failed revert is retried at this interval. At the end of a run, retries stop after [`HEAL_TIMEOUT`].
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 const HEAL_TIMEOUT: Duration = Duration::from_secs(60);
-/// The duty cycle of CPU starvation: time stopped, and time running.
+/// The time for which the CPU starvation fault keeps a process stopped in each cycle.
 const STARVE_STOP_TIME: Duration = Duration::from_millis(90);
 const STARVE_RUN_TIME: Duration = Duration::from_millis(10);
 /// The client number that identifies the fault driver's own API client.
@@ -49,7 +49,7 @@ struct ActiveFault {
     undo: Vec<usize>,
     /// The processes whose wall clocks the fault has skewed.
     clocks: BTreeSet<u32>,
-    /// Background tasks that sustain the fault: relays and starvation loops.
+    /// The background tasks that keep the fault in effect, such as TCP relays and loops that pause processes.
     tasks: JoinSet<()>,
 }
 
@@ -65,7 +65,7 @@ pub(super) struct Driver<'a> {
     active: Vec<ActiveFault>,
     /// Nodes that are down on purpose.
     down: BTreeSet<usize>,
-    /// Managers that lost their stores, with their previous member IDs.
+    /// The previous Raft member ID of each manager whose Raft store a fault deleted, keyed by node index.
     lost: BTreeMap<usize, u64>,
     /// Nodes whose daemons exited on their own, with their restart times.
     restarts: BTreeMap<usize, Instant>,
@@ -193,7 +193,7 @@ impl<'a> Driver<'a> {
         Ok(())
     }
 
-    /// Resolves `target` to the nodes that match it now, which may be none.
+    /// Returns the nodes that currently match the fault's `target`. The result may be empty.
     fn resolve(&self, fault: Fault, target: &Target) -> Vec<usize> {
         let (nodes, leader) = (
             &self.cluster.nodes,
@@ -230,7 +230,10 @@ impl<'a> Driver<'a> {
         };
         let start_us = self.record.now_us();
         let injected = if active.nodes.is_empty() && fault.scope != FaultScope::All {
-            Err(anyhow::anyhow!("no {} is available", scheduled.target))
+            Err(anyhow::anyhow!(
+                "no node currently matches the fault target {}",
+                scheduled.target
+            ))
         } else {
             self.inject(&mut active).await
         };
@@ -267,7 +270,8 @@ impl<'a> Driver<'a> {
         Ok(line)
     }
 
-    /// Returns the nodes on the target's side, if the fault is a partition.
+    /// Returns the nodes that are on the same side of a network partition as the fault's target. Applies only
+    /// to partition faults.
     fn same_side_nodes(&self, active: &ActiveFault) -> Vec<usize> {
         match (active.fault.scope, self.links.get(&active.number), &*active.nodes) {
             (FaultScope::Manager, Some(cut), [node]) if !cut.drops.is_empty() => {
@@ -277,7 +281,8 @@ impl<'a> Driver<'a> {
         }
     }
 
-    /// Returns the workers whose tasks the fault may stop. Workers must tolerate the isolation of one manager.
+    /// Returns the workers whose tasks are allowed to stop because of this fault. Isolating a single manager
+    /// must not stop any task.
     fn affected_workers(&self, active: &ActiveFault) -> Vec<usize> {
         let is_worker = |at: &usize| !self.cluster.nodes[*at].manager;
         let mut reached = active.nodes.clone();
@@ -333,7 +338,7 @@ impl<'a> Driver<'a> {
             FaultAction::KillAgent => {
                 let agent = system::find("bulkhead-worker", self.cluster.processes(at));
                 send_signal(
-                    agent.context("the worker's agent is not running")?,
+                    agent.context("the worker daemon is not running on the target node")?,
                     Signal::SIGKILL,
                 );
             }
@@ -383,7 +388,8 @@ impl<'a> Driver<'a> {
         Ok(())
     }
 
-    /// Records in the undo log how to revert the fault at a node, if the fault would outlive the harness.
+    /// Records in the undo log how to revert the fault on one node. This is needed only if the fault would
+    /// persist after this process exits.
     fn journal_node(&mut self, active: &mut ActiveFault, at: usize) -> anyhow::Result<()> {
         if let Some(undo) = self.cluster.undo(active.fault.action, at)? {
             active.undo.push(self.journal.record(undo)?);
@@ -408,23 +414,24 @@ impl<'a> Driver<'a> {
 
     fn journal_process(&mut self, active: &mut ActiveFault, pid: u32, was: PriorState) -> anyhow::Result<()> {
         if let Some(started) = system::started(pid) {
-            let undo = Undo::Process { pid, started, was };
+            let undo = UndoAction::Process { pid, started, was };
             active.undo.push(self.journal.record(undo)?);
         }
         Ok(())
     }
 
-    /// Checks that the node may safely lose its store, and returns its member ID. Only one store is lost at a
-    /// time, and only while all managers are voters and every earlier victim has rejoined as a new member. If
-    /// two of three managers lost their stores, acknowledged writes could be lost.
+    /// Checks that a manager's Raft store can be deleted safely, and returns the manager's member ID. Only
+    /// one store may be deleted at a time. All managers must be voters, and every manager that lost its store
+    /// earlier must have rejoined as a new member. If two of three managers lost their stores, acknowledged
+    /// writes could be lost.
     async fn check_store_loss_is_safe(&mut self, nodes: &[usize]) -> anyhow::Result<u64> {
         let managers = self.cluster.managers();
         let [node] = *nodes else {
-            anyhow::bail!("a cluster cannot recover from losing several stores at once");
+            anyhow::bail!("a cluster cannot recover if several managers lose their Raft stores at once");
         };
         anyhow::ensure!(
             managers > 2,
-            "a cluster needs three managers to recover from a lost store"
+            "a cluster needs three managers to recover when one loses its Raft store"
         );
         let names = self.cluster.names(0..self.cluster.nodes.len());
         for at in 0..managers {
@@ -462,8 +469,8 @@ impl<'a> Driver<'a> {
             .await
     }
 
-    /// Sends a request to each manager until one accepts it. Each is tried only once, because other faults
-    /// wait meanwhile.
+    /// Sends a request to the managers in turn until one accepts it. Each manager is tried only once, because
+    /// retries would delay the other scheduled faults.
     async fn send_to_any_manager<T>(
         &mut self,
         send: impl AsyncFn(&mut Control) -> tonic::Result<T>,
@@ -496,8 +503,8 @@ impl<'a> Driver<'a> {
         Ok(())
     }
 
-    /// Starts a relay for each other node's connections to the target manager. The relays delay or corrupt
-    /// the traffic.
+    /// Routes the other nodes' connections to the target manager through TCP relays, one per node. The relays
+    /// delay or corrupt the traffic.
     async fn start_relays(
         &self,
         active: &mut ActiveFault,
@@ -505,7 +512,8 @@ impl<'a> Driver<'a> {
         impairment: Impairment,
     ) -> anyhow::Result<NetworkFault> {
         let harness_address = self.cluster.own_address();
-        let harness_address = harness_address.context("the harness has no address on the nodes' network")?;
+        let harness_address = harness_address
+            .context("cannot relay connections: bulkhead-chaos has no IP address on the nodes' network")?;
         let to = layout.target;
         let mut cut = NetworkFault::default();
         anyhow::ensure!(
@@ -620,7 +628,7 @@ impl<'a> Driver<'a> {
 
 const NO_LOCAL_PROCESS: &str = "the node has no process on this machine";
 
-/// Keeps the processes stopped for 90% of the time.
+/// Starves the processes of CPU time by keeping them paused for 90% of the time.
 async fn starve(pids: Vec<u32>) {
     loop {
         for (signal, time) in [

@@ -20,7 +20,8 @@ pub(super) enum FaultScope {
     Worker,
 }
 
-/// The action of a fault. It lasts until reverted, unless noted otherwise.
+/// The change that a fault makes to the cluster. The change lasts until the fault is reverted, unless the
+/// variant says otherwise.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum FaultAction {
     /// Kills all processes of the node, and restarts the node afterward.
@@ -29,7 +30,7 @@ pub(super) enum FaultAction {
     Stop,
     /// Kills the manager and deletes its Raft store. After the restart, it must rejoin as a new member.
     LoseStore,
-    /// Kills only the agent, which the launcher restarts. Instantaneous.
+    /// Kills only the worker daemon, which the launcher then restarts. There is nothing to revert.
     KillAgent,
     /// Pauses all processes of the node.
     Pause,
@@ -42,8 +43,8 @@ pub(super) enum FaultAction {
     Impair(Impairment),
     /// Fills the node's disk.
     FillDisk,
-    /// Skews the wall clock. The function takes whether the node is a manager and a poll counter, and returns
-    /// the offset in seconds.
+    /// Skews the node's wall clock. The function returns the offset in seconds. Its arguments are whether the
+    /// node is a manager, and a counter that increases with each poll.
     SkewClock(fn(bool, u64) -> i32),
     /// Exhausts the node's file descriptors.
     ExhaustDescriptors,
@@ -90,9 +91,9 @@ const fn fault(name: &'static str, scope: FaultScope, action: FaultAction) -> Fa
 
 const HOUR: i32 = 3_600;
 const DAY: i32 = 24 * HOUR;
-/// The maximum delay that a slow connection adds to each chunk.
+/// The maximum delay that the slow-connection fault adds to each chunk of forwarded data.
 const MAX_DELAY: Duration = Duration::from_millis(120);
-/// A corrupting connection alters one in this many chunks.
+/// The corruption fault alters one in this many chunks of forwarded data.
 const CORRUPT_ONE_IN: usize = 50;
 
 static FAULTS: &[Fault] = &[
@@ -218,7 +219,8 @@ impl<'de> Deserialize<'de> for Fault {
     }
 }
 
-/// The target of a fault. It is resolved to nodes at injection time.
+/// The nodes that a fault should affect, such as the leader. The actual nodes are chosen when the fault is
+/// injected.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Default, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub(crate) enum Target {
@@ -322,7 +324,7 @@ mod tests {
     }
 
     #[test]
-    fn target_parses_as_role_or_node_name() {
+    fn fault_target_parses_as_a_role_or_a_node_name() {
         let parse =
             |text: &str| serde_json::from_str::<Target>(&format!("\"{text}\"")).expect("a valid target");
         assert_eq!(parse("leader"), Target::Leader);

@@ -19,16 +19,17 @@ use super::{compose, links};
 /// The default directory for undo logs. A reboot clears this directory, and also ends the injected faults.
 pub(crate) const DIRECTORY: &str = "/run/bulkhead-chaos";
 
-/// The name prefix of cluster directories. No other directory is ever removed.
+/// The name prefix of test cluster directories. Cleanup refuses to remove a directory without this prefix.
 pub(super) const PREFIX: &str = "bulkhead-chaos.";
 
 /// An idempotent action that reverts a change.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case", tag = "undo")]
-pub(super) enum Undo {
+pub(super) enum UndoAction {
     /// Kills every process of the cluster in this directory, and removes the directory.
     Remove { directory: PathBuf },
-    /// Runs a command. A failure whose message contains `unless` means that nothing is left to revert.
+    /// Runs a command that reverts a change. If the command fails with a message that contains `unless`, the
+    /// change counts as already reverted.
     Run {
         /// A description of the change that the command reverts.
         what: String,
@@ -37,7 +38,8 @@ pub(super) enum Undo {
     },
     /// Removes the harness's nftables rules from a container.
     Rules { container: String },
-    /// Restores the state of a process. The start time guards against PID reuse.
+    /// Restores a process to its state before a fault. The start time ensures that the PID still belongs to
+    /// the same process.
     Process { pid: u32, started: u64, was: PriorState },
 }
 
@@ -52,7 +54,7 @@ pub(super) enum PriorState {
     OnTime,
 }
 
-impl fmt::Display for Undo {
+impl fmt::Display for UndoAction {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Remove { directory } => write!(f, "the cluster in {}", directory.display()),
@@ -67,7 +69,7 @@ impl fmt::Display for Undo {
     }
 }
 
-impl Undo {
+impl UndoAction {
     /// Creates an entry that runs a command.
     pub(super) fn run(what: impl Into<String>, words: &[&str], unless: Option<&str>) -> Self {
         Self::Run {
@@ -115,7 +117,8 @@ impl Undo {
     }
 }
 
-/// Kills the processes that use a cluster directory, releases its cgroups and claims, and removes it.
+/// Kills the processes that use a test cluster's directory, releases the cluster's cgroups and user id
+/// ranges, and removes the directory.
 fn remove(directory: &Path) -> anyhow::Result<()> {
     if !directory.is_dir() {
         return Ok(());
@@ -146,7 +149,7 @@ enum JournalLine {
     /// The process that writes this journal, and its start time.
     Driver { pid: u32, started: u64 },
     /// The harness is about to change the system, and `undo` reverts that change.
-    Before { number: usize, undo: Undo },
+    Before { number: usize, undo: UndoAction },
     /// The change in the undo log entry with this number was reverted.
     Undone { number: usize },
 }
@@ -156,7 +159,7 @@ enum JournalLine {
 pub(super) struct Journal {
     path: PathBuf,
     file: fs::File,
-    open: Vec<Option<Undo>>,
+    open: Vec<Option<UndoAction>>,
 }
 
 impl Journal {
@@ -169,7 +172,8 @@ impl Journal {
         created.with_context(|| format!("cannot create the journal directory {}", directory.display()))?;
         ensure_private_dir(directory)?;
         let pid = std::process::id();
-        let started = system::started(pid).context("this process is not in /proc")?;
+        let started =
+            system::started(pid).context("could not read the start time of this process from /proc")?;
         // PIDs are reused, so include the start time to avoid a clash with another driver's journal.
         let path = directory.join(format!("{pid}-{started}.jsonl"));
         let file = fs::File::options()
@@ -197,7 +201,7 @@ impl Journal {
     }
 
     /// Records how to revert a change that is about to be made. Returns the entry's number.
-    pub(super) fn record(&mut self, undo: Undo) -> anyhow::Result<usize> {
+    pub(super) fn record(&mut self, undo: UndoAction) -> anyhow::Result<usize> {
         let number = self.open.len();
         self.write(&JournalLine::Before {
             number,
@@ -236,7 +240,8 @@ impl Journal {
     }
 }
 
-/// Checks that only the current user can write to `directory`, because journal entries are executed as root.
+/// Checks that only the current user can write to the undo log directory. This matters because the commands
+/// in an undo log run as root.
 fn ensure_private_dir(directory: &Path) -> anyhow::Result<()> {
     let found =
         fs::symlink_metadata(directory).with_context(|| format!("could not read {}", directory.display()))?;
@@ -302,9 +307,9 @@ pub(crate) fn clean_up(directory: &Path, out: &mut impl io::Write) -> anyhow::Re
     Ok(())
 }
 
-/// Parses a journal into its writer and its unreverted entries. A truncated last line is ignored, because its
-/// change was never made.
-fn parse_journal(text: &str) -> (Option<(u32, u64)>, Vec<Undo>) {
+/// Parses an undo log. Returns the PID and start time of the process that wrote it, and the entries that are
+/// not reverted yet. A truncated last line is ignored, because its change was never made.
+fn parse_journal(text: &str) -> (Option<(u32, u64)>, Vec<UndoAction>) {
     let mut driver = None;
     let mut open = BTreeMap::new();
     for line in text.lines().filter_map(|line| serde_json::from_str(line).ok()) {
@@ -334,13 +339,13 @@ mod tests {
         let state = directory.path().join("state");
         let mut journal = Journal::begin(&state).expect("a journal");
         let done = journal
-            .record(Undo::Remove {
+            .record(UndoAction::Remove {
                 directory: directory.path().join("never"),
             })
             .expect("written");
         journal.mark_reverted(done).expect("written");
         journal
-            .record(Undo::Remove {
+            .record(UndoAction::Remove {
                 directory: cluster.clone(),
             })
             .expect("written");
@@ -370,7 +375,7 @@ mod tests {
         let (directory, cluster) = temp_cluster();
         let mut journal = Journal::begin(&directory.path().join("state")).expect("a journal");
         journal
-            .record(Undo::Remove {
+            .record(UndoAction::Remove {
                 directory: cluster.clone(),
             })
             .expect("written");
@@ -380,14 +385,14 @@ mod tests {
     }
 
     #[test]
-    fn failed_revert_is_kept_and_does_not_block_others() {
+    fn failed_revert_stays_in_the_undo_log_and_other_changes_are_still_reverted() {
         let (directory, cluster) = temp_cluster();
         let others = directory.path().join("others");
         fs::create_dir(&others).expect("create the path");
         let mut journal = Journal::begin(&directory.path().join("state")).expect("a journal");
         for directory in [&cluster, &others] {
             journal
-                .record(Undo::Remove {
+                .record(UndoAction::Remove {
                     directory: directory.clone(),
                 })
                 .expect("written");
@@ -402,7 +407,7 @@ mod tests {
         );
         assert!(!cluster.exists() && others.is_dir());
         let (_, open) = parse_journal(&fs::read_to_string(path).expect("kept"));
-        assert_eq!(open, [Undo::Remove { directory: others }]);
+        assert_eq!(open, [UndoAction::Remove { directory: others }]);
     }
 
     #[test]
@@ -430,7 +435,7 @@ mod tests {
         let state = || fs::read_to_string(format!("/proc/{pid}/stat")).expect("runs");
         while !state().contains(") T ") {}
         let started = system::started(pid).expect("runs");
-        let undo = |started| Undo::Process {
+        let undo = |started| UndoAction::Process {
             pid,
             started,
             was: PriorState::Running,

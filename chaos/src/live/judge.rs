@@ -16,10 +16,11 @@ use crate::counts::{Counter, Counts};
 use crate::history::HistoryData;
 use crate::rules::{Rule, Violation};
 
-/// Period after a fault on its node in which a task may still stop because of it: the node is marked down, rejoins,
-/// and learns that the task was replaced.
+/// The time after a fault on a node during which a task on that node is still allowed to stop. In this time
+/// the node may be marked down, rejoin, and learn that the task was replaced.
 const GRACE_US: u64 = 45_000_000;
-/// Period after its disk space is freed in which a manager may still exit because of the full disk.
+/// The time after a disk-full fault ends during which the manager is still allowed to exit because of the
+/// full disk.
 const DISK_FULL_GRACE_US: u64 = 5_000_000;
 
 /// The exit statuses of a Rust process that panicked.
@@ -47,8 +48,8 @@ pub(super) struct FaultRecord {
     pub(super) skipped: Option<String>,
     /// Description of how the fault was reverted.
     pub(super) undo: &'static str,
-    /// The longest gap between acknowledged writes, from `start_us` to the first acknowledgment after
-    /// `injected_us`. `None` if there was no such acknowledgment.
+    /// The longest time without an acknowledged write, measured from `start_us` to the first acknowledgment
+    /// after `injected_us`. `None` if no write was acknowledged after `injected_us`.
     pub(super) gap_us: Option<u64>,
 }
 
@@ -237,8 +238,8 @@ impl RunResult {
     }
 }
 
-/// Returns the longest write gap that a fault may have caused. A process survives briefly after the decision
-/// to kill it, so writes acknowledged before `injected_us` do not count as recovery.
+/// Returns the longest time without an acknowledged write that a fault may have caused. Writes acknowledged
+/// before `injected_us` do not count as recovery, because the target process may still have been running.
 fn longest_write_gap(ack_times: &[u64], start_us: u64, injected_us: u64) -> Option<u64> {
     let (mut longest, mut last) = (0, start_us);
     for ack_time in &ack_times[ack_times.partition_point(|at| *at < start_us)..] {
@@ -256,7 +257,7 @@ mod tests {
     use super::*;
     use crate::check::{Action, OperationOutcome};
     use crate::live::record::{Event, TaskRun};
-    use crate::live::scenario::Time;
+    use crate::live::scenario::ScenarioDuration;
 
     fn done(fault: &str, workers: &[&str], start_us: u64, end_us: u64) -> FaultRecord {
         FaultRecord {
@@ -283,7 +284,7 @@ mod tests {
     }
 
     #[test]
-    fn task_may_stop_only_after_fault_on_its_node() {
+    fn stopped_task_is_a_violation_unless_a_fault_affected_its_node() {
         let (mut run, history) = (RunResult::default(), HistoryData::default());
         let task = TaskRun {
             service: "web".into(),
@@ -312,7 +313,7 @@ mod tests {
     }
 
     #[test]
-    fn daemon_may_exit_only_when_it_cannot_write() {
+    fn daemon_exit_is_a_violation_unless_a_fault_blocked_its_writes() {
         let (mut run, history) = (RunResult::default(), HistoryData::default());
         for (at_us, reason) in [
             (10, "killed"),
@@ -387,7 +388,7 @@ mod tests {
             ..Expect::default()
         };
         let recovery = |seconds| Expect {
-            recovery: Some(Time(std::time::Duration::from_secs(seconds))),
+            recovery: Some(ScenarioDuration(std::time::Duration::from_secs(seconds))),
             ..Expect::default()
         };
         assert_eq!((broken(answered("\"98%\"")), broken(answered("\"99%\""))), (0, 1));

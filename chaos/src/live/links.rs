@@ -13,7 +13,8 @@ const LOST_PERCENT: u32 = 20;
 /// The harness's nftables table. Other tables are left unchanged.
 const TABLE: &str = "bulkhead_chaos";
 
-/// A rule that redirects one node's connections to another node's manager port through a relay.
+/// An nftables rule that redirects one node's connections to a manager, so that they pass through a TCP
+/// relay.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Redirect {
     pub(super) from: usize,
@@ -21,7 +22,8 @@ pub(super) struct Redirect {
     pub(super) through: SocketAddr,
 }
 
-/// The effect of one fault on the network. Nodes are indexes, with managers first.
+/// The effect of one fault on the network. Nodes are identified by index, and managers have the lowest
+/// indexes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct NetworkFault {
     /// The `(from, to)` pairs whose packets are dropped.
@@ -53,7 +55,7 @@ pub(super) struct Layout {
 }
 
 impl Layout {
-    /// Drops all packets from one node to another if `apart` is true for the pair.
+    /// Returns a network fault that drops all packets from node A to node B whenever `apart(A, B)` is true.
     fn cut(&self, apart: impl Fn(usize, usize) -> bool) -> NetworkFault {
         let pairs = (0..self.nodes).flat_map(|from| (0..self.nodes).map(move |to| (from, to)));
         NetworkFault {
@@ -69,8 +71,8 @@ impl Layout {
         ((self.managers - 1) / 2).max(1)
     }
 
-    /// Returns whether a node is on the minority side: the target, the managers that follow it, and every
-    /// second worker.
+    /// Returns whether a node is on the minority side of a network split. That side has the fault's target,
+    /// the next managers by index, and every second worker.
     fn is_in_minority(&self, node: usize) -> bool {
         if node < self.managers {
             (node + self.managers - self.target % self.managers) % self.managers < self.minority_size()
@@ -100,7 +102,7 @@ pub(super) fn split(layout: &Layout) -> NetworkFault {
     layout.cut(|from, to| layout.is_in_minority(from) != layout.is_in_minority(to))
 }
 
-/// Splits the nodes like [`split`], but the first manager after the minority stays connected to both sides.
+/// Splits the network like [`split`], except that one manager of the majority stays connected to both sides.
 pub(super) fn bridge(layout: &Layout) -> NetworkFault {
     let middle = (layout.target % layout.managers + layout.minority_size()) % layout.managers;
     layout.cut(|from, to| {

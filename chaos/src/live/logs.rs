@@ -12,11 +12,11 @@ use super::record::{Event, EventKind};
 
 /// Only this many bytes at the end of a log are saved.
 const MAX_LOG_BYTES: usize = 16 << 20;
-/// Only the first errors of a log are saved, up to this many bytes.
+/// The maximum number of bytes of error lines that are saved from one log. The earliest errors are kept.
 const MAX_ERROR_BYTES: usize = 1 << 20;
 
-/// Saves each node's log in `directory`, and returns the failed handshakes in them, with times relative to
-/// `began`.
+/// Saves each node's log in `directory`. Returns the failed TLS handshakes that the logs report, with times
+/// relative to `began`.
 pub(super) async fn save(
     cluster: &Cluster,
     nodes: &[Node],

@@ -41,8 +41,8 @@ impl std::fmt::Display for Plan {
 /// The fault-free period at the start and at the end of a run.
 const QUIET_PERIOD: Duration = Duration::from_secs(4);
 
-/// An independent fault schedule for one part of the cluster: the candidates, and the ranges of gaps and
-/// durations in milliseconds.
+/// The settings for generating random faults in one part of the cluster. They list the possible faults, and
+/// the ranges (in milliseconds) of the time between faults and of each fault's duration.
 struct FaultSchedule {
     choices: Vec<(Fault, Target)>,
     gap: (u64, u64),
@@ -50,7 +50,8 @@ struct FaultSchedule {
 }
 
 impl FaultSchedule {
-    /// Creates a schedule. Each choice pairs space-separated fault names with the targets that they may have.
+    /// Creates the settings of a fault schedule. Each entry of `choices` has fault names, separated by
+    /// spaces, and the targets that those faults may have.
     fn new(choices: &[(&str, &[Target])], gap: (u64, u64), lasts: (u64, u64)) -> Self {
         let named = |name| Fault::named(name).expect("the name is in FAULTS");
         let each = choices.iter().flat_map(|(names, targets)| {
@@ -184,7 +185,7 @@ mod tests {
     }
 
     #[test]
-    fn managers_have_one_fault_at_a_time() {
+    fn fault_schedule_never_overlaps_two_manager_faults() {
         let of_managers = |scheduled: &&ScheduledFault| {
             scheduled.target != Target::Worker && scheduled.fault.to_string() != "rotate-root"
         };
@@ -198,7 +199,7 @@ mod tests {
     }
 
     #[test]
-    fn every_fault_is_used_before_any_repeats() {
+    fn fault_schedule_uses_every_kind_of_fault_before_repeating_one() {
         let schedule = Plan::Leader.schedule(3, Duration::from_secs(60));
         let first: std::collections::BTreeSet<_> = schedule
             .iter()

@@ -12,12 +12,12 @@ use tokio::time::sleep;
 
 use crate::sim::rng::SimRng;
 
-/// The damage that a relay does to traffic.
+/// The way in which a TCP relay degrades the traffic that it forwards.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Impairment {
-    /// Delays each chunk by up to this duration.
+    /// Delays each chunk of forwarded data by up to this duration.
     Delay(Duration),
-    /// Flips a bit in one of this many chunks.
+    /// Flips one bit in one of every N chunks of forwarded data, where N is this value.
     Corrupt(usize),
 }
 

@@ -15,7 +15,9 @@ use super::scenario::Expect;
 use crate::counts::{Counter, Counts};
 use crate::report::markdown::{self, millis, table};
 use crate::report::picture::Color;
-use crate::report::timeline::{BROKEN, Bar, FAULT, FAULT_EDGE, HEALED, LEADS, Lane, RUNS, Shade, Timeline};
+use crate::report::timeline::{
+    BROKEN, Bar, FAULT, FAULT_EDGE, FaultShading, HEALED, LEADS, Lane, RUNS, Timeline,
+};
 use crate::report::{self, CoverageItem, ReportHeader, RuleResult, Verdict, rank};
 use crate::rules::{LIVE, Rule};
 
@@ -31,7 +33,8 @@ const ROOTS: [Color; 4] = [[90, 140, 60], [60, 90, 190], [190, 120, 40], [130, 6
 const MAX_PRINTED_VIOLATIONS: usize = 10;
 /// The number of samples per node in the report.
 const MAX_SAMPLES: usize = 200;
-/// The initial percentage of a run in which processes grow to their working size.
+/// The percentage at the start of a run that the memory growth estimate ignores, because processes are still
+/// growing to their normal size.
 const WARM_UP_PERCENT: usize = 40;
 
 /// The counters that this report includes.
@@ -334,7 +337,7 @@ fn timeline(run: &RunResult) -> Timeline {
     lanes.push(root);
     lines.extend(run.violations.iter().map(|violation| (violation.at_us, BROKEN)));
     let lane_of = |name: &String| run.nodes.iter().position(|node| node.name == *name);
-    let shade = |fault: &FaultRecord| Shade {
+    let shade = |fault: &FaultRecord| FaultShading {
         number: u32::try_from(fault.number).unwrap_or(u32::MAX),
         lanes: fault.nodes.iter().filter_map(lane_of).collect(),
         from_us: fault.start_us,
@@ -363,7 +366,7 @@ fn timeline(run: &RunResult) -> Timeline {
     }
 }
 
-/// Returns a bar for each run of consecutive failed requests to a node.
+/// Returns one timeline bar for each sequence of consecutive failed requests to a node.
 fn unanswered(node: usize, requests: &[Request]) -> Vec<Bar> {
     let to_node: Vec<&Request> = requests
         .iter()

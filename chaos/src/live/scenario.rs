@@ -35,9 +35,9 @@ fn parse_string<'de, D: Deserializer<'de>, T>(
 
 /// A human-readable duration: `500ms`, `10s`, `1m 30s`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize)]
-pub(crate) struct Time(pub(super) Duration);
+pub(crate) struct ScenarioDuration(pub(super) Duration);
 
-impl<'de> Deserialize<'de> for Time {
+impl<'de> Deserialize<'de> for ScenarioDuration {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let time = |text: &str| Duration::try_from(text.parse::<jiff::SignedDuration>().ok()?).ok();
         parse_string(
@@ -121,7 +121,7 @@ pub struct Scenario {
     /// The seed for all random choices.
     #[serde(default)]
     pub(super) seed: u64,
-    pub(super) length: Time,
+    pub(super) length: ScenarioDuration,
     #[serde(default)]
     pub(super) services: Vec<Service>,
     /// The fault entries from the file, from which `schedule` is computed.
@@ -179,7 +179,7 @@ pub(crate) struct Service {
     /// Overrides the image's command.
     #[serde(default)]
     pub(super) command: Vec<String>,
-    /// Whether the service uses a canary secret.
+    /// Whether the service gets a random secret value (a canary), which the run searches for to detect leaks.
     #[serde(skip)]
     pub(super) canary: bool,
     /// Whether the service runs only on the first worker.
@@ -200,7 +200,8 @@ fn default_port() -> Port {
 }
 
 impl Service {
-    /// Returns a service that runs the built-in web server with a canary secret.
+    /// Returns a service that runs the built-in test web server. The service gets a random secret, which the
+    /// run searches for to detect leaks.
     fn probe(name: &str) -> Self {
         Self {
             name: name.to_owned(),
@@ -269,36 +270,37 @@ impl TryFrom<ImageSyntax> for Image {
 struct FaultEntry {
     fault: Fault,
     target: Option<Target>,
-    at: Option<Time>,
-    every: Option<Time>,
-    from: Option<Time>,
+    at: Option<ScenarioDuration>,
+    every: Option<ScenarioDuration>,
+    from: Option<ScenarioDuration>,
     probability: Option<Probability>,
     #[serde(rename = "for")]
-    lasts: Option<Time>,
+    lasts: Option<ScenarioDuration>,
 }
 
-/// A scenario's expectations, in addition to the invariants.
+/// The conditions that a scenario file requires of a run, in addition to the invariants that every run
+/// checks.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct Expect {
     /// The minimum share of successful requests to the services.
     pub(super) success_rate: Option<Percent>,
     /// The maximum time for which a fault may block writes.
-    pub(super) recovery: Option<Time>,
+    pub(super) recovery: Option<ScenarioDuration>,
     /// The maximum number of tasks that may stop during the run.
     pub(super) restarts: Option<u64>,
 }
 
 impl Scenario {
-    /// Generates the scenario of a plan: its faults, a published web server, and a service whose secret only
-    /// the first worker may hold.
+    /// Generates a random scenario with the faults of `plan`. The scenario deploys a web server with a
+    /// published port, and a service whose secret only the first worker may hold.
     pub(crate) fn generate(plan: Plan, seed: u64, length: Duration) -> Self {
         let mut vault = Service::probe("vault");
         (vault.replicas, vault.publish, vault.pinned) = (1, None, true);
         Self {
             name: plan.to_string(),
             seed,
-            length: Time(length),
+            length: ScenarioDuration(length),
             services: vec![Service::probe("web"), vault],
             schedule: plan.schedule(seed, length),
             ..Self::default()
@@ -467,7 +469,7 @@ fn validate_fault(entry: &FaultEntry, length: Duration) -> Vec<String> {
         }
         (Some(_), _) => {}
     }
-    let occurrences = |every: Time| length.as_nanos() / every.0.as_nanos().max(1);
+    let occurrences = |every: ScenarioDuration| length.as_nanos() / every.0.as_nanos().max(1);
     if entry
         .every
         .is_some_and(|every| occurrences(every) > MAX_SCHEDULED_FAULTS as u128)
@@ -531,7 +533,7 @@ expect: {success_rate: 99.5%, recovery: 2s, restarts: 0}
 ";
 
     #[test]
-    fn complete_scenario_parses() {
+    fn scenario_file_with_all_sections_is_parsed() {
         let scenario = parse(COMPLETE_SCENARIO).expect("the scenario is valid");
         assert_eq!((scenario.cluster.managers, scenario.cluster.workers), (5, 3));
         assert_eq!(scenario.length.0, Duration::from_secs(60));
@@ -647,7 +649,7 @@ faults:
         }
 
         #[test]
-        fn mutated_scenario_does_not_panic(at in 0..COMPLETE_SCENARIO.len(), byte in any::<u8>()) {
+        fn scenario_parser_survives_mutated_file(at in 0..COMPLETE_SCENARIO.len(), byte in any::<u8>()) {
             let mut bytes = COMPLETE_SCENARIO.as_bytes().to_vec();
             bytes[at] = byte;
             if let Ok(text) = String::from_utf8(bytes) {

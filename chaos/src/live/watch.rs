@@ -15,11 +15,12 @@ use crate::settled::{is_running, tasks_of};
 
 /// Interval between polls of each manager.
 const POLL_INTERVAL: Duration = Duration::from_millis(150);
-/// If no manager responds for this long, either the cluster is down or it no longer trusts the operator's
-/// certificate.
+/// If no manager responds for this long, the test operator enrolls again, because the cluster may no longer
+/// trust its certificate.
 const REENROLL_AFTER_US: u64 = 2_000_000;
 
-/// Polls a manager until dropped, and keeps the operator's credentials up to date across root rotations.
+/// Polls a manager's status until the future is dropped. Also keeps the operator's credentials up to date
+/// across root CA rotations.
 pub(super) async fn manager(at: usize, mut managers: ManagerClients, record: Arc<Record>) {
     let mut previous_term = None;
     let (operator, endpoint) = (managers.operator().clone(), managers.endpoint(at).to_owned());
@@ -83,7 +84,7 @@ fn record_status(status: &ClusterStatus, at: usize, record: &Record) -> Option<u
     (own_member.leader && own_member.name == record.nodes[at].name).then_some(status.term)
 }
 
-/// Polls the tasks until dropped, rotating through the managers.
+/// Polls the list of tasks until the future is dropped, asking each manager in turn.
 pub(super) async fn tasks(mut managers: ManagerClients, services: Vec<String>, record: Arc<Record>) {
     let node_of = |task: &ListItem| record.nodes.iter().position(|node| node.name == task.node_name);
     let mut counts = vec![0; record.nodes.len()];

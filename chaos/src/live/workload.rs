@@ -29,7 +29,8 @@ const SETUP_TIMEOUT: Duration = Duration::from_secs(60);
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The time allowed for one page of a list, even on a busy machine.
 const LIST_TIMEOUT: Duration = Duration::from_secs(5);
-/// The number of clients that compete for conditional updates. One more client creates objects.
+/// The number of clients that compete to update the same objects with conditional writes. One additional
+/// client creates new objects.
 const CONTENDERS: u64 = 3;
 /// The delay between one client's operations.
 const OPERATION_INTERVAL: Duration = Duration::from_millis(20);
@@ -45,7 +46,7 @@ pub(super) async fn store_probe(cluster: &Cluster, created: &mut CreatedObjects)
     Ok(())
 }
 
-/// Creates the services, with their secrets and remaining images.
+/// Creates the scenario's services, their secrets, and any images that the cluster does not have yet.
 pub(super) async fn deploy(
     cluster: &Cluster,
     services: &[Service],
@@ -168,7 +169,8 @@ pub(super) async fn wait_until_running(
     }
 }
 
-/// Starts the API clients, the service clients and the watchers. They run until the set is dropped.
+/// Starts the clients that call the control API, send requests to the services and monitor the cluster. They
+/// run until the returned set is dropped.
 pub(super) fn clients(
     cluster: &Cluster,
     scenario: &Scenario,

@@ -86,7 +86,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_kind_of_fault_ends_at_the_right_event() {
+    fn fault_time_span_ends_at_the_event_that_reverts_the_fault() {
         let strike = |at_us, number, fault, member| Event {
             at_us,
             what: EventKind::FaultInjected {

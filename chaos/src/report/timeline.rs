@@ -18,7 +18,7 @@ const LEGEND_ROW_HEIGHT: u32 = 18;
 const FAULT_NUMBER_ROWS: u32 = 3;
 /// Maximum number of lanes to draw; more would be unreadable.
 const MAX_LANES: usize = 64;
-/// The end time of an open bar, which is drawn to the end of the run.
+/// The end time of a timeline bar that has not ended yet. Such a bar is drawn to the end of the run.
 const OPEN: u64 = u64::MAX;
 
 const TEXT_COLOR: Color = [40, 40, 40];
@@ -60,7 +60,8 @@ impl Lane {
         }
     }
 
-    /// Begins a bar, which lasts until the next one or [`Lane::end`].
+    /// Starts a new bar in this timeline row. The bar lasts until the next bar starts or [`Lane::end`] is
+    /// called.
     pub(crate) fn begin(&mut self, from_us: u64, color: Color) {
         self.end(from_us);
         self.bars.push(Bar {
@@ -77,8 +78,8 @@ impl Lane {
         }
     }
 
-    /// Continues the open bar in another color. Does nothing without one, so that a dead process that loses
-    /// leadership is not shown as running.
+    /// Continues the current bar of this timeline row in another color. Does nothing if no bar is in
+    /// progress, so that a dead process that loses leadership is not shown as running.
     pub(crate) fn recolor(&mut self, at_us: u64, color: Color) {
         if self.bars.last().is_some_and(|bar| bar.to_us == OPEN) {
             self.begin(at_us, color);
@@ -86,9 +87,10 @@ impl Lane {
     }
 }
 
-/// The background shading for a fault. An empty `lanes` means all lanes.
+/// The background shading that marks a fault in the timeline chart. If `lanes` is empty, the shading covers
+/// all rows.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Shade {
+pub(crate) struct FaultShading {
     pub(crate) number: u32,
     pub(crate) lanes: Vec<usize>,
     pub(crate) from_us: u64,
@@ -100,7 +102,7 @@ pub(crate) struct Shade {
 pub(crate) struct Timeline {
     pub(crate) length_us: u64,
     pub(crate) lanes: Vec<Lane>,
-    pub(crate) shades: Vec<Shade>,
+    pub(crate) shades: Vec<FaultShading>,
     /// Vertical lines across all lanes.
     pub(crate) lines: Vec<(u64, Color)>,
     /// The meaning of each color.
@@ -216,7 +218,7 @@ pub(super) fn of_simulation(run: &RunDetails) -> Timeline {
     };
     // A fault on one member shades only that member's lane.
     let of = |member: u64| usize::try_from(member - 1).ok();
-    let shade = |span: &Span| Shade {
+    let shade = |span: &Span| FaultShading {
         number: span.number,
         lanes: span.member.and_then(of).into_iter().collect(),
         from_us: span.start_us,

@@ -34,7 +34,8 @@ fn register(number: usize) -> Id {
     id(u64::MAX, number as u64)
 }
 
-/// Returns a secret whose `size` field serves as its value.
+/// Builds a secret object for simulated clients to write. The simulation stores its test value in the `size`
+/// field.
 pub(super) fn secret(id: Id, size: u32) -> Secret {
     Secret {
         id: id.to_vec(),
@@ -61,8 +62,8 @@ pub(super) fn value_of(state: &State, id: Id) -> Option<u64> {
         .map(|secret| secret.size.into())
 }
 
-/// Runs a request on a process that may be paused. Returns `None` if it is paused at a timeout, in which case
-/// the outcome is unknown.
+/// Sends a request to a simulated process that a fault may have paused. Returns `None` if the request times
+/// out while the process is paused. The outcome of the request is then unknown.
 async fn call_unless_paused<T>(process: &SimProcess, request: impl Future<Output = T>) -> Option<T> {
     let mut pending = pin!(process.gate.clone().hold(request));
     loop {
@@ -79,7 +80,7 @@ async fn propose(at: &SimProcess, bytes: Bytes) -> Result<Outcome, ProposeError>
     response.unwrap_or(Err(ProposeError::Unknown))
 }
 
-/// A client that runs until its task is aborted.
+/// A simulated client that reads and writes objects until its task is aborted.
 pub(super) struct Client {
     number: u64,
     rng: SimRng,
@@ -150,7 +151,7 @@ impl Client {
         false
     }
 
-    /// Replaces a register if it has not changed since it was read.
+    /// Performs a compare-and-swap on one of the objects that all clients compete to update.
     async fn swap(&mut self, at: &SimProcess) {
         self.written += 1;
         let number = self.rng.below(REGISTERS);

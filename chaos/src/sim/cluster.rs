@@ -21,7 +21,7 @@ use tonic::{Extensions, Status};
 
 use super::Plan;
 use super::fault::StopMode;
-use super::network::{Links, SimTransport, Unauthenticated};
+use super::network::{AcceptAnyPeer, Links, SimTransport};
 use super::record::{EventKind, LastObserved, Record, Report};
 use super::rng::SimRng;
 use super::world::SimClock;
@@ -34,14 +34,15 @@ const DIRECTORY: &str = "/raft";
 pub(super) const CLUSTER: ClusterId = ClusterId::from_bytes([7; 16]);
 pub(super) const EPOCH: u64 = 1;
 
-/// One incarnation of a member's process. Each restart creates a new one.
+/// One lifetime of a simulated Raft member's process, from start to exit. Each restart creates a new
+/// incarnation.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct Incarnation {
     pub(super) member: u64,
     number: u64,
 }
 
-/// A running or paused process.
+/// The simulated process of one Raft member. It is either running or paused.
 pub(super) struct SimProcess {
     pub(super) incarnation: Incarnation,
     pub(super) replica: Replica,
@@ -75,14 +76,14 @@ pub(super) struct Machine {
     pub(super) process: Option<Arc<SimProcess>>,
 }
 
-/// All machines, and the network between them.
+/// A simulated Raft cluster: its machines and the network between them.
 pub(super) struct Cluster {
     pub(super) record: Record,
     /// The RNG for message delays.
     pub(super) delays: SimRng,
     /// The RNG that decides which unsynced data survives a power loss.
     crashes: SimRng,
-    /// The desired members, by member ID.
+    /// The machines that should be Raft members, keyed by member ID.
     machines: Mutex<BTreeMap<u64, Machine>>,
     links: Mutex<Links>,
 }
@@ -244,7 +245,7 @@ impl Cluster {
             service: RaftService::new(
                 replica.raft(),
                 binding,
-                Arc::new(Unauthenticated),
+                Arc::new(AcceptAnyPeer),
                 rollback_detector,
             ),
             replica,
@@ -294,7 +295,8 @@ impl Cluster {
         self.stop(id, StopMode::Killed).await;
     }
 
-    /// Stops a machine's process if it is running. A power loss affects the disk even if it is not.
+    /// Stops a machine's simulated process if it is running. A power loss affects the disk even if the
+    /// process has already stopped.
     pub(super) async fn stop(&self, id: u64, how: StopMode) {
         let machine = self.machines()[&id].clone();
         self.machines().entry(id).or_default().process = None;
@@ -321,8 +323,8 @@ impl Cluster {
         }
     }
 
-    /// Destroys a machine with its disk, and replaces it with one that has an unused member ID. Returns that
-    /// ID, or `None` if the cluster cannot spare the machine now.
+    /// Destroys a machine and its disk, and adds a new machine with an unused member ID. Returns the new ID,
+    /// or `None` if the cluster cannot safely lose the machine now.
     pub(super) async fn replace(self: &Arc<Self>, lost: u64) -> Option<u64> {
         let ids = self.ids();
         if ids.len() < 3 || self.processes().len() < ids.len() || !self.all_vote(&self.leader()?.replica) {

@@ -7,9 +7,9 @@ use serde::Serialize;
 
 use super::record::{EventKind, Record};
 use super::rng::SimRng;
-use super::{Level, Shape};
+use super::{Level, PartitionTopology};
 
-/// A kind of fault, or a recovery action.
+/// A kind of fault that the simulation injects, or an action that reverts earlier faults.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub(crate) enum Fault {
@@ -19,7 +19,7 @@ pub(crate) enum Fault {
     IsolateLeader,
     /// One member can send but not receive.
     OneWay,
-    /// Two sides, with one member connected to both.
+    /// Partitions the network into two sides, with one member connected to both sides.
     Bridge,
     /// Each member is connected only to its two neighbors.
     Ring,
@@ -29,7 +29,7 @@ pub(crate) enum Fault {
     DropLeaderInbound,
     /// The leader can receive but not send.
     DropLeaderOutbound,
-    /// Blocks links one by one, and then unblocks them in another order.
+    /// Blocks network links one by one, and then unblocks them in a different order.
     Swizzle,
     /// Holds back the messages between two sides and delivers them later.
     DelayMessages,
@@ -39,7 +39,7 @@ pub(crate) enum Fault {
     Kill,
     /// Kills the leader's process.
     KillLeader,
-    /// A machine loses power, and with it any part of its unflushed data.
+    /// A machine loses power. Any part of the data that it has not flushed to disk may be lost.
     PowerLoss,
     /// All machines lose power simultaneously.
     ClusterPowerLoss,
@@ -85,15 +85,16 @@ pub(crate) enum FaultScope {
 /// The condition that ends a fault.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum FaultDuration {
-    /// Not a fault: this action reverts others.
+    /// The entry is not a fault but an action that reverts other faults.
     Recovery,
     /// The fault is instantaneous.
     Instantaneous,
     /// The fault lasts until the stopped process restarts.
     UntilRestart,
-    /// Until the affected process exits, or until the next heal.
+    /// The fault lasts until the affected process exits, or until the simulation next repairs the network and
+    /// disks.
     UntilExit,
-    /// Until the next partition or heal. Only one partition is in effect at a time.
+    /// The fault lasts until the next network partition or repair. Only one partition is in effect at a time.
     UntilNextPartition,
     /// The fault lasts until the simulation next repairs the network and disks.
     UntilHealed,
@@ -102,8 +103,9 @@ pub(crate) enum FaultDuration {
 /// The properties of a kind of fault.
 pub(crate) struct FaultKind {
     fault: Fault,
-    /// The relative frequency at the core and wire levels. Heals and restarts weigh more, or the cluster
-    /// would be down most of the time.
+    /// The relative probability of choosing this fault, in Raft-only simulations and in simulations of
+    /// complete daemons. Repairs and restarts have higher weights, because otherwise the cluster would be
+    /// down most of the time.
     weights: (usize, usize),
     pub(crate) scope: FaultScope,
     pub(crate) duration: FaultDuration,
@@ -293,16 +295,16 @@ impl Fault {
             .expect("every fault is in KINDS")
     }
 
-    /// Returns the partition topology of this fault, if it has one. The target is the topology's first
-    /// member.
-    pub(crate) fn shape(self) -> Option<Shape> {
+    /// Returns the network topology that this fault creates, if it is a partition. The fault's target takes
+    /// the first position in the topology.
+    pub(crate) fn shape(self) -> Option<PartitionTopology> {
         match self {
-            Fault::Bridge => Some(Shape::Bridge),
-            Fault::Ring => Some(Shape::Ring),
-            Fault::Chain => Some(Shape::Chain),
-            Fault::IsolateLeader => Some(Shape::FirstAlone),
-            Fault::OneWay | Fault::DropLeaderInbound => Some(Shape::FirstDeaf),
-            Fault::DropLeaderOutbound => Some(Shape::FirstMute),
+            Fault::Bridge => Some(PartitionTopology::Bridge),
+            Fault::Ring => Some(PartitionTopology::Ring),
+            Fault::Chain => Some(PartitionTopology::Chain),
+            Fault::IsolateLeader => Some(PartitionTopology::FirstAlone),
+            Fault::OneWay | Fault::DropLeaderInbound => Some(PartitionTopology::FirstDeaf),
+            Fault::DropLeaderOutbound => Some(PartitionTopology::FirstMute),
             _ => None,
         }
     }
@@ -319,13 +321,14 @@ pub(crate) enum StopMode {
 
 /// The base of the RNG stream numbers of faults. Fault N uses stream `FAULT_RNG_BASE + N`.
 const FAULT_RNG_BASE: u64 = 100_000;
-/// The base of the RNG streams that decide whether a member turns hostile. They are separate, so that this
-/// decision does not change a seed's other faults.
+/// The first number of the RNG streams that decide whether a Raft member starts to send forged messages.
+/// These streams are separate, so that the decision does not change the other faults of a seed.
 const HOSTILE_RNG_BASE: u64 = 400_000;
-/// The share of core-level faults that make a member hostile.
+/// The percentage of faults in Raft-only simulations that make a member send forged messages.
 const HOSTILE_PERCENT: usize = 6;
 
-/// A fault to inject. Each has its own RNG, so that skipping one does not change the others.
+/// A fault that the simulation has chosen to inject. Each fault has its own RNG, so that skipping one fault
+/// does not change the others.
 pub(crate) struct InjectedFault {
     pub(crate) fault: Fault,
     /// The ID of the target manager or worker. `None` for a cluster-wide fault, or if there is no leader to
@@ -335,8 +338,8 @@ pub(crate) struct InjectedFault {
 }
 
 impl InjectedFault {
-    /// Draws the next fault of a run, or returns `None` if the plan skips it. `managers` are the possible
-    /// targets.
+    /// Chooses the next fault of a simulation at random. Returns `None` if the plan says to skip that fault.
+    /// `managers` are the possible targets.
     pub(crate) fn draw(record: &Record, leader: Option<u64>, managers: &[u64]) -> Option<InjectedFault> {
         let plan = &record.plan;
         let number = record.next_fault_number();

@@ -22,7 +22,8 @@ use super::client::{id, secret, transaction, value_of};
 use super::cluster::Cluster;
 use crate::rules::Rule;
 
-/// The number of closed-loop clients. It is below a replica's limit on concurrent proposals.
+/// The number of clients, each of which sends one write at a time. The number is below a Raft replica's limit
+/// on concurrent proposals.
 const CLIENTS: u64 = 1_000;
 /// The payload size of one write.
 const VALUE_BYTES: usize = 1_024;
@@ -48,8 +49,9 @@ pub(crate) struct FloodResult {
     pub(crate) violations: Vec<String>,
 }
 
-/// Floods three managers that take a snapshot every `snapshot_every` entries. Stops when `enough` returns
-/// true for the elapsed time and the number of snapshots.
+/// Puts three managers under sustained write load. The managers take a snapshot every `snapshot_every`
+/// entries. The load stops when `enough`, called with the elapsed time and the number of snapshots, returns
+/// true.
 ///
 /// # Panics
 /// Panics if the runtime cannot start its threads.
@@ -124,7 +126,7 @@ async fn flood(cluster: Arc<Cluster>, enough: impl Fn(Duration, usize) -> bool) 
     }
 }
 
-/// One client's writes to its own object.
+/// The state of one client in the write flood test. Each client writes only to its own object.
 #[derive(Default)]
 struct Writer {
     number: u64,

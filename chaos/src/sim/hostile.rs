@@ -22,14 +22,15 @@ use super::network::SimTransport;
 use super::rng::SimRng;
 use crate::counts::Counter;
 
-/// A log index that no log reaches, so referring to a higher one truncates nothing.
+/// A Raft log index beyond the end of every simulated log. A forged message that refers to a higher index
+/// cannot truncate any entries.
 const UNREACHED_INDEX: u64 = 1 << 30;
-/// The range of member IDs to use, which includes nonexistent members.
+/// The number of member IDs that forged messages may use. Some of these IDs belong to no member.
 const MEMBERS: usize = 7;
 /// The time to wait for a response, because a paused process never sends one.
 const RESPONSE_TIMEOUT: Duration = Duration::from_millis(100);
 
-/// The generator of a hostile member's forged messages. Clones share its RNG.
+/// A malicious Raft member in the simulation, which generates forged messages. Clones share one RNG.
 #[derive(Clone, Debug)]
 pub(super) struct HostileMember {
     pub(super) member: u64,
@@ -52,7 +53,7 @@ impl HostileMember {
         self.near_one_of(&[0, 0, PlausibilityLimits::now().term, u64::MAX])
     }
 
-    /// Returns the ID of a nonexistent entry, usually with a term of at most `in_term`.
+    /// Returns the ID of a Raft log entry that does not exist. Its term is usually at most `in_term`.
     fn entry(&self, in_term: u64) -> EntryId {
         let index = self.near_one_of(&[
             2 * UNREACHED_INDEX,
@@ -77,7 +78,8 @@ impl HostileMember {
         }
     }
 
-    /// Forges a request, usually with this member's own vote and the role that the method expects.
+    /// Forges a Raft request. The request usually carries this member's own vote and claims the Raft role
+    /// that the RPC method expects.
     fn request(&self, to: u64) -> (Method, Vec<u8>) {
         let methods = [
             Method::RaftVote,

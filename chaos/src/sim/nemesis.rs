@@ -13,17 +13,18 @@ use super::fault::{Fault, InjectedFault, StopMode};
 use super::hostile::HostileMember;
 use super::network::Links;
 use super::rng::SimRng;
-use super::shape::{Shape, pairs, split};
+use super::shape::{PartitionTopology, pairs, split};
 use crate::counts::Counter;
 
-/// The fault injector of the core simulation.
-pub(super) struct Nemesis {
+/// The fault injector for simulations of only Raft replicas.
+pub(super) struct FaultInjector {
     cluster: Arc<Cluster>,
-    /// Background tasks of ongoing faults, which run until the next heal.
+    /// The background tasks that keep faults in effect. They run until the simulation next repairs the
+    /// network and disks.
     ongoing: JoinSet<()>,
 }
 
-impl Nemesis {
+impl FaultInjector {
     pub(super) fn new(cluster: Arc<Cluster>) -> Self {
         let ongoing = JoinSet::new();
         Self { cluster, ongoing }
@@ -142,8 +143,9 @@ impl Nemesis {
     }
 }
 
-/// Partitions the network into `shape`, with the members in random order except for `first`.
-pub(super) fn partition(cluster: &Cluster, shape: Shape, rng: &SimRng, first: Option<u64>) {
+/// Partitions the network into the topology `shape`. The member `first`, if given, takes the first position.
+/// The other members are placed in random order.
+pub(super) fn partition(cluster: &Cluster, shape: PartitionTopology, rng: &SimRng, first: Option<u64>) {
     let mut members = cluster.ids();
     rng.shuffle(&mut members);
     members.sort_by_key(|id| Some(*id) != first);

@@ -27,9 +27,10 @@ use super::rng::SimRng;
 use crate::counts::Counter;
 use crate::rules::Rule;
 
-/// The share of appends sent during a partition that arrive after the heal.
+/// The percentage of Raft append messages sent during a partition that are delivered after the partition
+/// ends.
 const LATE_DELIVERY_PERCENT: usize = 30;
-/// The interval and the number of simulated TCP retransmissions.
+/// The interval between simulated TCP retransmissions.
 const RETRANSMIT_INTERVAL: Duration = Duration::from_millis(150);
 const MAX_RETRANSMITS: usize = 40;
 
@@ -64,9 +65,9 @@ impl Links {
 }
 
 /// A peer check that accepts every caller as the member that it claims to be, because this network has no certificates.
-pub(super) struct Unauthenticated;
+pub(super) struct AcceptAnyPeer;
 
-impl MemberAuthenticator for Unauthenticated {
+impl MemberAuthenticator for AcceptAnyPeer {
     fn is_authenticated_as(&self, _extensions: &Extensions, _member: u64) -> bool {
         true
     }
@@ -80,8 +81,8 @@ pub(super) struct SimTransport {
 }
 
 impl SimTransport {
-    /// Waits for one message delay and returns whether the link is open. Never returns if the sender has
-    /// exited.
+    /// Simulates the network delay of one message, and then returns whether the link can deliver it. Never
+    /// returns if the sending process has exited.
     pub(super) async fn transmit(&self, from: Incarnation, to: u64) -> bool {
         if !self.cluster.is_running(from) {
             pending::<()>().await;
@@ -117,8 +118,8 @@ impl SimTransport {
         pending().await
     }
 
-    /// Delivers an append after the partition heals, unless the receiver has exited and thereby closed the
-    /// connection.
+    /// Delivers a delayed Raft append message after the partition ends. The message is dropped if the
+    /// receiver has exited, because that closes the connection.
     async fn resend(self, to: Incarnation, append: RaftMessage) {
         for _ in 0..MAX_RETRANSMITS {
             sleep(RETRANSMIT_INTERVAL).await;

@@ -11,7 +11,7 @@ use super::client::Client;
 use super::cluster::Cluster;
 use super::nemesis::partition;
 use super::rng::SimRng;
-use super::{Plan, Shape};
+use super::{PartitionTopology, Plan};
 
 /// The fault-free period before the partition.
 const WARM_UP_TIME: Duration = Duration::from_secs(1);
@@ -20,7 +20,8 @@ const PARTITION_DURATION: Duration = Duration::from_secs(10);
 const WRITE_INTERVAL: Duration = Duration::from_millis(20);
 /// A write must be acknowledged within this time, which allows for ten of the slowest elections.
 pub(crate) const MAX_RECOVERY_TIME: Duration = Duration::from_secs(2);
-/// One change to a reachable leader, and one more if two elections start simultaneously.
+/// The maximum acceptable number of leader changes after a partition. One change elects a reachable leader. A
+/// second is allowed in case two elections start simultaneously.
 pub(crate) const MAX_LEADER_CHANGES: usize = 2;
 
 /// The result of one simulation run with a network partition.
@@ -35,7 +36,8 @@ pub(crate) struct PartitionResult {
 }
 
 impl PartitionResult {
-    /// Returns whether the result is within the limits.
+    /// Returns whether the cluster recovered quickly enough, with few enough leader changes and no invariant
+    /// violation.
     pub(crate) fn is_acceptable(&self) -> bool {
         let soon = self.first_write.is_some_and(|time| time <= MAX_RECOVERY_TIME);
         soon && self.leader_changes <= MAX_LEADER_CHANGES && !self.violated
@@ -43,7 +45,7 @@ impl PartitionResult {
 }
 
 /// Partitions a five-member cluster into `shape`.
-pub(crate) fn run(shape: Shape, seed: u64) -> PartitionResult {
+pub(crate) fn run(shape: PartitionTopology, seed: u64) -> PartitionResult {
     let plan = Plan {
         members: 5,
         faults: false,
@@ -52,7 +54,7 @@ pub(crate) fn run(shape: Shape, seed: u64) -> PartitionResult {
     super::run_single_threaded(plan, async |cluster| simulate(shape, cluster).await)
 }
 
-async fn simulate(shape: Shape, cluster: Arc<Cluster>) -> PartitionResult {
+async fn simulate(shape: PartitionTopology, cluster: Arc<Cluster>) -> PartitionResult {
     let history = &cluster.record.history;
     let rng = SimRng::new(cluster.record.plan.seed, 50);
     let mut clients = JoinSet::from_iter(cluster.ids().into_iter().map(|id| write(cluster.clone(), id)));
@@ -82,7 +84,7 @@ async fn simulate(shape: Shape, cluster: Arc<Cluster>) -> PartitionResult {
     }
 }
 
-/// Writes repeatedly through a member whenever it believes that it is the leader.
+/// Repeatedly sends writes to one Raft member, whenever that member believes that it is the leader.
 async fn write(cluster: Arc<Cluster>, member: u64) {
     let mut client = Client::new(member, &cluster);
     loop {

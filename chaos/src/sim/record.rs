@@ -33,7 +33,7 @@ pub(crate) struct Report {
     pub(crate) lines: Vec<String>,
     /// The timeline events, in order.
     pub(crate) events: Vec<Event>,
-    /// The number of faults drawn, including skipped ones.
+    /// The number of faults that the simulation chose, including those that it skipped.
     pub(crate) faults_drawn: u32,
     /// Simulated time from beginning to end, in microseconds.
     pub(crate) elapsed_us: u64,
@@ -48,7 +48,7 @@ pub(crate) struct Event {
     pub(crate) what: EventKind,
 }
 
-/// A kind of timeline event. Members are managers.
+/// A kind of event on the timeline of a simulation. Each `member` field is the Raft member ID of a manager.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[serde(tag = "kind", rename_all = "kebab-case")]
 pub(crate) enum EventKind {
@@ -101,7 +101,7 @@ impl Report {
 pub(crate) type Id = [u8; 16];
 
 #[derive(Debug, Default)]
-struct Inner {
+struct RecordState {
     hash: Sha256,
     lines: Vec<String>,
     events: Vec<Event>,
@@ -126,7 +126,7 @@ pub(crate) struct Record {
     pub(crate) plan: Arc<Plan>,
     /// The operations that simulated clients performed, with their outcomes.
     pub(crate) history: History,
-    inner: Arc<Mutex<Inner>>,
+    inner: Arc<Mutex<RecordState>>,
 }
 
 impl Record {
@@ -138,7 +138,7 @@ impl Record {
         }
     }
 
-    fn inner(&self) -> MutexGuard<'_, Inner> {
+    fn inner(&self) -> MutexGuard<'_, RecordState> {
         self.inner.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -146,7 +146,8 @@ impl Record {
         self.history.count(counter);
     }
 
-    /// Adds a deterministic line to the trace and the digest.
+    /// Adds a line to the simulation's trace and to the trace's hash. The line must be the same in every run
+    /// of a seed.
     pub(crate) fn note(&self, what: impl fmt::Display) {
         let line = format!("{:>9} µs  {what}", self.history.now_us());
         let mut inner = self.inner();
@@ -154,13 +155,15 @@ impl Record {
         inner.lines.push(line);
     }
 
-    /// Adds a line to the trace but not to the digest, so it may differ between runs.
+    /// Adds a line to the simulation's trace but not to the trace's hash. The line may differ between runs of
+    /// a seed.
     pub(crate) fn remark(&self, what: impl fmt::Display) {
         let line = format!("{:>9} µs    {what}", self.history.now_us());
         self.inner().lines.push(line);
     }
 
-    /// Adds a verbose line, if the plan enables them. This helps to find where two runs diverge.
+    /// Adds a line to the simulation's trace if verbose tracing is enabled. Such lines help to find where two
+    /// runs diverge.
     pub(crate) fn trace(&self, what: impl FnOnce() -> String) {
         if self.plan.every_message {
             self.note(what());
@@ -295,8 +298,8 @@ impl Record {
         }
     }
 
-    /// Records all events that a watch received in `after + 1..=upto`, and checks that they match those of
-    /// other watches.
+    /// Records the events that a watch client received for the log indexes `after + 1..=upto`. Checks that
+    /// other watch clients received the same events.
     pub(super) fn record_watch_events(&self, after: u64, upto: u64, changes: &[(u64, Id, u64)]) {
         self.history
             .lock()

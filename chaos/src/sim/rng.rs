@@ -12,7 +12,8 @@ use rand::{Rng as _, RngCore as _, SeedableRng as _};
 pub(crate) struct SimRng(Arc<Mutex<SmallRng>>);
 
 impl SimRng {
-    /// Creates the generator for one part of a run.
+    /// Creates an independent random number generator for one component of a simulation. `part` identifies
+    /// the component.
     pub(crate) fn new(seed: u64, part: u64) -> Self {
         let mixed = seed.wrapping_mul(0x9E37_79B9_7F4A_7C15) ^ part.wrapping_mul(0xD1B5_4A32_D192_ED03);
         Self(Arc::new(Mutex::new(SmallRng::seed_from_u64(mixed))))

@@ -2,9 +2,10 @@
 
 use super::rng::SimRng;
 
-/// A partition topology. Members form a line or a ring, in the given order.
+/// The topology of a simulated network partition. The order of the member list determines each member's
+/// position in it.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub(crate) enum Shape {
+pub(crate) enum PartitionTopology {
     /// Two separate sides, with one member in the middle connected to both.
     Bridge,
     /// Each member is connected only to its two neighbors. With five members, each sees a different majority.
@@ -19,18 +20,18 @@ pub(crate) enum Shape {
     FirstMute,
 }
 
-impl Shape {
+impl PartitionTopology {
     /// Every network partition topology that the simulation can create.
-    pub(crate) const ALL: &[Shape] = &[
-        Shape::Bridge,
-        Shape::Ring,
-        Shape::Chain,
-        Shape::FirstAlone,
-        Shape::FirstDeaf,
-        Shape::FirstMute,
+    pub(crate) const ALL: &[PartitionTopology] = &[
+        PartitionTopology::Bridge,
+        PartitionTopology::Ring,
+        PartitionTopology::Chain,
+        PartitionTopology::FirstAlone,
+        PartitionTopology::FirstDeaf,
+        PartitionTopology::FirstMute,
     ];
 
-    /// Returns whether the topology singles out the first member.
+    /// Returns whether this topology cuts only links of the first member in the list.
     pub(super) fn targets_first_member(self) -> bool {
         matches!(self, Self::FirstAlone | Self::FirstDeaf | Self::FirstMute)
     }
@@ -73,7 +74,7 @@ pub(super) fn pairs<T: Copy>(members: &[T], wanted: impl Fn(usize, usize) -> boo
 mod tests {
     use super::*;
 
-    fn check(shape: Shape, members: &[u64], expected: &[(u64, u64)]) {
+    fn check(shape: PartitionTopology, members: &[u64], expected: &[(u64, u64)]) {
         let mut cuts = shape.cuts(members);
         cuts.sort_unstable();
         assert_eq!(cuts, expected, "{shape:?}");
@@ -89,21 +90,29 @@ mod tests {
     #[test]
     fn each_partition_topology_cuts_the_expected_network_links() {
         let five = [1, 2, 3, 4, 5];
-        check(Shape::Bridge, &five, &both(&[(1, 4), (1, 5), (2, 4), (2, 5)]));
-        check(Shape::Bridge, &[1, 2, 3], &both(&[(1, 3)]));
         check(
-            Shape::Ring,
+            PartitionTopology::Bridge,
+            &five,
+            &both(&[(1, 4), (1, 5), (2, 4), (2, 5)]),
+        );
+        check(PartitionTopology::Bridge, &[1, 2, 3], &both(&[(1, 3)]));
+        check(
+            PartitionTopology::Ring,
             &five,
             &both(&[(1, 3), (1, 4), (2, 4), (2, 5), (3, 5)]),
         );
-        check(Shape::Ring, &[1, 2, 3], &[]);
+        check(PartitionTopology::Ring, &[1, 2, 3], &[]);
         check(
-            Shape::Chain,
+            PartitionTopology::Chain,
             &five,
             &both(&[(1, 3), (1, 4), (1, 5), (2, 4), (2, 5), (3, 5)]),
         );
-        check(Shape::FirstAlone, &[2, 1, 3], &both(&[(1, 2), (2, 3)]));
-        check(Shape::FirstDeaf, &[2, 1, 3], &[(1, 2), (3, 2)]);
-        check(Shape::FirstMute, &[2, 1, 3], &[(2, 1), (2, 3)]);
+        check(
+            PartitionTopology::FirstAlone,
+            &[2, 1, 3],
+            &both(&[(1, 2), (2, 3)]),
+        );
+        check(PartitionTopology::FirstDeaf, &[2, 1, 3], &[(1, 2), (3, 2)]);
+        check(PartitionTopology::FirstMute, &[2, 1, 3], &[(2, 1), (2, 3)]);
     }
 }

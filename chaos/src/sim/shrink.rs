@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use super::Plan;
 
-/// Returns a smaller plan that still `fails`, and the number of runs needed to find it. Tries at most `limit`
-/// runs.
+/// Minimizes a failing simulation. Returns a smaller plan for which `fails` is still true, and the number of
+/// runs that it took to find. Tries at most `limit` runs.
 pub(crate) fn shrink(
     mut best: Plan,
     faults_drawn: u32,
@@ -54,7 +54,7 @@ mod tests {
     use super::*;
 
     proptest! {
-        /// A failure that depends only on certain faults shrinks to exactly those.
+        /// If a simulation fails only because of certain faults, minimizing it keeps exactly those faults.
         #[test]
         fn shrinking_a_failing_simulation_keeps_only_the_required_faults(
             faults_drawn in 1..40_u32,

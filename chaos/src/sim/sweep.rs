@@ -3,7 +3,8 @@
 use std::ops::Range;
 use std::sync::{Mutex, PoisonError};
 
-/// Runs each seed and passes the results to `on_result` in any order. Stops early once that returns false.
+/// Runs one simulation per seed, and passes the results to `on_result` in any order. Stops early if
+/// `on_result` returns false.
 pub(crate) fn sweep<R>(
     seeds: Range<u64>,
     jobs: usize,

@@ -3,12 +3,13 @@
 use std::time::Duration;
 
 use super::sweep::sweep;
-use super::{Level, Plan, Shape, flood, partition};
+use super::{Level, PartitionTopology, Plan, flood, partition};
 use crate::counts::{Counter, Counts};
 use crate::report::CoverageItem;
 
-/// Runs seeds at a level, and asserts that none violates an invariant and that together they cover every
-/// fault. The environment variable `variable` overrides the seeds, as `from..to`.
+/// Runs one simulation per seed at `level`. Asserts that no simulation violates an invariant, and that every
+/// kind of fault occurs in at least one. The environment variable named `variable` overrides the seed range,
+/// as `from..to`.
 #[expect(clippy::disallowed_methods, reason = "a test-only setting")]
 pub(crate) fn assert_seeds_pass(level: Level, seeds: u64, variable: &str, plan: fn(u64) -> Plan) {
     let setting = std::env::var(variable).ok();
@@ -55,7 +56,7 @@ fn raft_simulations_pass_and_cover_every_fault() {
 }
 
 #[test]
-fn same_seed_gives_same_run() {
+fn simulation_with_the_same_seed_produces_the_same_trace() {
     let mut digests = std::collections::BTreeSet::new();
     for seed in [1, 2] {
         let plan = Plan {
@@ -80,14 +81,15 @@ fn same_seed_gives_same_run() {
 
 #[test]
 fn cluster_recovers_quickly_from_every_partition_shape() {
-    for shape in Shape::ALL {
+    for shape in PartitionTopology::ALL {
         let result = partition::run(*shape, 1);
         assert!(result.is_acceptable(), "{shape:?}: {result:?}");
     }
 }
 
-/// Reproduces the conditions of openraft#2116: sustained writes and frequent snapshots while apply lags
-/// behind. With production's ratio of retained entries, a purge never overtakes apply.
+/// Reproduces the conditions of openraft#2116: sustained writes and frequent snapshots while the state
+/// machine lags behind the log. With the same ratio of retained entries as in production, a log purge never
+/// removes an entry that is not applied yet.
 #[test]
 fn raft_log_purge_under_load_never_removes_unapplied_entries() {
     for seed in 0..2 {

@@ -47,7 +47,8 @@ pub(super) async fn watch(cluster: Arc<Cluster>, rng: SimRng) {
     }
 }
 
-/// Checks that a replica's events lead from `before` to `state`, unless they have been compacted.
+/// Checks that applying a Raft replica's watch events to `before` produces `state`. Skips the check if the
+/// events have been compacted.
 fn check_events(replica: &Replica, before: &State, state: &State, record: &Record) -> Result<(), String> {
     let from = before.index();
     let to = state.index();

@@ -25,8 +25,9 @@ const LOCAL_BYTES: usize = 64 << 10;
 /// The accept backlog of a Unix socket.
 const BACKLOG: usize = 16;
 
-/// Concatenated PKCS#8 private keys. They are public test data and protect nothing. They are fixed because
-/// IDs derive from keys, and the course of a run depends on IDs.
+/// The private keys that simulated nodes use, as concatenated PKCS#8 documents. They are public test data and
+/// protect nothing. The keys are fixed because IDs derive from them, and a simulation is repeatable only with
+/// the same IDs.
 const KEYS: &[u8] = include_bytes!("keys.bin");
 const KEY_BYTES: usize = 138;
 
@@ -110,15 +111,16 @@ impl ListeningSocket for SimListener {
 }
 
 thread_local! {
-    /// Turmoil's time as of its last step. Used when no host is running: between steps, and while a host is
-    /// stopped.
+    /// The simulated time after the last step of the `turmoil` network simulator. The clock uses it when no
+    /// simulated host is running: between steps, and while a host is stopped.
     pub(crate) static STEPPED: Cell<Duration> = const { Cell::new(Duration::ZERO) };
 }
 
-/// The clock of every machine. It has no skew.
+/// The clock that all simulated machines share. There is no clock skew between them.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum SimClock {
-    /// Tokio's time since this instant. When paused, it advances only while every task is waiting.
+    /// A clock that reports Tokio's time since this instant. When Tokio's clock is paused, time advances only
+    /// while every task is waiting.
     Tokio(Instant),
     /// The time of the turmoil simulation in this thread.
     Turmoil,

@@ -10,7 +10,7 @@ use crate::counts::Counter;
 use crate::rules::Rule;
 use crate::sim::record::Record;
 
-/// Checks all changes between `older` and `state`.
+/// Checks that the changes from the cluster state `older` to `state` violate no invariant.
 pub(super) fn check(older: &State, state: &State, record: &Record) {
     for change in state.since(older) {
         if let Some((old, Some(task))) = change.of::<Task>()

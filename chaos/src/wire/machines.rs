@@ -34,9 +34,9 @@ const JOIN_TOKEN: &str = "token";
 pub(super) enum ProcessState {
     #[default]
     Running,
-    /// Stopped by a fault, until a restart action.
+    /// A fault stopped the daemon. It stays down until the simulation restarts it.
     Killed,
-    /// Exited on its own, and restarts at this time.
+    /// The daemon exited on its own, and will be restarted at this simulated time.
     RestartAt(Duration),
 }
 
@@ -59,7 +59,7 @@ pub(super) struct Machine {
     /// The running daemon's Raft replica. The replica holds the store open, so it is dropped when the daemon stops.
     pub(super) replica: watch::Sender<Option<Replica>>,
     pub(super) seen: RefCell<LastObserved>,
-    /// The reason why the daemon exited on its own, until the run has handled it.
+    /// The reason why the daemon exited on its own. It is cleared once the simulation has handled the exit.
     pub(super) exit_reason: Cell<Option<String>>,
 }
 

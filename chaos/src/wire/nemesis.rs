@@ -11,7 +11,7 @@ use crate::counts::Counter;
 use crate::sim::fault::{Fault, FaultScope, InjectedFault, StopMode};
 use crate::sim::shape::split;
 
-/// The maximum message latency during a storm.
+/// The maximum message latency while a fault makes the simulated network slow.
 const STORM_LATENCY: Duration = Duration::from_millis(80);
 
 impl Run<'_> {
@@ -69,7 +69,8 @@ impl Run<'_> {
         }
     }
 
-    /// Drops the messages on these links, or holds them back until the next heal.
+    /// Drops the messages on the given network links, or delays them until the network is repaired, depending
+    /// on `fault`.
     fn cut(&self, fault: Fault, links: Vec<(&str, &str)>) {
         self.context.record.count(Counter::Partitions);
         for (from, to) in links {

@@ -31,13 +31,13 @@ use crate::rules::Rule;
 use crate::settled::{self, CONVERGENCE_TIMEOUT, WRITE_RECOVERY_TIMEOUT, is_running, tasks_of};
 use crate::sim::record::Record;
 
-/// The names of the two services, which both use a secret. The operator scales the first, and the second is
-/// pinned to the first worker.
+/// The name of the service that the simulated operator scales. A second service is pinned to the first
+/// worker. Both services use a secret.
 const SERVICE: &str = "work";
 const PINNED: &str = "pinned";
 const SECRET: &str = "password";
 const VALUE: &[u8] = b"what no file may hold";
-/// The memory that each task reserves: a quarter of a worker's.
+/// The memory that each task reserves, in bytes. It is a quarter of a simulated worker's memory.
 const MEMORY: u64 = 4 << 30;
 /// The operator whose certificate is revoked during the run.
 const GUEST: &str = "guest";
@@ -140,10 +140,14 @@ async fn operate(context: &Rc<RunContext>, operator: &Operator, guest: &Operator
     let _cancelled = refresher.await;
 }
 
-/// Creates the cluster: `init` on the first manager, and join tokens for the other nodes. Then creates an
-/// image, a secret, the services and a second operator, which is revoked later.
+/// Creates the simulated cluster: runs `init` on the first manager and creates join tokens for the other
+/// nodes. Then creates an image, a secret, the services and a second operator. That operator is revoked later
+/// in the run.
 async fn bootstrap_cluster(context: &RunContext) -> anyhow::Result<(Operator, Operator)> {
-    let (first, others) = context.machines.split_first().context("no manager")?;
+    let (first, others) = context
+        .machines
+        .split_first()
+        .context("the simulated cluster has no managers")?;
     let key = Key::generate()?;
     let request = InitRequest {
         listen: format!("0.0.0.0:{PORT}"),
@@ -167,7 +171,9 @@ async fn bootstrap_cluster(context: &RunContext) -> anyhow::Result<(Operator, Op
             initialized => break initialized?.into_inner(),
         }
     };
-    let enrollment = initialized.operator.context("no certificate for the operator")?;
+    let enrollment = initialized
+        .operator
+        .context("the simulated operator did not receive a certificate")?;
     let admin = operator(key, enrollment)?;
     let mut control = admin.control(&context.addresses[0])?;
     for machine in others {
@@ -224,8 +230,8 @@ fn issue_operator_request(name: &str, key: &Key) -> anyhow::Result<IssueOperator
     })
 }
 
-/// Creates an image, a secret, the contended registers and the services. The scalable service starts with one
-/// replica per worker.
+/// Creates an image, a secret, the objects that clients compete to update, and the services. The service that
+/// is scaled later starts with one replica per worker.
 async fn create_workload(control: &mut Control, context: &RunContext) -> anyhow::Result<()> {
     let blobs = image::blobs();
     for blob in &blobs {
@@ -358,8 +364,8 @@ async fn rotate(context: Rc<RunContext>, mut client: Client) {
     }
 }
 
-/// Keeps the operator's roots and certificate current for all clients, as a CLI context does. Re-enrolls if
-/// it missed a rotation.
+/// Keeps the operator's trust bundle and certificate up to date for all clients, as the CLI does. Enrolls the
+/// operator again if it missed a root CA rotation.
 async fn refresh_credentials(mut client: Client) {
     let mut failures = 0;
     loop {
@@ -495,7 +501,7 @@ async fn check_desired_state(context: &RunContext, client: &mut Client) -> Resul
     {
         return Err((
             Rule::RotationCompletes,
-            "the previous root is still the issuer".into(),
+            "the previous root CA still issues certificates after the rotation".into(),
         ));
     }
     let tasks = tasks.iter().filter_map(ListItem::of::<Task>);

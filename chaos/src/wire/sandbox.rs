@@ -20,12 +20,12 @@ use tokio::sync::mpsc::{Receiver, Sender};
 
 use crate::sim::world::SimClock;
 
-/// The launcher of one machine. Clones share it.
+/// A simulated launcher, which pretends to run the tasks of one worker machine. Clones share the same state.
 #[derive(Clone, Default)]
-pub(super) struct Sandbox(Arc<Mutex<Inner>>);
+pub(super) struct Sandbox(Arc<Mutex<SandboxState>>);
 
 #[derive(Default)]
-struct Inner {
+struct SandboxState {
     tasks: BTreeMap<TaskId, SimTask>,
     layers: BTreeMap<DiffId, LayerRecord>,
     /// The channel to the currently running worker daemon.
@@ -40,7 +40,7 @@ struct SimTask {
 }
 
 impl Sandbox {
-    fn inner(&self) -> MutexGuard<'_, Inner> {
+    fn inner(&self) -> MutexGuard<'_, SandboxState> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -116,7 +116,7 @@ impl Sandbox {
             | Request::Inspect { .. } => {
                 return Err(LauncherError::new(
                     LauncherErrorCode::Unsupported,
-                    "not simulated",
+                    "the simulated launcher does not support this request",
                 ));
             }
         };
@@ -169,7 +169,7 @@ impl Sandbox {
     }
 }
 
-impl Inner {
+impl SandboxState {
     fn unpack(&mut self, diff_id: DiffId) -> LayerRecord {
         let record = LayerRecord {
             diff_id: diff_id.clone(),
@@ -191,16 +191,19 @@ impl Inner {
         if !spec.layers.iter().all(|layer| self.layers.contains_key(layer)) {
             return Err(LauncherError::new(
                 LauncherErrorCode::UnknownLayer,
-                "a layer is not unpacked",
+                "the task's image has a layer that has not been unpacked",
             ));
         }
         let mut rest = values;
         let mut secrets = Vec::new();
         for secret in &spec.secrets {
             let size = usize::try_from(secret.size).map_err(internal_error)?;
-            let (value, after) = rest
-                .split_at_checked(size)
-                .ok_or_else(|| LauncherError::new(LauncherErrorCode::StartFailed, "a secret is truncated"))?;
+            let (value, after) = rest.split_at_checked(size).ok_or_else(|| {
+                LauncherError::new(
+                    LauncherErrorCode::StartFailed,
+                    "the launcher received incomplete data for one of the task's secrets",
+                )
+            })?;
             secrets.push((secret.name.clone(), value.to_vec()));
             rest = after;
         }

@@ -4,7 +4,7 @@ use crate::sim::tests::assert_seeds_pass;
 use crate::sim::{Level, Plan};
 
 #[test]
-fn same_seed_gives_same_run() {
+fn simulation_with_the_same_seed_produces_the_same_trace() {
     let [one, again, other] = [7, 7, 8].map(|seed| Plan::small(seed).run().digest);
     assert_eq!(one, again);
     assert_ne!(one, other);

@@ -89,7 +89,7 @@ impl Client {
 impl RequestSender for Client {
     type Request = PutRequest;
 
-    /// Returns a put of the value under a new key.
+    /// Returns an etcd put request that stores the benchmark's value under a new key.
     fn next(&self) -> anyhow::Result<PutRequest> {
         Ok(PutRequest {
             key: new_id()?,

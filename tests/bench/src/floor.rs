@@ -75,7 +75,8 @@ pub(crate) async fn tls_round_trips(count: usize) -> anyhow::Result<Vec<Duration
     Ok(times)
 }
 
-/// Times flushed single-block writes to three preallocated files concurrently.
+/// Measures the latency of writing and flushing one block, with three preallocated files written
+/// concurrently.
 pub(crate) fn concurrent_flushes(directory: &Path, count: usize) -> anyhow::Result<Vec<Duration>> {
     let directory = tempfile::Builder::new()
         .prefix("bulkhead-bench-floor.")

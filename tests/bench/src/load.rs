@@ -11,7 +11,7 @@ use tonic::Code;
 
 /// A client for one kind of request over one connection. Clones share the connection.
 pub(crate) trait RequestSender: Clone + Send + 'static {
-    /// The request type. Resending a value retries the same request.
+    /// The type of the requests. Sending the same value again counts as a retry of that request.
     type Request: Clone + Send;
 
     /// Creates a new request.
@@ -21,9 +21,9 @@ pub(crate) trait RequestSender: Clone + Send + 'static {
     fn send(&mut self, request: Self::Request) -> impl Future<Output = Result<(), tonic::Status>> + Send;
 }
 
-/// The numbers of clients, connections and total requests in a round.
+/// The size of one round of a load benchmark: the numbers of clients, connections and requests.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
-pub(crate) struct Load {
+pub(crate) struct LoadParameters {
     pub(crate) clients: usize,
     pub(crate) connections: usize,
     pub(crate) requests: usize,
@@ -31,7 +31,7 @@ pub(crate) struct Load {
 
 /// The result of one round of a load benchmark.
 #[derive(Debug)]
-pub(crate) struct Round {
+pub(crate) struct RoundResult {
     pub(crate) took: Duration,
     /// The latency of each request, including retries.
     pub(crate) latencies: Vec<Duration>,
@@ -39,7 +39,7 @@ pub(crate) struct Round {
     pub(crate) retries: usize,
 }
 
-impl Round {
+impl RoundResult {
     pub(crate) fn per_second(&self) -> f64 {
         self.latencies.len() as f64 / self.took.as_secs_f64()
     }
@@ -50,9 +50,12 @@ const RETRY_DELAY: Duration = Duration::from_millis(5);
 /// The time limit for retrying one request, after which the round fails.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Runs one round over established connections. Transient errors are retried and counted. Any other error
-/// fails the round, because a rate that includes failures is meaningless.
-pub(crate) async fn round<S: RequestSender>(connections: &[S], load: Load) -> anyhow::Result<Round> {
+/// Runs one round of a load benchmark over established connections. Transient errors are retried and counted.
+/// Any other error fails the round, because a request rate that includes failures is meaningless.
+pub(crate) async fn round<S: RequestSender>(
+    connections: &[S],
+    load: LoadParameters,
+) -> anyhow::Result<RoundResult> {
     let left = Arc::new(AtomicUsize::new(load.requests));
     let start = Instant::now();
     let clients = (0..load.clients).map(|at| {
@@ -60,7 +63,7 @@ pub(crate) async fn round<S: RequestSender>(connections: &[S], load: Load) -> an
         tokio::spawn(client(sender, left.clone()))
     });
     let clients = try_join_all(clients).await?;
-    let mut round = Round {
+    let mut round = RoundResult {
         took: start.elapsed(),
         latencies: Vec::with_capacity(load.requests),
         retries: 0,
@@ -126,7 +129,7 @@ mod tests {
 
     #[tokio::test]
     async fn benchmark_round_retries_transient_errors_and_aborts_on_others() {
-        let load = Load {
+        let load = LoadParameters {
             clients: 7,
             connections: 2,
             requests: 100,

@@ -21,16 +21,16 @@ use anyhow::Context as _;
 use clap::{Parser, ValueEnum};
 use tokio::signal::unix::{SignalKind, signal};
 
-use parts::{Bench, Part};
+use parts::{Bench, Benchmark};
 use report::Report;
 
 /// Benchmark Bulkhead and print the results
 #[derive(Debug, Parser)]
 #[command(name = "bulkhead-bench", version)]
-struct Arguments {
+struct BenchArgs {
     /// Run only these benchmarks, in table order
     #[arg(long, value_delimiter = ',', value_enum)]
-    only: Vec<Part>,
+    only: Vec<Benchmark>,
     /// Use fewer repetitions, as a smoke test. Do not quote the results
     #[arg(long)]
     quick: bool,
@@ -61,7 +61,7 @@ enum Format {
 }
 
 fn main() -> ExitCode {
-    let arguments = Arguments::parse();
+    let arguments = BenchArgs::parse();
     match start(arguments) {
         Ok(true) => ExitCode::SUCCESS,
         Ok(false) => ExitCode::FAILURE,
@@ -72,7 +72,7 @@ fn main() -> ExitCode {
     }
 }
 
-fn start(arguments: Arguments) -> anyhow::Result<bool> {
+fn start(arguments: BenchArgs) -> anyhow::Result<bool> {
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(2)
         .enable_all()
@@ -91,18 +91,18 @@ fn start(arguments: Arguments) -> anyhow::Result<bool> {
 }
 
 /// Runs the benchmarks. Returns whether all of them completed.
-async fn run(arguments: Arguments) -> anyhow::Result<bool> {
+async fn run(arguments: BenchArgs) -> anyhow::Result<bool> {
     let executable_dir = || {
         let executable = std::env::current_exe().context("could not find the path of this executable")?;
         Ok::<_, anyhow::Error>(executable.parent().map(PathBuf::from).unwrap_or_default())
     };
     let mut parts = arguments.only;
     if parts.is_empty() {
-        parts = Part::defaults();
+        parts = Benchmark::defaults();
     }
     parts.sort_unstable();
     parts.dedup();
-    let mut bench = Bench::new(parts::Options {
+    let mut bench = Bench::new(parts::BenchOptions {
         bin_dir: arguments.bin.map_or_else(executable_dir, Ok)?,
         directory: arguments.directory.unwrap_or_else(std::env::temp_dir),
         subnet: arguments.subnet,

@@ -37,7 +37,7 @@ const SESSION_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// A benchmark. The variants are in table order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
-pub(crate) enum Part {
+pub(crate) enum Benchmark {
     /// Startup of a cluster with 3 managers and 2 workers
     Up,
     /// Memory after an idle minute
@@ -76,7 +76,7 @@ pub(crate) enum Part {
     Endure,
 }
 
-impl Part {
+impl Benchmark {
     /// Returns the benchmarks that run by default.
     pub(crate) fn defaults() -> Vec<Self> {
         let all = Self::value_variants().iter().copied();
@@ -84,8 +84,8 @@ impl Part {
     }
 }
 
-/// Starts `count` simulated workers and waits for their sessions. The workers use the manager lists in turn,
-/// and connect to the first entry.
+/// Starts `count` simulated workers and waits until each has a session. Each worker gets one of the lists of
+/// manager addresses, round-robin, and connects to the first manager in it.
 async fn fleet(
     cluster: &TestCluster,
     lists: &[Vec<String>],
@@ -97,14 +97,14 @@ async fn fleet(
     for node in &mut fleet {
         timeout(SESSION_TIMEOUT, node.wait_for_connection_state(true))
             .await
-            .context("no session")??;
+            .context("a simulated worker did not open its session in time")??;
     }
     Ok(fleet)
 }
 
 /// The command-line options.
 #[derive(Debug)]
-pub(crate) struct Options {
+pub(crate) struct BenchOptions {
     pub(crate) bin_dir: PathBuf,
     pub(crate) directory: PathBuf,
     pub(crate) subnet: String,
@@ -115,12 +115,12 @@ pub(crate) struct Options {
 /// A benchmark run: its options and the current cluster.
 #[derive(Debug)]
 pub(crate) struct Bench {
-    options: Options,
+    options: BenchOptions,
     cluster: Option<TestCluster>,
 }
 
 impl Bench {
-    pub(crate) fn new(options: Options) -> Self {
+    pub(crate) fn new(options: BenchOptions) -> Self {
         Self {
             options,
             cluster: None,
@@ -132,30 +132,30 @@ impl Bench {
     }
 
     /// Runs one benchmark. Returns whether it succeeded.
-    pub(crate) async fn measure(&mut self, part: Part, report: &mut Report) -> bool {
+    pub(crate) async fn measure(&mut self, part: Benchmark, report: &mut Report) -> bool {
         let name = part.to_possible_value();
         let name = name.as_ref().map_or("", |value| value.get_name());
         eprintln!("bulkhead-bench: measuring: {name}");
         let others = BackgroundLoad::start();
         let rows = match part {
-            Part::Up => Box::pin(up::measure(self)).await,
-            Part::Idle => Box::pin(idle::measure(self)).await,
-            Part::Tasks => Box::pin(tasks::measure(self)).await,
-            Part::Calls => Box::pin(calls::measure(self)).await,
-            Part::Image => Box::pin(image::measure(self)).await,
-            Part::Worker => Box::pin(worker::measure(self)).await,
-            Part::Kill => Box::pin(kill::measure(self)).await,
-            Part::HandOver => Box::pin(hand_over::measure(self)).await,
-            Part::Remove => Box::pin(remove::measure(self)).await,
-            Part::Decide => tools::decide().await,
-            Part::Growth => Box::pin(growth::measure(self)).await,
-            Part::Renew => Box::pin(renew::measure(self)).await,
-            Part::Rotate => Box::pin(rotate::measure(self)).await,
-            Part::Reconnect => Box::pin(reconnect::measure(self)).await,
-            Part::Write => Box::pin(write::measure(self)).await,
-            Part::Log => tools::log_store(self).await,
-            Part::Start => tools::task_start().await,
-            Part::Endure => Box::pin(endure::measure(self)).await,
+            Benchmark::Up => Box::pin(up::measure(self)).await,
+            Benchmark::Idle => Box::pin(idle::measure(self)).await,
+            Benchmark::Tasks => Box::pin(tasks::measure(self)).await,
+            Benchmark::Calls => Box::pin(calls::measure(self)).await,
+            Benchmark::Image => Box::pin(image::measure(self)).await,
+            Benchmark::Worker => Box::pin(worker::measure(self)).await,
+            Benchmark::Kill => Box::pin(kill::measure(self)).await,
+            Benchmark::HandOver => Box::pin(hand_over::measure(self)).await,
+            Benchmark::Remove => Box::pin(remove::measure(self)).await,
+            Benchmark::Decide => tools::decide().await,
+            Benchmark::Growth => Box::pin(growth::measure(self)).await,
+            Benchmark::Renew => Box::pin(renew::measure(self)).await,
+            Benchmark::Rotate => Box::pin(rotate::measure(self)).await,
+            Benchmark::Reconnect => Box::pin(reconnect::measure(self)).await,
+            Benchmark::Write => Box::pin(write::measure(self)).await,
+            Benchmark::Log => tools::log_store(self).await,
+            Benchmark::Start => tools::task_start().await,
+            Benchmark::Endure => Box::pin(endure::measure(self)).await,
         };
         match rows {
             Ok(rows) => {

@@ -20,9 +20,10 @@ pub(crate) struct Row {
     /// SwarmKit's result from an earlier measurement.
     pub(crate) swarmkit: &'static str,
     pub(crate) goal: &'static str,
-    /// Whether the goal is met, or `None` if there is no goal or no baseline.
+    /// Whether the result meets the benchmark's goal. `None` if there is no goal, or no baseline to compare
+    /// with.
     pub(crate) reached: Option<bool>,
-    /// The comparison behind the goal, usually a ratio.
+    /// The comparison that decides whether the goal is met, usually as a ratio to a baseline.
     pub(crate) against: String,
     /// The CPU usage of unrelated processes during the measurement, in percent.
     pub(crate) others_percent: Option<f64>,

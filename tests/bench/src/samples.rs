@@ -47,7 +47,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn percentiles_are_actual_samples() {
+    fn percentiles_are_sample_values_and_are_not_interpolated() {
         let of = |count: u32| Summary::of((1..=count).rev().map(f64::from)).expect("some");
         let check = |count, p50: f64, p99: f64| {
             let got = of(count);

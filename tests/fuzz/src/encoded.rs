@@ -244,7 +244,7 @@ pub(crate) fn all_reports() -> Vec<Vec<u8>> {
     vec![batch.encode_to_vec()]
 }
 
-/// Small limits, so that an archive bomb is detected.
+/// Small limits for unpacking image layers, so that the fuzzer quickly detects a decompression bomb.
 const SMALL_LIMITS: Limits = Limits {
     bytes: 1 << 20,
     archive_bytes: 1 << 20,

@@ -15,7 +15,7 @@ use bulkhead_raft::state::{Decoder, State, chunks};
 pub struct Target {
     /// The name that `FUZZ_TARGET` selects.
     pub name: &'static str,
-    /// Parses the input. A panic is a finding.
+    /// The function that parses one fuzz input. A panic in it indicates a bug.
     pub run: fn(&[u8]),
     /// Whether the input is text, in which case mutations stay within ASCII.
     pub text: bool,

@@ -106,7 +106,8 @@ const ATTEMPTS: &[Attempt] = &[
     ("vhangup", || call!(libc::SYS_vhangup)),
 ];
 
-/// Returns a JSON object that maps each attempt to its errno name, `allowed`, or the signal that killed it.
+/// Tries operations that the sandbox should deny. Returns a JSON object that maps each operation to its errno
+/// name, to `allowed`, or to the signal that killed the process.
 pub fn attempt_all() -> String {
     let mut results: Vec<(&str, String)> = ATTEMPTS
         .iter()

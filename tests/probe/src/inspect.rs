@@ -25,7 +25,8 @@ fn memory_limit() -> String {
     found.unwrap_or_default().trim().to_owned()
 }
 
-/// Returns the full report. `descriptors` are those that were open at startup.
+/// Returns a report of what this process can see and do inside its sandbox. `descriptors` are the file
+/// descriptors that were open at startup.
 pub fn inspect(descriptors: &[i32]) -> String {
     object([
         ("pid", std::process::id().to_string()),
@@ -80,7 +81,8 @@ pub fn inspect(descriptors: &[i32]) -> String {
     ])
 }
 
-/// Directories to create a file in, and files to open for writing.
+/// The paths that the probe tries to write to. It creates a file in each directory, and opens each file for
+/// writing.
 const WRITE_PATHS: [&str; 17] = [
     "/",
     "/etc",
@@ -275,7 +277,7 @@ fn try_write(path: &str) -> String {
     result(fs::File::options().write(true).open(path))
 }
 
-/// Reads the first bytes of a file. A masked file exists but is empty.
+/// Tries to read the first bytes of a file. A file that the sandbox masks exists but is empty.
 fn try_read(path: &str) -> String {
     let mut bytes = [0; 16];
     match fs::File::open(path).and_then(|mut file| io::Read::read(&mut file, &mut bytes)) {

@@ -70,7 +70,7 @@ fn show(directory: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Creates nested directories, deeper than a path can express.
+/// Creates nested directories, so deep that their full path can exceed `PATH_MAX`.
 pub fn deep(directory: &Path, levels: u64) {
     std::env::set_current_dir(directory).expect("the directory exists");
     for _ in 0..levels {

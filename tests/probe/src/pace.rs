@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 const PAYLOAD: [u8; 64] = [7; 64];
 const ECHO_PORT: u16 = 7;
 const DISCARD_PORT: u16 = 9;
-/// The port on which each connection gets one byte and then stays open.
+/// The port for idle connections. The server sends one byte on each connection and then keeps it open.
 const IDLE_PORT: u16 = 11;
 /// The duration of the throughput test.
 const THROUGHPUT_DURATION: Duration = Duration::from_secs(2);
@@ -53,9 +53,10 @@ fn serve([echo, discard, idle]: [TcpListener; 3]) {
     }
 }
 
-/// Measures a service that runs [`run_server`]. Returns the median and p99 microseconds of a 64-byte round
-/// trip on a new connection, the same on an open connection, and the throughput in bits per second. For
-/// `localhost`, this process serves itself, which gives the baseline without a proxy.
+/// Measures the latency and throughput of a service that runs [`run_server`]. Returns the median and p99 time
+/// of a 64-byte round trip in microseconds, first on new connections and then on an open connection. Also
+/// returns the throughput in bits per second. If `name` is `localhost`, this process runs the server itself,
+/// which gives a baseline without a proxy.
 pub fn measure(name: &str, count: usize) -> std::io::Result<String> {
     static LOCAL_SERVER: Once = Once::new();
     if name == "localhost" {

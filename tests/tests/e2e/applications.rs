@@ -19,7 +19,8 @@ volumes: {db-data: {}}
 const REVERSE_PROXY: &str = include_str!("../../../examples/reverse-proxy/docker-compose.yml");
 const MONITORING: &str = include_str!("../../../examples/monitoring/docker-compose.yml");
 
-/// An override file that gives the sites a password, which the proxy must not see.
+/// A stack file override that gives the example's web sites a password. The example's reverse proxy must not
+/// be able to see it.
 const SITE_PASSWORDS: &str = r#"
 services:
   shop: {environment: ["PASSWORD=canary-7a11"]}

@@ -9,7 +9,8 @@ use serde_json::Value;
 /// The directories whose crates are not part of the product.
 const NON_PRODUCTION: [&str; 4] = ["chaos", "tests", "examples", "patches"];
 
-/// The directories of the production crates, each with the directories of its workspace dependencies.
+/// The crate dependency graph. It maps the directory of each production crate to the directories of its
+/// workspace dependencies.
 type CrateGraph = BTreeMap<String, BTreeSet<String>>;
 
 #[test]

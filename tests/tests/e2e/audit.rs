@@ -11,7 +11,7 @@ fn with_unknown_secret(join_token: &str) -> String {
     format!("{start}-{first}{}", &secret[1..])
 }
 
-/// Returns the object name, actor and detail of each record with the given action.
+/// Returns the object name, actor and detail of each audit log record with the given action.
 fn records(cluster: &TestCluster, line: &str, action: &str) -> Vec<(String, String, String)> {
     let all = cluster.list(&format!("{line} --filter action={action}"));
     let word = |value: &Value| value.as_str().unwrap_or_default().to_owned();
@@ -26,7 +26,8 @@ fn records(cluster: &TestCluster, line: &str, action: &str) -> Vec<(String, Stri
         .collect()
 }
 
-/// Checks that repeated invalid join tokens produce one record with a count. Returns the valid token.
+/// Checks that repeated attempts with invalid join tokens produce a single audit log record with a count.
+/// Returns the valid join token.
 fn wrong_join_tokens_are_counted(cluster: &TestCluster) -> String {
     let join_token = text(
         &cluster.json("cluster join-token create --role operator"),

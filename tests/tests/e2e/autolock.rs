@@ -28,8 +28,8 @@ fn files(directory: &Path, found: &mut Vec<(PathBuf, Vec<u8>)>) {
     }
 }
 
-/// Returns the generation of the unlock key that a manager's key file needs, or `None` if it is not locked.
-/// Reads a copy that the test owns.
+/// Returns the generation number of the unlock key that decrypts a manager's key file, or `None` if the file
+/// is not locked. Reads the file through a copy that the test owns.
 fn locked_with(cluster: &TestCluster, node: &str) -> Option<u32> {
     match open(cluster, node, None) {
         Ok(_) => None,
@@ -65,7 +65,7 @@ fn unlock(cluster: &TestCluster, node: &str, key: &UnlockKey) {
 }
 
 #[test]
-fn locked_managers_wait_for_their_key_and_catch_up() {
+fn locked_managers_wait_for_the_unlock_key_and_then_catch_up_with_the_cluster() {
     if !may_run() {
         return;
     }
@@ -184,7 +184,8 @@ fn disk_holds_no_plaintext_after_crash_at_any_time() {
     }
 }
 
-/// Asserts that the manager's disk contains none of its own keys, no unlock key and no canary.
+/// Asserts that a manager's disk contains no plaintext copy of its private keys, of an unlock key or of the
+/// test secret `CANARY`.
 fn assert_disk_has_no_plaintext(cluster: &TestCluster, unlock_keys: &[UnlockKey], kill: u32) {
     let mut secrets: Vec<Vec<u8>> = vec![CANARY.to_vec()];
     for key in unlock_keys {

@@ -130,8 +130,8 @@ pub(crate) fn managers(cluster: &TestCluster) -> Vec<String> {
     nodes.filter(|node| node.starts_with("manager")).collect()
 }
 
-/// A worker that cannot write its key file stalls each phase, while OpenSSL checks the other nodes'
-/// certificates.
+/// The test holds the root CA rotation in each phase by preventing one worker from writing its key file.
+/// Meanwhile, OpenSSL checks the other nodes' certificates.
 #[test]
 fn openssl_verifies_each_rotation_phase() {
     if !may_run() {
@@ -297,7 +297,7 @@ fn rotate_to(cluster: &TestCluster, name: &str) -> String {
     issuer(cluster)
 }
 
-/// Waits until each manager presents a certificate of this root, and of no other.
+/// Waits until each manager presents a certificate from the root CA `name`, and from no other root CA.
 pub(crate) fn until_presented(cluster: &TestCluster, name: &str) {
     let root = format!("{}/{name}.pem", cluster.directory().display());
     for node in managers(cluster) {
@@ -332,7 +332,7 @@ pub(crate) const VALID_ROOT: RootParams = RootParams {
     organisation: None,
 };
 
-/// Writes NAME.pem and NAME-key.pem.
+/// Creates a root CA, and writes its certificate to `NAME.pem` and its key to `NAME-key.pem`.
 pub(crate) fn make_root(cluster: &TestCluster, name: &str, params: RootParams) {
     let cluster_id = text(&cluster.json("cluster status"), "cluster_id");
     let subject = format!("/O={}/CN=our {name}", params.organisation.unwrap_or(&cluster_id));

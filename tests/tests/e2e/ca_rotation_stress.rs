@@ -19,7 +19,7 @@ fn ten_rotations_under_load_fail_no_request_and_restart_no_task() {
     ));
     cluster.until_running("web", 4);
     let pids = cluster.pids("web");
-    let load = Load::default();
+    let load = BackgroundRequests::default();
     thread::scope(|scope| {
         let over = StopOnDrop(&load.over);
         for node in ["worker-1", "worker-2"] {
@@ -58,7 +58,8 @@ fn ten_rotations_under_load_fail_no_request_and_restart_no_task() {
     );
 }
 
-/// Runs one rotation and kills the leader, alternating between the phases.
+/// Runs one root CA rotation and kills the leader during it. `turn` selects the rotation phase in which the
+/// leader is killed.
 fn rotate(cluster: &TestCluster, turn: usize) {
     let before = issuer(cluster);
     // The command fails until the previously killed manager is back with a certificate from the current root.
@@ -92,14 +93,14 @@ fn issuer(cluster: &TestCluster) -> String {
 }
 
 #[derive(Default)]
-struct Load {
+struct BackgroundRequests {
     over: AtomicBool,
     requests: AtomicU64,
     commands: AtomicU64,
     failed: AtomicU64,
 }
 
-impl Load {
+impl BackgroundRequests {
     /// Runs `call` repeatedly, without retries, until the load is stopped.
     fn repeat_until_stopped(&self, count: &AtomicU64, call: impl Fn() -> Result<(), String>) {
         while !self.over.load(Relaxed) {

@@ -15,7 +15,7 @@ use serde_json::Value;
 use crate::openssl::key_file_of;
 
 #[test]
-fn outdated_key_raises_alarm_and_quarantines_only_workers() {
+fn use_of_an_outdated_node_key_raises_an_alarm_and_quarantines_a_worker_but_not_a_manager() {
     if !may_run() {
         return;
     }
@@ -113,7 +113,7 @@ fn node(cluster: &TestCluster, name: &str) -> Value {
     all.find(|node| node["name"] == name).expect("the node is listed")
 }
 
-/// Returns the node name and detail of each clone alarm in the audit log.
+/// Returns the node name and detail of each audit log alarm about a copied node key.
 fn clone_alarms(cluster: &TestCluster) -> Vec<(String, String)> {
     let found = cluster.list("audit --filter action=clone");
     found

@@ -84,7 +84,7 @@ fn write_secrets(cluster: &TestCluster, writer: usize, over: &AtomicBool) -> Vec
     acknowledged
 }
 
-/// Kills the worker daemon. Its unit restarts it, and the task keeps running.
+/// Kills the worker daemon, and checks that it is restarted while its task keeps running.
 fn kill_worker_daemon(cluster: &TestCluster) {
     let tasks = cluster.pids("web");
     let before = cluster.pid("worker-1", "bulkhead-worker");
@@ -98,7 +98,8 @@ fn kill_worker_daemon(cluster: &TestCluster) {
     assert_same_tasks(cluster, &tasks);
 }
 
-/// Kills the launcher, which also stops its worker daemon. Their successors adopt the task.
+/// Kills the launcher, which also stops its worker daemon. Checks that the restarted processes take over the
+/// running task.
 fn kill_launcher(cluster: &TestCluster) {
     let tasks = cluster.pids("web");
     let before = cluster.pid("worker-1", "bulkhead-launcher");

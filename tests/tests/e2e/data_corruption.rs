@@ -113,8 +113,8 @@ fn missing_store_without_quorum_stops_manager(cluster: &TestCluster) {
     assert_serves(cluster, "after-all");
 }
 
-/// Restores the whole data directory from an older copy. Undetected, the manager would vote and lead without
-/// the writes it has acknowledged since.
+/// Checks that a manager detects when its whole data directory is restored from an older copy. Otherwise, the
+/// manager would vote and lead without the writes that it acknowledged after the copy was made.
 fn restored_data_directory_is_detected(cluster: &TestCluster) {
     let leader = cluster.leader();
     let victim = follower(cluster, &[]);
@@ -217,8 +217,8 @@ fn corrupt_key_file_stops_manager(cluster: &TestCluster) {
     );
 }
 
-/// Corrupts the two remaining managers' logs at different offsets. Neither can confirm what is missing, so
-/// neither serves.
+/// Corrupts the Raft logs of the two remaining managers at different offsets. Neither manager can confirm
+/// which entries it lost, so neither serves requests.
 fn all_logs_corrupt_stops_cluster(cluster: &TestCluster) {
     for number in 1..=3 {
         assert_serves(cluster, &format!("before-the-damage-{number}"));
@@ -249,7 +249,8 @@ fn all_logs_corrupt_stops_cluster(cluster: &TestCluster) {
     assert_ne!(output.code, 0, "{}", output.describe());
 }
 
-/// Starts a corrupt manager, and checks that it exits with 65, logs what to do, and is not restarted.
+/// Starts a manager whose data is corrupt. Checks that the manager exits with code 65, logs how to recover,
+/// and is not restarted.
 fn assert_start_fails(cluster: &TestCluster, victim: &str, words: &[&str]) {
     let seen = cluster.log(victim).len();
     // The command may or may not see the manager respond before it exits.

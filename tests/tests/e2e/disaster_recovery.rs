@@ -77,8 +77,8 @@ fn cluster_is_restored_from_backup_on_empty_manager() {
     cluster.ok("cluster backup create -o after.backup");
 }
 
-/// The wiped worker becomes a new node. It inherits none of the old node's assignments, and the old tasks
-/// move elsewhere.
+/// A worker whose data directory was erased joins as a new node. It gets none of the old node's assignments,
+/// and the old node's tasks move to other nodes.
 #[test]
 fn wiped_worker_rejoins_as_new_node() {
     if !may_run() {

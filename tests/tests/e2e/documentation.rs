@@ -114,7 +114,7 @@ fn documents(directory: &Path) -> Vec<PathBuf> {
 }
 
 #[test]
-fn only_sh_blocks_are_extracted() {
+fn only_sh_code_blocks_are_extracted_from_markdown() {
     let text = "a\n```sh\none\ntwo\n```\n```text\n$ three\n```\n```sh\n# needs: docker\nfour\n```\n";
     let found = blocks(text);
     let want = [(3, "one\ntwo\n"), (10, "# needs: docker\nfour\n")];

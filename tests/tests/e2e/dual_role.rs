@@ -20,7 +20,7 @@ fn add_manager(cluster: &TestCluster, node: &str) -> SpawnedManager {
 }
 
 #[test]
-fn worker_only_removal_keeps_the_manager_with_its_name_and_labels() {
+fn removing_the_worker_role_of_a_dual_role_node_keeps_its_manager_name_and_labels() {
     if !may_run() {
         return;
     }
@@ -42,7 +42,7 @@ fn worker_only_removal_keeps_the_manager_with_its_name_and_labels() {
 }
 
 #[test]
-fn machine_with_two_roles_is_listed_labeled_demoted_and_removed_as_one() {
+fn machine_that_is_both_manager_and_worker_is_managed_as_one_node() {
     if !may_run() {
         return;
     }

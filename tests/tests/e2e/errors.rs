@@ -135,8 +135,8 @@ fn assert_shows_reason(cluster: &TestCluster, service: &str, reason: &str) {
         .assert_contains(&task[..12]);
 }
 
-/// Another process on the node holds the port. The task reports that, and the service responds once the port
-/// is free.
+/// Checks that a task reports an error while another process on the node holds its port, and that the service
+/// responds once the port is free.
 fn port_in_use(cluster: &TestCluster) {
     let address = format!("{}:8088", cluster.address("worker-1"));
     let taken = TcpListener::bind(&address).expect("a free port");

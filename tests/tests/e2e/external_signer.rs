@@ -95,7 +95,8 @@ fn status(cluster: &TestCluster) -> Value {
     cluster.json("cluster ca status")
 }
 
-/// Waits until the responding manager reports the signer as failing or as working, according to `fails`.
+/// Waits until a manager reports that the external signer is failing (if `fails` is true) or working (if it
+/// is false).
 fn wait_for_signer_state(cluster: &TestCluster, fails: bool) {
     eventually("the signer's state is known", || {
         let status = status(cluster);
@@ -110,7 +111,7 @@ fn wait_for_signer_state(cluster: &TestCluster, fails: bool) {
 }
 
 #[test]
-fn external_root_signs_and_signer_outage_is_tolerated() {
+fn external_ca_signs_certificates_and_the_cluster_tolerates_its_outage() {
     if !may_run() {
         return;
     }
@@ -192,8 +193,8 @@ fn external_root_signs_and_signer_outage_is_tolerated() {
     drop(cluster);
 }
 
-/// With a signer that signs only for workers, the rotation can never complete. It is canceled in the issue
-/// phase.
+/// The external signer signs only worker certificates, so the root CA rotation can never complete. The test
+/// cancels the rotation in the phase that issues new certificates.
 #[test]
 fn ca_rotation_stuck_on_external_signer_can_be_canceled() {
     if !may_run() {
@@ -237,7 +238,7 @@ fn ca_rotation_stuck_on_external_signer_can_be_canceled() {
     cluster.secret("after", b"value");
 }
 
-/// Joins and removes a manager, whose certificate the signer issues.
+/// Joins a manager whose certificate comes from the external signer, and then removes that manager.
 fn nodes_join(cluster: &TestCluster) {
     let joiner = SpawnedManager::manager(cluster, "joiner");
     let join_token: PathBuf = cluster.directory().join("token");
@@ -258,8 +259,8 @@ fn nodes_join(cluster: &TestCluster) {
     ));
 }
 
-/// Checks that a rotation pauses and reports why if its signer is down before the issue phase, and resumes
-/// when the signer is back.
+/// Checks that a root CA rotation pauses and reports the reason if the external signer goes down before
+/// certificates are issued. The rotation must resume when the signer is back.
 fn rotation_waits_for_signer(cluster: &TestCluster, address: &str) {
     let signer_flags = format!("--external-signer https://{address}/ --external-signer-ca server-ca.pem");
     let signer = Signer::start(cluster, address, "other", &[]);

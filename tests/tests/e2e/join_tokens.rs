@@ -58,7 +58,7 @@ fn invalid_join_token_is_rejected_with_a_reason() {
 }
 
 #[test]
-fn foreign_cluster_gets_no_token_and_its_operator_no_access() {
+fn join_token_is_not_sent_to_another_cluster_and_that_clusters_operator_is_denied() {
     if !may_run() {
         return;
     }
@@ -163,7 +163,7 @@ fn pending_join_approval_survives_restarts() {
 }
 
 #[test]
-fn join_token_argument_is_accepted_and_scrubbed() {
+fn join_token_argument_is_accepted_and_erased_from_the_process_command_line() {
     if !may_run() {
         return;
     }
@@ -212,7 +212,7 @@ fn join_token_argument_is_accepted_and_scrubbed() {
 }
 
 #[test]
-fn all_join_tokens_can_be_revoked_and_guessing_blocks_no_valid_token() {
+fn all_join_tokens_can_be_revoked_and_wrong_guesses_do_not_lock_out_a_valid_token() {
     if !may_run() {
         return;
     }
@@ -242,7 +242,8 @@ fn all_join_tokens_can_be_revoked_and_guessing_blocks_no_valid_token() {
     ours.operator(&ours.create("--role operator")).success();
 }
 
-/// Waits for the single node that awaits approval, and returns it. It must have `name`, unless that is empty.
+/// Waits until exactly one node is waiting for join approval, and returns that node. If `name` is not empty,
+/// the node must have that name.
 fn until_waiting(cluster: &TestCluster, name: &str) -> Value {
     eventually("a node awaits approval", || {
         let waiting = cluster.list("node ls --filter state=waiting");

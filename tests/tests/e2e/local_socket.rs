@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use bulkhead_tests::bin_dir;
 
-/// An uninitialized manager with its own directory.
+/// A manager process that has its own directory and belongs to no cluster yet.
 struct Manager {
     directory: tempfile::TempDir,
     process: Child,
@@ -128,7 +128,7 @@ fn init_if_needed_writes_missing_join_tokens() {
 }
 
 #[test]
-fn root_without_dac_override_can_check_health_as_user() {
+fn root_without_cap_dac_override_can_check_health_by_switching_to_the_daemon_user() {
     if !nix::unistd::geteuid().is_root() {
         eprintln!("skipped: requires root");
         return;

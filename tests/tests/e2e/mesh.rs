@@ -104,7 +104,8 @@ fn connections_between_services_require_permission_from_the_destination() {
     assert_eq!(cluster.pids("far"), before);
 }
 
-/// Uses two clients: `near` runs on the same node as `api`, and `far` runs on another node.
+/// The test calls the service `api` from two client services: `near` runs on the same node as `api`, and
+/// `far` runs on another node.
 #[test]
 fn each_request_is_authorized_by_upstream_policy() {
     if !may_run() {

@@ -178,8 +178,8 @@ fn rpcs_are_limited_by_role(cluster: &TestCluster) {
     });
 }
 
-/// Classifies a response. Any error other than an authentication or authorization failure means that the
-/// caller was admitted.
+/// Classifies a response by whether the manager allowed the call. Any error other than an authentication or
+/// authorization failure counts as allowed.
 fn outcome<T>(response: Result<tonic::Response<T>, tonic::Status>) -> Outcome {
     match response {
         Ok(_) => Outcome::Served,

@@ -16,7 +16,7 @@ use bulkhead_tests::{TestCluster, eventually, may_run};
 use crate::openssl::key_file_of;
 
 #[test]
-fn offline_manager_rejects_manager_removed_meanwhile() {
+fn restarted_manager_rejects_a_peer_that_was_removed_while_it_was_offline() {
     if !may_run() {
         return;
     }

@@ -68,7 +68,7 @@ fn promoted_and_demoted(cluster: &TestCluster) {
 }
 
 #[test]
-fn demotion_preserves_quorum_and_promotion_waits_for_standby() {
+fn manager_demotion_preserves_quorum_and_promotion_waits_for_the_standby_manager() {
     if !may_run() {
         return;
     }

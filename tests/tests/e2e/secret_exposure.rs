@@ -4,7 +4,9 @@
 use std::collections::BTreeMap;
 use std::io::Read;
 
-use bulkhead_tests::{Finding, Needles, TestCluster, eventually, may_run, search_files, search_memory, text};
+use bulkhead_tests::{
+    Finding, SecretPatterns, TestCluster, eventually, may_run, search_files, search_memory, text,
+};
 
 #[test]
 fn secret_does_not_leak_to_disks_logs_or_other_processes() {
@@ -16,7 +18,7 @@ fn secret_does_not_leak_to_disks_logs_or_other_processes() {
     cluster.pack("web:1");
     cluster.ok("node update worker-1 --label-add place=here");
     let value = random_text();
-    let needles = Needles::of(value.as_bytes());
+    let needles = SecretPatterns::of(value.as_bytes());
     cluster.secret("canary", value.as_bytes());
     cluster.ok("service create -d --name web --secret canary --publish 8080:80 --constraint node.labels.place==here web:1");
     cluster.until_running("web", 1);
@@ -54,7 +56,7 @@ fn random_text() -> String {
     data_encoding::BASE32_NOPAD.encode(&bytes)
 }
 
-fn assert_no_leak(cluster: &TestCluster, needles: &Needles) {
+fn assert_no_leak(cluster: &TestCluster, needles: &SecretPatterns) {
     assert_eq!(search_files(cluster.directory(), needles), [], "on a disk");
     for node in cluster.nodes() {
         let path = cluster.directory().join("printed");
@@ -80,9 +82,9 @@ fn assert_no_leak(cluster: &TestCluster, needles: &Needles) {
     });
 }
 
-/// Searches the memory of the cluster's processes, except for the task and those that deliver the secret to
-/// it.
-fn in_memory(cluster: &TestCluster, needles: &Needles) -> Vec<Finding> {
+/// Searches the memory of the cluster's processes for a secret value. Skips the task that uses the secret and
+/// the processes that deliver the secret to that task.
+fn in_memory(cluster: &TestCluster, needles: &SecretPatterns) -> Vec<Finding> {
     // Exclude the task's worker, and the manager of its session, whose buffer may still hold the last
     // message. See docs/explanation/threat-model.md.
     let detail = text(&cluster.status("worker-1"), "detail");

@@ -32,7 +32,7 @@ networks:
   meeting: {external: true}
 "#;
 
-/// Waits until the shop's `front` service gets the expected response from `target`.
+/// Waits until the `front` service of the `shop` stack gets the expected response from `target`.
 fn wait_for_response(cluster: &TestCluster, target: &str, expected: &str) {
     eventually(&format!("{target} responds with '{expected}'"), || {
         let response = cluster.get("worker-1", 8080, &format!("/call/{target}"));

@@ -6,8 +6,8 @@ use bulkhead_tests::{TestCluster, eventually, may_run};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
-/// The duration of a daemon's pause: longer than the shortest node timeout, and much shorter than the timeouts that
-/// the test sets.
+/// The time for which the test pauses a daemon. It is longer than the minimum node timeout, and much shorter
+/// than the timeouts that the test configures.
 const STALL: Duration = Duration::from_secs(4);
 
 #[test]
@@ -54,7 +54,7 @@ fn longer_timeouts_tolerate_a_stalled_leader_and_worker() {
 }
 
 #[test]
-fn restart_that_exceeds_the_node_timeout_keeps_the_tasks() {
+fn worker_keeps_its_tasks_when_its_restart_takes_longer_than_the_node_timeout() {
     if !may_run() {
         return;
     }

@@ -2,7 +2,8 @@
 
 use bulkhead_tests::{TestCluster, eventually, may_run, text};
 
-/// Runs the probe once on a volume, and returns its listing of the contents.
+/// Runs `bulkhead-probe` once with a volume mounted, and returns the probe's listing of the volume's
+/// contents.
 fn keep(cluster: &TestCluster, service: &str, mount: &str, word: &str) -> String {
     cluster.ok(&format!(
         "service create -d --name {service} --restart-condition none --volume {mount} --entrypoint /bin/bulkhead-probe web:1 -- keep /data {word}"

@@ -9,7 +9,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
-use super::work::{IMAGE, Watch, remove, service};
+use super::work::{IMAGE, TaskWatch, remove, service};
 use super::{Bench, connections};
 use crate::report::{Row, Unit};
 use bulkhead_harness::client::poll_until;
@@ -22,7 +22,8 @@ const READY_TIMEOUT: Duration = Duration::from_secs(20);
 /// Each task's open file limit, which exceeds its number of connections.
 const DESCRIPTORS: u64 = 16_384;
 
-/// The probe's measurements: latencies in microseconds, and throughput in bits per second.
+/// The measurements that `bulkhead-probe`, the test workload, reports. Latencies are in microseconds, and
+/// throughput is in bits per second.
 struct ProbeResult {
     new: (f64, f64),
     open: (f64, f64),
@@ -45,7 +46,7 @@ pub(super) async fn measure(bench: &mut Bench) -> anyhow::Result<Vec<Row>> {
             node.address.clone(),
         ));
     }
-    let mut watch = Watch::begin(&mut control).await?;
+    let mut watch = TaskWatch::begin(&mut control).await?;
     for (name, node, arguments) in [("near", 0, "echo"), ("far", 1, "echo"), ("pace", 0, "serve")] {
         let mut request = service(name, 1, Some(at[node].0.clone()))?;
         let spec = request.spec.get_or_insert_default();
@@ -105,7 +106,7 @@ pub(super) async fn measure(bench: &mut Bench) -> anyhow::Result<Vec<Row>> {
     Ok(rows)
 }
 
-/// A target value, as text and as a number.
+/// The goal that a benchmark result is compared with, as display text and as a number.
 type Goal = (&'static str, f64);
 
 fn to_rows(pace: &ProbeResult, route: &str, goals: Option<[Goal; 3]>, count: usize) -> [Row; 3] {
@@ -164,6 +165,6 @@ pub(super) async fn query_probe(address: &str, path: &str) -> anyhow::Result<Str
     };
     let response = timeout(RESPONSE_TIMEOUT, response)
         .await
-        .context("the probe did not respond")??;
+        .context("the bulkhead-probe task did not respond to the measurement request")??;
     Ok(response.lines().last().unwrap_or_default().to_owned())
 }

@@ -7,21 +7,22 @@ use bulkhead_proto::limits::MAX_SPEC_LIST_ENTRIES;
 use bulkhead_proto::wire::{Kind, RemoveRequest, Upstream};
 
 use super::calls::query_probe;
-use super::work::{Watch, remove, service};
+use super::work::{TaskWatch, remove, service};
 use crate::report::{Row, Unit};
 use crate::system::memory;
 
-/// The number of connections from one task, just below its limit of 10,000. Two thirds go to another node,
-/// because a same-node connection takes two of the proxy's file descriptors, and some machines allow only
-/// 20,000.
+/// The number of connections that one task opens, just below the limit of 10,000 per task. Two thirds of them
+/// go to another node. A connection within one node uses two of the proxy's file descriptors, and some
+/// machines allow only 20,000.
 pub(super) const CONNECTION_COUNT: usize = 9_900;
-/// The total number of upstreams on the node. Each service lists as many as a spec allows.
+/// The total number of upstreams that the services on the measured node declare. Each service declares as
+/// many as a service spec allows.
 const UPSTREAM_COUNT: usize = 1_000;
 
 const MIB: f64 = (1 << 20) as f64;
 
-/// Measures the proxies' memory for idle connections from `pace` on the first node to `near` (same node) and
-/// `far` (other node).
+/// Measures how much memory the proxies use for idle connections. The client service `pace` opens the
+/// connections to the service `near` on the same node and to the service `far` on another node.
 pub(super) async fn measure(
     cluster: &TestCluster,
     control: &mut Control,
@@ -34,7 +35,7 @@ pub(super) async fn measure(
     for name in &names {
         control.create_service(service(name, 0, None)?).await?;
     }
-    let mut watch = Watch::begin(control).await?;
+    let mut watch = TaskWatch::begin(control).await?;
     let groups: Vec<&[String]> = names.chunks(MAX_SPEC_LIST_ENTRIES).collect();
     for (number, group) in groups.iter().enumerate() {
         let mut request = service(&format!("knows-{number}"), 1, Some(nodes[0].0.clone()))?;

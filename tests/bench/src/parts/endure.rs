@@ -15,7 +15,7 @@ use tokio::time::{Instant, sleep_until};
 
 use super::write::{CONNECTIONS, VALUE_BYTES, connect};
 use super::{Bench, write};
-use crate::load::{Load, RequestSender, round};
+use crate::load::{LoadParameters, RequestSender, round};
 use crate::report::{Row, Unit};
 use crate::samples::Summary;
 use bulkhead_harness::client::{create, new_id, secret};
@@ -23,7 +23,7 @@ use bulkhead_harness::{TestCluster, status};
 
 /// The number of clients, which is enough to saturate the cluster.
 const CLIENTS: u32 = 64;
-/// The number of secrets that exist at a time. Beyond it, the oldest is removed.
+/// The number of secrets that the benchmark keeps. When there are more, it removes the oldest.
 const SECRETS: usize = 1_000;
 /// The load, as a percentage of the maximum rate.
 const LOAD_PERCENT: u32 = 90;
@@ -118,7 +118,7 @@ pub(super) async fn measure(bench: &mut Bench) -> anyhow::Result<Vec<Row>> {
             names: Arc::clone(&names),
         })
         .collect();
-    let load = Load {
+    let load = LoadParameters {
         clients: CLIENTS as usize,
         connections: CONNECTIONS,
         requests: bench.times(60_000, 6_000),
@@ -154,7 +154,7 @@ pub(super) async fn measure(bench: &mut Bench) -> anyhow::Result<Vec<Row>> {
         "a manager exited and was restarted"
     );
     let changes = term(&cluster, cluster.leader().await?).await? - before;
-    let summary = Summary::of_times(&whole.latencies).context("no write")?;
+    let summary = Summary::of_times(&whole.latencies).context("the benchmark measured no writes")?;
     let per_second = whole.latencies.len() as f64 / took.as_secs_f64();
     Ok(vec![
         Row {

@@ -4,7 +4,7 @@ use anyhow::Context as _;
 use tokio::time::Instant;
 
 use super::Bench;
-use super::work::{IMAGE, Watch, remove, service};
+use super::work::{IMAGE, TaskWatch, remove, service};
 use crate::report::{Row, Unit};
 use crate::samples::Summary;
 use bulkhead_harness::TestCluster;
@@ -30,7 +30,7 @@ pub(super) async fn measure(bench: &mut Bench) -> anyhow::Result<Vec<Row>> {
     let tasks = fleet.len() * TASKS_PER_WORKER;
     let mut times = Vec::new();
     for _ in 0..runs {
-        let mut watch = Watch::begin(&mut control).await?;
+        let mut watch = TaskWatch::begin(&mut control).await?;
         let start = Instant::now();
         control
             .create_service(service("many", u32::try_from(tasks)?, None)?)
@@ -39,7 +39,7 @@ pub(super) async fn measure(bench: &mut Bench) -> anyhow::Result<Vec<Row>> {
         times.push(start.elapsed().as_secs_f64());
         remove(&mut control, "many").await?;
     }
-    let summary = Summary::of(times).context("there is at least one run")?;
+    let summary = Summary::of(times).context("the benchmark completed no runs, so there is no result")?;
     let row = Row {
         what: format!("{tasks} tasks on {count} simulated workers: request → all reported running"),
         goal: "≤ 8 s",

@@ -17,7 +17,7 @@ use crate::samples::Summary;
 use bulkhead_harness::TestCluster;
 use bulkhead_harness::client::{Control, create, secret};
 
-/// Writes per second, in an open loop.
+/// The target number of writes per second, across all writers.
 const RATE: u64 = 1_000;
 /// The number of writers, which share the rate equally.
 const WRITERS: u64 = 20;
@@ -25,7 +25,8 @@ const WRITERS: u64 = 20;
 const MARGIN: Duration = Duration::from_millis(400);
 const WRITE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Measures the longest gap between acknowledged writes at the other managers during the shutdown.
+/// Shuts the leader down gracefully, and measures the longest time in which the other managers acknowledge no
+/// write.
 pub(super) async fn measure(bench: &mut Bench) -> anyhow::Result<Vec<Row>> {
     let count = bench.times(100, 3);
     let cluster = bench.cluster().await?;
@@ -33,7 +34,8 @@ pub(super) async fn measure(bench: &mut Bench) -> anyhow::Result<Vec<Row>> {
     for _ in 0..count {
         gaps.push(hand_over(cluster).await?);
     }
-    let summary = Summary::of_times(&gaps).context("there is at least one run")?;
+    let summary =
+        Summary::of_times(&gaps).context("the benchmark completed no runs, so there is no result")?;
     Ok(vec![
         Row {
             what: format!(

@@ -77,8 +77,10 @@ pub(super) async fn measure(bench: &mut Bench) -> anyhow::Result<Vec<Row>> {
             resident.push(memory.resident as f64 / MIB);
             proportional.push(memory.proportional as f64 / MIB);
         }
-        let resident = Summary::of(resident).context("there is at least one sample")?;
-        let proportional = Summary::of(proportional).context("there is at least one sample")?;
+        let resident =
+            Summary::of(resident).context("the benchmark collected no samples, so there is no result")?;
+        let proportional =
+            Summary::of(proportional).context("the benchmark collected no samples, so there is no result")?;
         rows.push(
             Row {
                 what: format!(

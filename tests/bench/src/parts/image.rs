@@ -13,7 +13,7 @@ use tokio::process::Command;
 use tokio::time::Instant;
 
 use super::Bench;
-use super::work::{Watch, remove, service};
+use super::work::{TaskWatch, remove, service};
 use crate::report::{Row, Unit};
 use crate::samples::Summary;
 use crate::system::peak_memory;
@@ -61,7 +61,7 @@ pub(super) async fn measure(bench: &mut Bench) -> anyhow::Result<Vec<Row>> {
     )?;
     let all = run(&cluster, &archive, "bench:all", WORKERS.into()).await?;
 
-    let ours = Summary::of(ours).context("there is at least one round")?;
+    let ours = Summary::of(ours).context("the benchmark completed no rounds, so there is no result")?;
     let docker = Summary::of(docker);
     let against = docker.map_or("docker did not load it".into(), |docker| {
         format!("{:.1} × docker load: {:.2} s", docker.p50 / ours.p50, docker.p50)
@@ -97,7 +97,7 @@ pub(super) async fn measure(bench: &mut Bench) -> anyhow::Result<Vec<Row>> {
 /// Loads the image and waits until `replicas` tasks are running. The scheduler spreads them over the workers.
 async fn run(cluster: &TestCluster, archive: &Path, name: &str, replicas: u32) -> anyhow::Result<Duration> {
     let mut control = cluster.operator()?.control(&cluster.managers[0].address)?;
-    let mut watch = Watch::begin(&mut control).await?;
+    let mut watch = TaskWatch::begin(&mut control).await?;
     let start = Instant::now();
     cluster
         .bulkhead(&["image", "load", &archive.to_string_lossy()])

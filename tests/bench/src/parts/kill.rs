@@ -19,8 +19,8 @@ const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(5);
 const RETRY_DELAY: Duration = Duration::from_millis(5);
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Measures the time from `kill -9` of the leader until a new write is acknowledged. The write goes to the
-/// other two managers in turn, over established connections.
+/// Measures the time from `kill -9` of the leader until a new write is acknowledged. The client retries the
+/// write on the other two managers in turn, over established connections.
 pub(super) async fn measure(bench: &mut Bench) -> anyhow::Result<Vec<Row>> {
     let count = bench.times(50, 3);
     let cluster = bench.cluster().await?;
@@ -28,7 +28,8 @@ pub(super) async fn measure(bench: &mut Bench) -> anyhow::Result<Vec<Row>> {
     for _ in 0..count {
         times.push(kill_leader(cluster).await?);
     }
-    let summary = Summary::of_times(&times).context("there is at least one run")?;
+    let summary =
+        Summary::of_times(&times).context("the benchmark completed no runs, so there is no result")?;
     let all: Vec<f64> = times.iter().map(|time| time.as_secs_f64() * 1e3).collect();
     Ok(vec![
         Row {

@@ -50,7 +50,8 @@ pub(super) async fn measure(bench: &mut Bench) -> anyhow::Result<Vec<Row>> {
     sleep(Timeouts::SHORTEST.node * 2).await; // by then, any worker that missed its heartbeats is marked down
     drop(all_back);
     let downs = downs.await??;
-    let summary = Summary::of_times(&times).context("there is at least one sample")?;
+    let summary =
+        Summary::of_times(&times).context("the benchmark collected no samples, so there is no result")?;
     let figures = serde_json::json!({ "milliseconds": summary, "called_down": downs });
     Ok(vec![
         Row {
@@ -78,7 +79,8 @@ async fn fleet_at_leader(
     super::fleet(cluster, &lists, count).await
 }
 
-/// Counts the workers that are marked down, until the sender is dropped.
+/// Counts the workers that the managers mark as down. Stops when the other end of the stop channel is
+/// dropped.
 async fn watch_downs(
     control: &mut Control,
 ) -> anyhow::Result<(oneshot::Sender<()>, JoinHandle<anyhow::Result<usize>>)> {
@@ -87,7 +89,10 @@ async fn watch_downs(
         ..WatchRequest::default()
     };
     let mut stream = control.watch(request).await?.into_inner();
-    stream.message().await?.context("the watch ended")?; // the first message confirms that the watch is established
+    stream
+        .message()
+        .await?
+        .context("the manager closed the watch stream unexpectedly")?; // this message confirms the watch
     let (end, mut ended) = oneshot::channel();
     let counting = tokio::spawn(async move {
         let mut downs = BTreeSet::new();
@@ -112,5 +117,8 @@ async fn watch_downs(
 }
 
 async fn next(stream: &mut Streaming<WatchResponse>) -> anyhow::Result<WatchResponse> {
-    stream.message().await?.context("the watch ended")
+    stream
+        .message()
+        .await?
+        .context("the manager closed the watch stream unexpectedly")
 }

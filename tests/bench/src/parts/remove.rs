@@ -19,8 +19,9 @@ use bulkhead_harness::client::new_id;
 const POLL_INTERVAL: Duration = Duration::from_millis(1);
 const REVOCATION_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Measures the time from the response to `node rm` until every manager denies the node's key on an
-/// established connection and the node's stream is closed.
+/// Measures how long a node removal takes to become effective, starting when `node rm` returns. The removal
+/// is effective when every manager denies the node's key on an established connection and the node's stream
+/// is closed.
 pub(super) async fn measure(bench: &mut Bench) -> anyhow::Result<Vec<Row>> {
     let count = bench.times(200, 5);
     let cluster = bench.cluster().await?;
@@ -41,7 +42,7 @@ pub(super) async fn measure(bench: &mut Bench) -> anyhow::Result<Vec<Row>> {
             // "No such blob" means that the key is still accepted.
             anyhow::ensure!(
                 !is_denied(&mut probe).await,
-                "{} is denied before its removal",
+                "a manager denied node {} before the node was removed",
                 node.name
             );
             probes.push(probe);
@@ -64,10 +65,11 @@ pub(super) async fn measure(bench: &mut Bench) -> anyhow::Result<Vec<Row>> {
         let both = async { tokio::try_join!(try_join_all(denials), closed(&mut node)).map(drop) };
         timeout(REVOCATION_TIMEOUT, both)
             .await
-            .context("the removed node is still served")??;
+            .context("a manager still accepts requests from the removed node")??;
         times.push(start.elapsed());
     }
-    let summary = Summary::of_times(&times).context("there is at least one run")?;
+    let summary =
+        Summary::of_times(&times).context("the benchmark completed no runs, so there is no result")?;
     Ok(vec![
         Row {
             what: "`node rm` → denied by every manager, and its stream closed".into(),
@@ -96,7 +98,8 @@ async fn is_denied(probe: &mut DispatcherClient<tonic::transport::Channel>) -> b
     }
 }
 
-/// Returns whether the key itself was rejected, and not just the request.
+/// Returns whether an error means that the manager no longer accepts the caller's key, as opposed to
+/// rejecting only this request.
 fn unknown_key(status: &tonic::Status) -> bool {
     let code = status.metadata().get(bulkhead_proto::CODE_KEY);
     code.is_some_and(|code| code.as_bytes() == bulkhead_proto::Code::UnknownCaller.as_str().as_bytes())

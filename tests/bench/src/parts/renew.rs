@@ -16,8 +16,8 @@ use bulkhead_simulated_worker::{SimulatedWorker, renew};
 /// The number of simulated workers. Joining them takes most of the benchmark's time.
 const FLEET: usize = 1_000;
 
-/// Renews all workers' certificates concurrently over established connections. Then rotates the root with 1%
-/// of the workers dead.
+/// Measures how long all workers take to renew their certificates concurrently over established connections.
+/// Then measures a root CA rotation while 1% of the workers are down.
 pub(super) async fn measure(bench: &mut Bench) -> anyhow::Result<Vec<Row>> {
     let count = bench.times(FLEET, 30);
     bench.cluster = None;
@@ -49,7 +49,8 @@ async fn renewals(fleet: &[SimulatedWorker]) -> anyhow::Result<Row> {
     let (times, retries): (Vec<Duration>, Vec<usize>) = try_join_all(all).await?.into_iter().unzip();
     let retries: usize = retries.iter().sum();
     let rate = fleet.len() as f64 / start.elapsed().as_secs_f64();
-    let summary = Summary::of_times(&times).context("there is at least one sample")?;
+    let summary =
+        Summary::of_times(&times).context("the benchmark collected no samples, so there is no result")?;
     Ok(Row {
         what: format!(
             "{} workers renew concurrently: certificates/s {rate:.0}, {retries} retries; each",
@@ -80,7 +81,8 @@ async fn rotation(cluster: &TestCluster, fleet: &mut [SimulatedWorker]) -> anyho
             "none",
         ])
         .await?;
-    let summary = Summary::of(vec![start.elapsed().as_secs_f64()]).context("one run")?;
+    let summary = Summary::of(vec![start.elapsed().as_secs_f64()])
+        .context("the benchmark did not measure the root CA rotation")?;
     Ok(Row {
         what: format!(
             "root rotation, 3 managers and {} simulated workers, {dead} of them dead",

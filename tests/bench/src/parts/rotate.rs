@@ -8,8 +8,9 @@ use crate::report::{Row, Unit};
 use crate::samples::Summary;
 use bulkhead_harness::TestCluster;
 
-/// Measures the duration of the command, which polls every 0.2 s until the previous root is removed. Uses its
-/// own cluster, because the rotation would invalidate the operator certificate that the other benchmarks use.
+/// Measures how long the CLI command for a root CA rotation takes. The command polls every 0.2 s until the
+/// previous root CA is removed. This benchmark uses its own cluster, because the rotation would invalidate
+/// the operator certificate that the other benchmarks use.
 pub(super) async fn measure(bench: &mut Bench) -> anyhow::Result<Vec<Row>> {
     let count = bench.times(10, 2);
     bench.cluster = None;
@@ -22,7 +23,7 @@ pub(super) async fn measure(bench: &mut Bench) -> anyhow::Result<Vec<Row>> {
             .await?;
         times.push(start.elapsed().as_secs_f64());
     }
-    let summary = Summary::of(times).context("there is at least one run")?;
+    let summary = Summary::of(times).context("the benchmark completed no runs, so there is no result")?;
     Ok(vec![
         Row {
             what: "root rotation, 3 managers and 5 workers: command → previous root removed".into(),

@@ -7,7 +7,7 @@ use bulkhead_proto::NodeId;
 use tokio::time::Instant;
 
 use super::Bench;
-use super::work::{IMAGE, Watch, remove, service};
+use super::work::{IMAGE, TaskWatch, remove, service};
 use crate::report::{Row, Unit};
 use crate::samples::Summary;
 use crate::system::{cpu_of, cpu_of_tree};
@@ -32,13 +32,13 @@ pub(super) async fn measure(bench: &mut Bench) -> anyhow::Result<Vec<Row>> {
     for _ in 0..count {
         runs.push(run(cluster, TASKS).await?);
     }
-    let took =
-        Summary::of(runs.iter().map(|run| run.took.as_secs_f64())).context("there is at least one run")?;
+    let took = Summary::of(runs.iter().map(|run| run.took.as_secs_f64()))
+        .context("the benchmark completed no runs, so there is no result")?;
     let per_task = |cpu: Duration| cpu.as_secs_f64() / f64::from(TASKS);
-    let cpu =
-        Summary::of(runs.iter().map(|run| per_task(run.worker_cpu))).context("there is at least one run")?;
+    let cpu = Summary::of(runs.iter().map(|run| per_task(run.worker_cpu)))
+        .context("the benchmark completed no runs, so there is no result")?;
     let managers = Summary::of(runs.iter().map(|run| per_task(run.managers_cpu)))
-        .context("there is at least one run")?;
+        .context("the benchmark completed no runs, so there is no result")?;
     let all = Row {
         what: format!("{TASKS} tasks on one node: request → all running"),
         swarmkit: "7.3 s",
@@ -77,7 +77,7 @@ async fn run(cluster: &TestCluster, replicas: u32) -> anyhow::Result<RunResult> 
     for manager in &cluster.managers {
         managers.push(manager.pid()?);
     }
-    let mut watch = Watch::begin(&mut control).await?;
+    let mut watch = TaskWatch::begin(&mut control).await?;
     let launcher = worker.pid()?;
     let (worker_before, managers_before) = (cpu_of_tree(launcher), cpu_of(&managers));
     let start = Instant::now();

@@ -67,7 +67,7 @@ struct TaskStartResults {
     network_adds_ms: f64,
 }
 
-/// Measures the time from a start request to the launcher until the task's `exec`.
+/// Measures the time from asking the launcher to start a task until the task's process calls `exec`.
 pub(super) async fn task_start() -> anyhow::Result<Vec<Row>> {
     anyhow::ensure!(
         nix::unistd::geteuid().is_root(),
@@ -132,7 +132,10 @@ pub(super) async fn decide() -> anyhow::Result<Vec<Row>> {
             ..Row::default()
         })
         .collect();
-    let largest = decided.sizes.last().context("no size was measured")?;
+    let largest = decided
+        .sizes
+        .last()
+        .context("the scheduler benchmark returned no result for any cluster size")?;
     let row = |what: &str, millis: f64, goal: &'static str, most: f64| Row {
         what: format!("… at {} nodes: {what}", largest.nodes),
         median: Unit::Millis.format(millis),

@@ -17,7 +17,7 @@ pub(super) async fn measure(bench: &mut Bench) -> anyhow::Result<Vec<Row>> {
         bench.cluster = Some(cluster);
         times.push(took.as_secs_f64());
     }
-    let summary = Summary::of(times).context("there is at least one run")?;
+    let summary = Summary::of(times).context("the benchmark completed no runs, so there is no result")?;
     Ok(vec![
         Row {
             what: "cluster of 3 managers and 2 workers: first daemon started → all ready".into(),

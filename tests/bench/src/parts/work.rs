@@ -17,7 +17,8 @@ const TASK_TIMEOUT: Duration = Duration::from_secs(60);
 /// The image of `bulkhead-probe`, the test web server that benchmark tasks run.
 pub(super) const IMAGE: &str = "bench:1";
 
-/// Builds a request for a service that runs the probe, optionally pinned to a node.
+/// Builds a request to create a service that runs `bulkhead-probe`, the test web server. The service can be
+/// pinned to one node.
 pub(super) fn service(
     name: &str,
     replicas: u32,
@@ -83,9 +84,9 @@ pub(super) async fn remove(control: &mut Control, service: &str) -> anyhow::Resu
 
 /// A stream of committed task changes.
 #[derive(Debug)]
-pub(super) struct Watch(Streaming<WatchResponse>);
+pub(super) struct TaskWatch(Streaming<WatchResponse>);
 
-impl Watch {
+impl TaskWatch {
     /// Starts watching from the current state.
     pub(super) async fn begin(control: &mut Control) -> anyhow::Result<Self> {
         let request = WatchRequest {
@@ -94,11 +95,15 @@ impl Watch {
             oldest: false,
         };
         let mut stream = control.watch(request).await?.into_inner();
-        stream.message().await?.context("the watch ended")?; // the first message confirms that the watch is established
+        stream
+            .message()
+            .await?
+            .context("the manager closed the watch stream unexpectedly")?; // this message confirms the watch
         Ok(Self(stream))
     }
 
-    /// Waits until `count` distinct tasks that satisfy `counts` have been seen running.
+    /// Waits until the watch has reported `count` different running tasks. Only tasks for which `counts`
+    /// returns true are counted.
     pub(super) async fn wait_for_running(
         &mut self,
         count: usize,
@@ -108,7 +113,7 @@ impl Watch {
         let mut running = std::collections::BTreeSet::new();
         while running.len() < count {
             let message = match timeout_at(end, self.0.message()).await {
-                Ok(message) => message?.context("the watch ended")?,
+                Ok(message) => message?.context("the manager closed the watch stream unexpectedly")?,
                 Err(_) => bail!(
                     "{} of {count} tasks are running after {} s",
                     running.len(),

@@ -8,7 +8,7 @@ use bulkhead_proto::wire::{Role, Task};
 use tokio::time::{Instant, sleep};
 
 use super::Bench;
-use super::work::{IMAGE, Watch, is_running, remove, service, tasks};
+use super::work::{IMAGE, TaskWatch, is_running, remove, service, tasks};
 use crate::outage;
 use crate::report::{Row, Unit};
 use crate::samples::Summary;
@@ -32,8 +32,9 @@ pub(super) async fn measure(bench: &mut Bench) -> anyhow::Result<Vec<Row>> {
         times.push(lost.as_secs_f64());
         starts.push(started);
     }
-    let summary = Summary::of(times).context("there is at least one run")?;
-    let started = Summary::of_times(&starts).context("there is at least one run")?;
+    let summary = Summary::of(times).context("the benchmark completed no runs, so there is no result")?;
+    let started =
+        Summary::of_times(&starts).context("the benchmark completed no runs, so there is no result")?;
     Ok(vec![
         Row {
             what: "a worker's start, launcher included → session with a manager".into(),
@@ -80,7 +81,7 @@ async fn kill_worker(cluster: &mut TestCluster, at: usize) -> anyhow::Result<(Du
     anyhow::ensure!(lost > 0, "no task runs on {name}, so there is nothing to measure");
     let known: BTreeSet<Vec<u8>> = before.into_iter().map(|task| task.id).collect();
 
-    let mut watch = Watch::begin(&mut control).await?;
+    let mut watch = TaskWatch::begin(&mut control).await?;
     let start = Instant::now();
     cluster.workers[at].kill()?;
     watch

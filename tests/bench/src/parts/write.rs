@@ -10,7 +10,7 @@ use serde::Serialize;
 use super::Bench;
 use crate::etcd::{self, Etcd};
 use crate::floor::{concurrent_flushes, tls_round_trips};
-use crate::load::{Load, RequestSender, round};
+use crate::load::{LoadParameters, RequestSender, round};
 use crate::report::{Row, Unit};
 use crate::samples::Summary;
 use crate::system::{BackgroundLoad, cpu_of};
@@ -20,8 +20,8 @@ use bulkhead_harness::{TestCluster, status};
 pub(super) const VALUE_BYTES: usize = 1_024;
 pub(super) const CONNECTIONS: usize = 16;
 
-/// A client that writes 1 KiB secrets. Each write is authorized, encrypted, committed on a majority and
-/// applied, all over mTLS. No other kind of write does more work per byte.
+/// A benchmark client that writes 1 KiB secrets over mTLS. Secrets are the most expensive kind of write per
+/// byte: each is authorized, encrypted, committed on a majority and applied.
 #[derive(Clone)]
 pub(super) struct SecretWriter(pub(super) Control);
 
@@ -37,7 +37,7 @@ impl RequestSender for SecretWriter {
     }
 }
 
-/// The accumulated results of one load on one system.
+/// The accumulated results of all benchmark rounds at one load level, for either Bulkhead or etcd.
 #[derive(Debug, Default)]
 struct Measurements {
     rates: Vec<f64>,
@@ -49,7 +49,7 @@ struct Measurements {
 }
 
 #[derive(Debug, Serialize)]
-struct Figures {
+struct WriteStatistics {
     per_second: Summary,
     latency_ms: Summary,
     servers_cpu_ms_per_write: f64,
@@ -61,7 +61,7 @@ impl Measurements {
     async fn round<S: RequestSender>(
         &mut self,
         connections: &[S],
-        load: Load,
+        load: LoadParameters,
         servers: &[u32],
     ) -> anyhow::Result<()> {
         let own = [std::process::id()];
@@ -77,11 +77,12 @@ impl Measurements {
         Ok(())
     }
 
-    fn figures(&self) -> anyhow::Result<Figures> {
+    fn figures(&self) -> anyhow::Result<WriteStatistics> {
         let count = self.latencies.len() as f64;
-        Ok(Figures {
-            per_second: Summary::of(self.rates.iter().copied()).context("no round")?,
-            latency_ms: Summary::of_times(&self.latencies).context("no write")?,
+        Ok(WriteStatistics {
+            per_second: Summary::of(self.rates.iter().copied())
+                .context("the write benchmark completed no rounds")?,
+            latency_ms: Summary::of_times(&self.latencies).context("the benchmark measured no writes")?,
             servers_cpu_ms_per_write: self.servers_cpu.as_secs_f64() * 1e3 / count,
             client_cpu_ms_per_write: self.client_cpu.as_secs_f64() * 1e3 / count,
             retries: self.retries,
@@ -89,7 +90,7 @@ impl Measurements {
     }
 }
 
-impl Figures {
+impl WriteStatistics {
     fn rate(&self) -> String {
         let rate = &self.per_second;
         let latency = Unit::Millis.format(self.latency_ms.p50);
@@ -153,7 +154,7 @@ pub(super) async fn measure(bench: &mut Bench) -> anyhow::Result<Vec<Row>> {
         servers.push(manager.pid()?);
     }
 
-    let load = |clients: usize, requests: usize| Load {
+    let load = |clients: usize, requests: usize| LoadParameters {
         clients,
         connections: clients.min(CONNECTIONS),
         requests: requests / share,
@@ -196,8 +197,12 @@ pub(super) async fn measure(bench: &mut Bench) -> anyhow::Result<Vec<Row>> {
 
 /// Returns the subnet after `subnet`.
 fn next_subnet(subnet: &str) -> anyhow::Result<String> {
-    let (start, last) = subnet.rsplit_once('.').context("--subnet is not A.B.C")?;
-    let last: u8 = last.parse().context("--subnet is not A.B.C")?;
+    let (start, last) = subnet
+        .rsplit_once('.')
+        .context("--subnet must be the first three octets of an IPv4 address, such as 127.77.0")?;
+    let last: u8 = last
+        .parse()
+        .context("--subnet must be the first three octets of an IPv4 address, such as 127.77.0")?;
     Ok(format!("{start}.{}", last.wrapping_add(1)))
 }
 
@@ -214,7 +219,7 @@ pub(super) async fn connect(cluster: &TestCluster, leader: usize) -> anyhow::Res
 }
 
 fn throughput(
-    load: Load,
+    load: LoadParameters,
     ours: &Measurements,
     theirs: &Measurements,
     peer: &EtcdBaseline,
@@ -298,8 +303,8 @@ fn one_client(
             row.figures = serde_json::json!({ "bulkhead": &figures });
         }
     }
-    let trip = Summary::of_times(trips).context("no round trip")?;
-    let flush = Summary::of_times(flushes).context("no flush")?;
+    let trip = Summary::of_times(trips).context("the benchmark measured no TLS round trips")?;
+    let flush = Summary::of_times(flushes).context("the benchmark measured no disk flushes")?;
     let floor = 2.0 * trip.p50 + flush.p50;
     let bound = Row {
         what: "… as a multiple of 2 loopback TLS round trips and one fdatasync of three writers".into(),
