@@ -260,7 +260,7 @@ fn sign_locally(
     Ok(Authority::from_parts(by.root, &pkcs8)?.sign(template)?)
 }
 
-/// Logs a signed certificate and returns its entry for the node's key list.
+/// Logs that a certificate was signed, and returns the entry to add to the node's list of keys.
 fn to_node_key(template: &CertificateTemplate, der: Vec<u8>) -> Result<NodeKey, CaError> {
     let certificate =
         Certificate::from_der(&der).map_err(|error| IssueError::from(TemplateMismatchError::from(error)))?;

@@ -134,7 +134,7 @@ pub async fn run_on(
         daemon.attempts.forget();
     }
     daemon.work.spawn(serve_local(daemon.clone(), incoming));
-    tracing::info!(socket = %config.socket.display(), "waiting on the local socket");
+    tracing::info!(socket = %config.socket.display(), "waiting for commands on the local socket");
     // Readiness does not wait for a quorum: after a power cut, the other managers may start much later.
     if let Err(error) = sd_notify::notify(&[sd_notify::NotifyState::Ready]) {
         tracing::warn!(%error, "cannot notify the service manager");
@@ -150,8 +150,8 @@ pub async fn run_on(
     ended
 }
 
-/// Resumes the role in the key file, if there is one. If the file is locked and no available key opens it,
-/// waits to be unlocked.
+/// Restarts this node in the role that its key file records, if there is a key file. If the file is encrypted
+/// by autolock and no available unlock key opens it, the daemon waits to be unlocked.
 async fn resume(daemon: &Arc<ManagerDaemon>, unlock_key_file: Option<&Path>) -> Result<(), DaemonError> {
     let path = daemon.environment.key_file_path();
     let unlock = unlock_key_file.and_then(|file| {
@@ -262,7 +262,7 @@ impl ManagerDaemon {
         Ok(member)
     }
 
-    /// Starts this manager as a cluster member, and supervises the member until it stops.
+    /// Starts this manager as a cluster member, and supervises it until it stops.
     async fn start(self: &Arc<Self>, keys: KeyFile) -> Result<Arc<Member>, DaemonError> {
         let (end, stop_requests) = mpsc::channel(1);
         let (member, mut tasks) = Member::start(self, keys, end).await?;
@@ -295,7 +295,9 @@ impl ManagerDaemon {
             name = tasks.wait_for_early_exit() => StopReason::Failure(DaemonError::TaskExited(name)),
         };
         if let StopReason::RolledBack(_) = end {
-            let detail = "its store was restored from a copy; requesting readmission".to_owned();
+            let detail =
+                "this manager's Raft store was restored from a copy; asking to rejoin as a new member"
+                    .to_owned();
             *self.stage_mut() = Stage::Entering(detail);
         }
         if let StopReason::Restart = end {
@@ -376,8 +378,8 @@ impl ManagerDaemon {
     }
 }
 
-/// Routes each local connection to the member's full API if there is a member, and otherwise to the daemon's
-/// local service.
+/// Serves the local socket. While this manager is a cluster member, each connection gets the full API.
+/// Otherwise it gets only the daemon's local service.
 async fn serve_local(
     daemon: Arc<ManagerDaemon>,
     mut incoming: impl Stream<Item = io::Result<LocalConnection>> + Unpin + Send + 'static,
@@ -392,7 +394,10 @@ async fn serve_local(
         );
     daemon.work.spawn(async move {
         if let Err(error) = server.await {
-            tracing::error!(error = error_chain(&error), "the local server failed");
+            tracing::error!(
+                error = error_chain(&error),
+                "the server on the local socket failed"
+            );
         }
     });
     while let Some(Some(Ok(connection))) = daemon.stop.run_until_cancelled(incoming.next()).await {

@@ -46,7 +46,8 @@ pub trait Peers: Send + Sync {
 pub struct Registry {
     store: Arc<BlobStore>,
     peers: Arc<dyn Peers>,
-    /// Per-digest locks, so that fifty workers starting one service do not copy its layers fifty times.
+    /// One lock per blob digest. If many workers request the same layer at once, this manager fetches it only
+    /// once.
     pulls: Arc<Mutex<BTreeMap<Digest, Weak<tokio::sync::Mutex<()>>>>>,
 }
 
@@ -192,7 +193,7 @@ async fn copy(blobs: &[Digest], channel: Channel) -> Result<(), Status> {
             peer.replicate_blob(ReplicateBlobRequest { digest }),
         );
         held.await
-            .map_err(|_| Status::deadline_exceeded("the copy took too long"))??;
+            .map_err(|_| Status::deadline_exceeded("copying the image to another manager timed out"))??;
     }
     Ok(())
 }

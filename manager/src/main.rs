@@ -28,7 +28,7 @@ static ALLOCATOR: zeroizing_alloc::ZeroAlloc<mimalloc::MiMalloc> =
 /// A new manager waits on its local socket for `bulkhead cluster init` or `bulkhead cluster join`.
 #[derive(Parser)]
 #[command(name = "bulkhead-manager", version)]
-struct Arguments {
+struct ManagerArgs {
     /// Data directory, for exclusive use by this manager; created if missing
     #[arg(long, value_name = "DIR")]
     data: PathBuf,
@@ -64,7 +64,7 @@ struct Arguments {
 }
 
 fn main() -> ExitCode {
-    let arguments = Arguments::parse();
+    let arguments = ManagerArgs::parse();
     let filter = EnvFilter::try_new(&arguments.log).unwrap_or_else(|_| EnvFilter::new("info,openraft=warn"));
     let dropped_logs = logging::start(filter);
     let runtime = match confine(&arguments.data) {
@@ -114,7 +114,7 @@ async fn stop_at_signal(stop: CancellationToken) -> std::io::Result<()> {
     Ok(())
 }
 
-fn config(arguments: Arguments) -> Config {
+fn config(arguments: ManagerArgs) -> Config {
     let socket = arguments.data.join("manager.sock");
     let join = arguments.token_file.map(|token_file| UnattendedJoin {
         token_file,

@@ -11,7 +11,8 @@ pub struct Plan {
     pub steps: Vec<Step>,
     /// Time at which to plan again even if nothing changes, in Unix milliseconds.
     pub wake_at_ms: Option<i64>,
-    /// Whether work remains that did not fit. If so, plan again once this plan is committed.
+    /// Whether some work did not fit into this plan. If so, the controller plans again once this plan is
+    /// committed.
     pub is_partial: bool,
 }
 
@@ -96,7 +97,8 @@ impl Step {
         self.add(delete(object));
     }
 
-    /// Appends a change. Changes are large and most steps have only one, so the first allocation is exact.
+    /// Appends a change to this step. The first allocation holds exactly one change, because changes are
+    /// large and most steps have only one.
     fn add(&mut self, change: wire::Change) {
         if self.changes.is_empty() {
             self.changes.reserve_exact(1);

@@ -35,7 +35,7 @@ pub(crate) fn contention_error() -> Status {
     error_status(
         Code::Busy,
         tonic::Code::Aborted,
-        "every attempt conflicted with a concurrent change",
+        "every attempt to commit this request conflicted with a concurrent change",
         "try again",
     )
 }

@@ -62,7 +62,7 @@ use self::change::{MAX_PLAN_ATTEMPTS, cluster, conflict_error, plan_if_retry, re
 use crate::auth::authz::Principal;
 use crate::ca::{self, Ca};
 use crate::context::Context;
-use crate::dispatcher::execs::Outputs;
+use crate::dispatcher::execs::ExecOutputStream;
 use crate::images::Registry;
 use crate::keys::autolock::{self, AutolockError};
 use crate::keys::key_ring;
@@ -489,7 +489,7 @@ impl Service for Control {
         logs::logs(&self.state(), request.get_ref(), self).map(Response::new)
     }
 
-    type ExecStream = Outputs;
+    type ExecStream = ExecOutputStream;
 
     async fn exec(&self, request: Request<Streaming<wire::ExecInput>>) -> ControlResult<Self::ExecStream> {
         let (actor, input) = split(request)?;

@@ -21,7 +21,7 @@ use crate::api::control::exec;
 use crate::auth::authz::{Principal, stale_replica_error};
 use crate::ca::request_id;
 use crate::context::Context;
-use crate::dispatcher::execs::Outputs;
+use crate::dispatcher::execs::ExecOutputStream;
 use crate::images::Registry;
 use crate::keys::key_ring::KeyRing;
 use crate::plan::Step;
@@ -36,7 +36,7 @@ const MAX_ADDRESS_LEN: usize = 255 + 6;
 /// Hint for errors that the calling manager retries.
 const RETRY_HINT: &str = "the caller retries automatically";
 
-/// The gRPC service.
+/// The `Peer` gRPC service, which the other managers call.
 #[derive(Debug, Clone)]
 pub(crate) struct PeerService {
     context: Arc<Context>,
@@ -170,7 +170,8 @@ impl Peer for PeerService {
             return Err(invalid(why, "join with --advertise HOST:PORT"));
         }
         if caller.envelope_key.is_empty() {
-            let why = "the caller's envelope key is not registered yet";
+            let why = "the calling manager has not yet registered its envelope key \
+                       (its public key for receiving the key ring)";
             return Err(failed_precondition(Code::NotReady, why, RETRY_HINT));
         }
         let added = self
@@ -260,7 +261,7 @@ impl Peer for PeerService {
         Ok(Response::new(parts.ok_or_else(none)?.map(Ok).boxed()))
     }
 
-    type RelayExecStream = Outputs;
+    type RelayExecStream = ExecOutputStream;
 
     async fn relay_exec(
         &self,
@@ -276,7 +277,8 @@ impl Peer for PeerService {
     }
 }
 
-/// Returns the error for a new leader that cannot evaluate clock skew yet.
+/// Returns the error that a new leader sends while it has too few clock samples to check the caller's clock
+/// skew.
 fn clocks_unknown() -> Status {
     let why = "the leader has too few clock samples from other managers to check the caller's clock yet";
     no_quorum(why, RETRY_HINT)
@@ -288,9 +290,12 @@ fn check_forwarded(bytes: &[u8]) -> Result<i64, &'static str> {
     if bytes.len() > limits::MAX_TRANSACTION_BYTES {
         return Err("the transaction exceeds the size limit");
     }
-    let transaction = Transaction::decode(bytes).map_err(|_| "the bytes are not a transaction")?;
+    let transaction =
+        Transaction::decode(bytes).map_err(|_| "the forwarded data cannot be decoded as a transaction")?;
     match transaction {
-        Transaction { term: 1.., .. } => Err("a controller's transaction is never forwarded"),
+        Transaction { term: 1.., .. } => {
+            Err("only client requests may be forwarded, but this transaction was planned by a controller")
+        }
         Transaction {
             feature_version: level,
             ..
@@ -317,7 +322,7 @@ fn plan_envelopes(
     if record.availability() == Availability::Drain {
         return Err(denied(
             Code::Denied,
-            "this manager is leaving the quorum: it gets no more keys of the key ring",
+            "this manager is leaving the quorum, so it no longer receives the cluster's encryption keys",
             "wait until it has left",
         ));
     }

@@ -38,7 +38,7 @@ const PRIORITY_RANGE: RangeInclusive<i32> = -1_000..=1_000;
 /// The shortest time between two health checks.
 const MIN_HEALTH_INTERVAL_MS: u64 = 100;
 const MAX_HEALTH_RETRIES: u32 = 1_000;
-/// The longest delay, grace or monitor period.
+/// One day in milliseconds: the upper limit for a delay, grace period or monitor period in a service spec.
 const DAY_MS: u64 = 86_400_000;
 /// Mount points that the sandbox reserves in every task.
 const RESERVED_PATHS: [&str; 5] = ["/proc", "/sys", "/dev", "/run/secrets", "/workload-api.sock"];

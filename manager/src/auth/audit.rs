@@ -21,16 +21,17 @@ use crate::ca::clone_detection::{CloneAlarms, CloneReport};
 use crate::context::Context;
 use crate::ticker::Ticker;
 
-/// Interval between writes of buffered denials. Halving it doubles the records of one attack before the rate
-/// limit applies.
+/// Interval at which buffered denied requests are written to the audit log. With a shorter interval, one
+/// attack produces more records before the rate limit applies.
 const FLUSH_INTERVAL: Duration = Duration::from_secs(2);
-/// Time after a record during which identical denials are only counted. A node that was removed retries every
-/// second.
+/// Time after a denied request is written to the audit log during which identical denials are only counted.
+/// This is needed because a removed node retries every second.
 const SUPPRESSION_PERIOD: Duration = Duration::from_secs(600);
-/// Maximum number of distinct denials per table. Further ones share one counter.
+/// Maximum number of distinct denied requests that are buffered for each class of clients (authenticated or
+/// unauthenticated). Further denials share one counter.
 const MAX_DISTINCT_NOTES: usize = 64;
-/// Burst size and refill interval of each table's records on one manager. This allows 288 records a day, so
-/// unauthenticated clients attacking three managers need more than a week to fill the log.
+/// Rate limit on the audit records that one manager writes for each class of clients. It allows 288 records a
+/// day, so unauthenticated clients that attack three managers need more than a week to fill the audit log.
 const RATE_LIMIT: Rate = Rate::events(32, REFILL_INTERVAL);
 const REFILL_INTERVAL: Duration = Duration::from_secs(300);
 /// The actor recorded for unauthenticated clients.
@@ -108,7 +109,7 @@ impl PendingNotes {
 /// The unwritten audit events of one class of clients: either unauthenticated or authenticated.
 #[derive(Debug)]
 struct NoteTable {
-    /// Ordered by waiting time, longest first.
+    /// The groups of identical audit events, ordered so that the group that has waited longest is first.
     kinds: VecDeque<AggregatedNote>,
     /// The counter for denials that do not fit into the table.
     overflow: AggregatedNote,
@@ -204,7 +205,8 @@ impl AuditBuffer {
     }
 }
 
-/// Commits buffered notes until `stop` is cancelled. Notes buffered just before a crash are lost.
+/// Writes the buffered audit events to the audit log until `stop` is cancelled. Events that are buffered just
+/// before a crash are lost.
 pub(crate) async fn commit(context: Arc<Context>, stop: CancellationToken) {
     let mut ticker = Ticker::new(FLUSH_INTERVAL, &stop);
     while ticker.next().await {
@@ -221,8 +223,11 @@ pub(crate) async fn commit(context: Arc<Context>, stop: CancellationToken) {
         };
         match committed.map(|outcome| outcome.rejection) {
             Ok(None) => {}
-            Ok(Some(rejection)) => tracing::error!(detail = rejection.detail, "an audit note was rejected"),
-            Err(error) => tracing::error!(%error, "failed to commit audit notes"),
+            Ok(Some(rejection)) => tracing::error!(
+                detail = rejection.detail,
+                "the state machine rejected an audit log entry"
+            ),
+            Err(error) => tracing::error!(%error, "failed to commit audit log entries"),
         }
     }
 }
@@ -313,7 +318,7 @@ mod tests {
     }
 
     #[test]
-    fn anonymous_flood_does_not_hide_authenticated_denial() {
+    fn denied_authenticated_request_is_audited_despite_flood_of_anonymous_requests() {
         let mut pending = pending(&[]);
         for n in 0..10 * MAX_DISTINCT_NOTES {
             pending.add(denial(ANONYMOUS_ACTOR, n, "join"));

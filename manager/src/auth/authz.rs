@@ -19,10 +19,11 @@ pub use decide::{Decision, KeyState, ReplicaAge, decide};
 pub(crate) use layer::{AuthzLayer, RpcAuthorizer};
 pub use listing::KeyRegistry;
 
-/// The caller's identity, which the layer adds to the extensions of each authorized request.
+/// The identity of an RPC's caller. The authorization layer adds it to the extensions of each authorized
+/// request.
 #[derive(Debug, Clone)]
 pub struct Principal {
-    /// The class of caller.
+    /// The kind of caller, such as operator, worker or manager.
     pub caller: Caller,
     /// The certificate with which the caller authenticated; `None` for local and anonymous callers.
     pub certificate: Option<Arc<Certificate>>,
@@ -90,7 +91,7 @@ impl Principal {
 /// get one.
 pub(crate) fn root_rotated_error() -> Status {
     Code::NotReady.to_status(
-        "the root of this connection's certificate was rotated out",
+        "the root CA that issued this connection's certificate was rotated out",
         "reconnect with the latest certificate",
     )
 }

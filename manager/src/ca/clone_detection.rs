@@ -40,8 +40,8 @@ const MAX_QUEUED_ALARMS: usize = 64;
 const MAX_ATTEMPTS: usize = 20;
 const RETRY_DELAY: Duration = Duration::from_millis(200);
 
-/// Records that a node uses `key`, by marking its older keys of the same role as superseded unless they
-/// already are.
+/// Records that a node uses `key`. The node's older keys of the same role are marked as superseded, unless
+/// they are already marked.
 pub(crate) fn mark_key_in_use(record: &mut Node, key: KeyId, now_ms: i64) {
     let Some(position) = record
         .keys
@@ -87,7 +87,8 @@ pub(crate) fn superseded(record: &Node, key: KeyId) -> Option<&SupersededKey> {
         .find(|old_key| old_key.key_id == key.as_bytes())
 }
 
-/// Returns whether a connection opened at `opened_ms` with this superseded key comes from a clone.
+/// Returns whether the use of a superseded key, on a connection opened at `opened_ms`, indicates a copy of
+/// the node.
 pub(crate) fn is_clone(key: &SupersededKey, opened_ms: i64) -> bool {
     opened_ms > key.at.saturating_add(millis(limits::SUPERSEDED_GRACE))
 }
@@ -148,7 +149,7 @@ pub(crate) fn alarm(state: &State, report: &CloneReport, now_ms: i64) -> Option<
 /// [`watch`] must be running.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct CloneAlarms {
-    /// At most one report per node.
+    /// The queued reports of cloned nodes, at most one per node.
     waiting: Arc<Mutex<BTreeMap<NodeId, CloneReport>>>,
     more: Arc<Notify>,
 }
@@ -200,12 +201,14 @@ async fn commit_alarm(context: &Context, report: &CloneReport) {
                     tracing::error!(target: "audit", %node, %key, ?address, "a client presented a superseded key of a node");
                     return;
                 }
-                Err(error) => tracing::warn!(%node, %error, "failed to commit the clone alarm; retrying"),
+                Err(error) => {
+                    tracing::warn!(%node, %error, "failed to record that a node's key was copied; retrying")
+                }
             }
         }
         sleep(RETRY_DELAY).await;
     }
-    tracing::error!(%node, "giving up on committing the clone alarm");
+    tracing::error!(%node, "failed to record that a node's key was copied; giving up");
 }
 
 #[cfg(test)]

@@ -100,16 +100,17 @@ impl SignerError {
 
 /// The urgency with which the cluster needs its external signer to sign certificates.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Urgency {
-    /// The signer is needed at the next regular renewal.
+enum SignerUrgency {
+    /// The external signer is not needed until the next regular certificate renewal.
     Later,
-    /// The signer is needed at a rotation's next step, when every node renews.
+    /// The external signer is needed for the next step of a root CA rotation, in which every node renews its
+    /// certificate.
     Soon,
 }
 
 /// The health of one signer, as this manager sees it.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct Health {
+pub(crate) struct ExternalSignerHealth {
     /// Time of the last request, in milliseconds since 1970.
     last_request_at: i64,
     /// Time of the last success; 0 if there was none.
@@ -118,17 +119,17 @@ pub(crate) struct Health {
     failing: Option<(i64, String)>,
 }
 
-impl Health {
+impl ExternalSignerHealth {
     /// Returns whether the last request succeeded.
     fn is_healthy(&self) -> bool {
         self.failing.is_none() && self.last_success_at != 0
     }
 
     /// Returns whether the next health probe of the external signer is due.
-    fn is_due(&self, urgency: Urgency, now_ms: i64) -> bool {
+    fn is_due(&self, urgency: SignerUrgency, now_ms: i64) -> bool {
         let pause = match (self.is_healthy(), urgency) {
-            (true, Urgency::Later) => limits::SIGNER_CHECK_INTERVAL,
-            (false, _) | (true, Urgency::Soon) => limits::SIGNER_RETRY_INTERVAL,
+            (true, SignerUrgency::Later) => limits::SIGNER_CHECK_INTERVAL,
+            (false, _) | (true, SignerUrgency::Soon) => limits::SIGNER_RETRY_INTERVAL,
         };
         // A clock that was set back must not suspend probing.
         !(0..millis(pause)).contains(&now_ms.saturating_sub(self.last_request_at))
@@ -154,8 +155,8 @@ impl Health {
 pub(crate) struct SignerClient {
     identity: Identity,
     clock: Arc<dyn Clock>,
-    /// Health by the id of the root CA key.
-    health: Arc<Mutex<BTreeMap<KeyId, Health>>>,
+    /// The health of each external signer, keyed by the id of the root CA key that it holds.
+    health: Arc<Mutex<BTreeMap<KeyId, ExternalSignerHealth>>>,
     exchanges: Arc<Semaphore>,
     request_timeout: Duration,
 }
@@ -221,13 +222,15 @@ impl SignerClient {
     }
 
     /// Locks and returns the health table of the external signers that this manager has called.
-    fn health(&self) -> MutexGuard<'_, BTreeMap<KeyId, Health>> {
+    fn health(&self) -> MutexGuard<'_, BTreeMap<KeyId, ExternalSignerHealth>> {
         lock(&self.health)
     }
 
     /// Returns whether the last request to this root CA's signer succeeded.
     pub(crate) fn is_healthy(&self, root: KeyId) -> bool {
-        self.health().get(&root).is_some_and(Health::is_healthy)
+        self.health()
+            .get(&root)
+            .is_some_and(ExternalSignerHealth::is_healthy)
     }
 
     /// Returns the signer's health for operators.

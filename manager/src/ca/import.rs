@@ -11,7 +11,7 @@ use super::{backdated, millis, trust};
 /// The reason why an imported root CA is rejected.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ImportRootError {
-    /// The certificate does not match the root profile.
+    /// The certificate does not meet the requirements for a root CA certificate.
     #[error(transparent)]
     Root(#[from] RootError),
     /// The certificate is for another cluster.
@@ -43,8 +43,10 @@ pub(crate) enum ImportRootError {
     /// The root CA was rotated out because its key was compromised.
     #[error("this root was rotated out as compromised")]
     Compromised,
-    /// An attacker with the current root CA's key could use its cross-certificate to build a chain to this root CA.
-    #[error("this root cross-certified the current root, which is compromised, or one of its predecessors")]
+    /// The imported root CA is a predecessor of the compromised current root CA, and has cross-certified its
+    /// successor. An attacker with the compromised key could therefore still build a chain to the imported
+    /// root CA.
+    #[error("the supplied root has cross-certified the compromised current root or a predecessor of it")]
     Certified,
     /// The private key is invalid or does not match the certificate.
     #[error("the key is not a P-256 key in PKCS#8 format, or does not match the certificate")]

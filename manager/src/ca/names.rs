@@ -27,7 +27,7 @@ pub(crate) fn unique_name(state: &State, requested: &str, role: Role) -> String 
             format!("{}{suffix}", stem.trim_end_matches('-'))
         })
         .find(|name| !taken(name))
-        .expect("fewer nodes than numbers")
+        .expect("some numeric suffix is free, because the number of nodes is finite")
 }
 
 /// Returns whether a node has the name that `requested` is normalized to.
@@ -63,8 +63,9 @@ pub(crate) fn name_for_first_operator(state: &State, requested: &str, manager: &
     }
 }
 
-/// Returns whether a name has the format of an id, or a part of it starts like an id or key that operators
-/// may have seen: that of a node, a pending join or a rejected join.
+/// Returns whether a node name could be mistaken for an id. That is the case if it has the format of an id.
+/// It is also the case if a part of it starts like the id or key of a node, a pending join or a rejected
+/// join.
 fn looks_like_id(state: &State, name: &str) -> bool {
     if is_id(name) {
         return true;

@@ -11,10 +11,10 @@ use bulkhead_raft::state::State;
 
 use super::{clone_detection, listed_key, renewal};
 
-/// A caller's claimed identity and its evidence. Nothing is verified yet, except that this manager issued the
-/// challenge.
+/// The node identity that a caller claims, with the certificate and signature that should prove it. The only
+/// thing verified so far is that this manager issued the challenge.
 #[derive(Debug)]
-pub(super) struct Claim<'a> {
+pub(super) struct IdentityClaim<'a> {
     pub(super) node_id: &'a [u8],
     pub(super) key_id: &'a [u8],
     /// The caller's certificate for that key, and its chain.
@@ -32,7 +32,8 @@ pub(super) struct VerifiedClaim<'a> {
     pub(super) record: &'a Node,
     /// The certificate of that key.
     pub(super) certificate: Certificate,
-    /// The key, if the state is too old to list it; see [`crate::ca::renewal::accept_unlisted_key`].
+    /// The caller's key, if it was certified after the cluster state was saved and so is not listed there.
+    /// See [`crate::ca::renewal::accept_unlisted_key`].
     pub(super) unlisted: Option<NodeKey>,
 }
 
@@ -47,7 +48,7 @@ pub(super) enum ProofError {
     Superseded(NodeId, KeyId),
 }
 
-impl Claim<'_> {
+impl IdentityClaim<'_> {
     /// Verifies the caller's proof that it holds a node's key. `state` may be stale.
     pub(super) fn check<'a>(&self, state: &'a State, now_ms: i64) -> Result<VerifiedClaim<'a>, ProofError> {
         let node = NodeId::try_from(self.node_id).map_err(|_| ProofError::Unknown)?;
@@ -66,7 +67,7 @@ impl Claim<'_> {
             // longer known.
             return Err(match of_key(self.certificate).filter(signed) {
                 Some(_) => ProofError::Superseded(node, key),
-                None => ProofError::Forged("the signature was not made with the key that it names"),
+                None => ProofError::Forged("the signature was not made with the key that the request names"),
             });
         }
         let listed = listed_key(record, key);
@@ -80,7 +81,7 @@ impl Claim<'_> {
             .ok_or(ProofError::Unknown)?;
         if !signed(&certificate) {
             return Err(ProofError::Forged(
-                "the signature was not made with the node's committed key",
+                "the signature was not made with the key that the cluster lists for this node",
             ));
         }
         Ok(VerifiedClaim {

@@ -38,7 +38,8 @@ use crate::replication::proposer::ProposeError;
 const LIVENESS_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// Maximum sleep until a plan's deadline, because the wall clock may be changed in the meantime.
 const MAX_SLEEP: Duration = Duration::from_secs(5);
-/// Delay between passes. Changes that arrive in this time are planned together.
+/// Delay between two planning passes of the leader. State changes that arrive during the delay are planned
+/// together.
 const PASS_DELAY: Duration = Duration::from_millis(5);
 /// Maximum number of a plan's transactions in flight. Pipelining lets replicas write one while they apply
 /// another, but client writes queue behind them.
@@ -58,7 +59,10 @@ pub async fn run(context: Arc<Context>, stop: CancellationToken) {
             let Some(term) = leading else {
                 return std::future::pending().await;
             };
-            tracing::info!(raft.term = term, "planning as leader");
+            tracing::info!(
+                raft.term = term,
+                "this manager is the leader and starts reconciling and scheduling"
+            );
             let context = &*context;
             let leader = Leader { context, term };
             // Liveness checks run concurrently with planning, so that a large pass does not delay them. This
@@ -86,7 +90,7 @@ struct Leader<'a> {
 }
 
 /// Error that tells the leader loop to plan again after a delay, because a proposal failed or was rejected.
-struct RetryLater;
+struct ProposalFailedError;
 
 impl Leader<'_> {
     /// Periodically checks worker heartbeats, and commits status changes (ready or down).
@@ -145,7 +149,7 @@ impl Leader<'_> {
                     backoff.reset();
                     sleep(PASS_DELAY).await;
                 }
-                Err(RetryLater) => {
+                Err(ProposalFailedError) => {
                     queue.requeue();
                     sleep(backoff.next_delay()).await;
                 }
@@ -162,7 +166,7 @@ impl Leader<'_> {
     }
 
     /// Runs one pass: reconciles the services' tasks, then schedules them.
-    async fn pass(&self, queue: &mut WorkQueue) -> Result<(), RetryLater> {
+    async fn pass(&self, queue: &mut WorkQueue) -> Result<(), ProposalFailedError> {
         queue.follow(&self.context.replica.state());
         self.propose(queue.plan(self.context.now_ms())).await?;
         // Schedule the newly created tasks immediately.
@@ -170,10 +174,10 @@ impl Leader<'_> {
         self.propose(queue.schedule(self.context.now_ms())).await
     }
 
-    /// Commits a plan with several transactions in flight. Each step has its own preconditions, so it is safe
-    /// even if an earlier one is rejected. After a rejection no more are started, because most would be
-    /// rejected too.
-    async fn propose(&self, plan: Plan) -> Result<(), RetryLater> {
+    /// Commits a plan, with several of its transactions in flight at once. Each step has its own
+    /// preconditions, so it is safe to commit even if an earlier step is rejected. After a rejection, no
+    /// further transactions are proposed, because most of them would be rejected too.
+    async fn propose(&self, plan: Plan) -> Result<(), ProposalFailedError> {
         let mut steps = pack(plan.steps).into_iter();
         let mut in_flight = FuturesOrdered::new();
         let mut outcome = Ok(());
@@ -189,16 +193,16 @@ impl Leader<'_> {
         }
     }
 
-    async fn commit(&self, step: Step) -> Result<(), RetryLater> {
+    async fn commit(&self, step: Step) -> Result<(), ProposalFailedError> {
         let changes = step.changes.len();
         let proposed = self.context.proposer.propose_in_term(self.term, step).await;
         let outcome = proposed.map_err(|error| {
             if matches!(error, ProposeError::Full | ProposeError::TooLarge { .. }) {
-                tracing::warn!(%error, "failed to propose a plan; will retry");
+                tracing::warn!(%error, "failed to propose the leader's planned changes; will retry");
             } else {
-                tracing::debug!(%error, "failed to propose a plan; will retry");
+                tracing::debug!(%error, "failed to propose the leader's planned changes; will retry");
             }
-            RetryLater
+            ProposalFailedError
         })?;
         self.context.replica.wait_applied(outcome.index).await;
         let Some(rejection) = outcome.rejection else {
@@ -208,11 +212,18 @@ impl Leader<'_> {
         match rejection.code() {
             // Expected: the state changed between planning and commit, and a precondition caught it.
             RejectionCode::Stale | RejectionCode::Exists | RejectionCode::NotFound | RejectionCode::Term => {
-                tracing::debug!(detail = rejection.detail, "a plan was out of date");
+                tracing::debug!(
+                    detail = rejection.detail,
+                    "the leader's planned changes were based on outdated state"
+                );
             }
-            code => tracing::warn!(detail = rejection.detail, ?code, "a plan was rejected"),
+            code => tracing::warn!(
+                detail = rejection.detail,
+                ?code,
+                "the state machine rejected the leader's planned changes"
+            ),
         }
-        Err(RetryLater)
+        Err(ProposalFailedError)
     }
 }
 

@@ -29,7 +29,7 @@ use crate::ca::bootstrap::{FirstOperator, InitOptions, InitialMembers};
 use crate::ca::{self, restore, trust};
 use crate::keys::autolock;
 use crate::queries;
-use crate::recovery::backup::{Backup, ReadError, Reader};
+use crate::recovery::backup::{Backup, ReadBackupError, Reader};
 use crate::recovery::new_epoch;
 use crate::status_error::{invalid, malformed};
 
@@ -37,7 +37,7 @@ use crate::status_error::{invalid, malformed};
 const SELF_ELECTION_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// A manager with new keys that is about to become the only voter of a cluster.
-pub(super) struct Bootstrap {
+pub(super) struct FoundingManager {
     daemon: Arc<ManagerDaemon>,
     initial_members: InitialMembers,
     key: Key,
@@ -45,7 +45,7 @@ pub(super) struct Bootstrap {
     part: ManagerKeyFileState,
 }
 
-impl Bootstrap {
+impl FoundingManager {
     /// Generates the manager's node id and keys.
     pub(super) fn new(
         daemon: &Arc<ManagerDaemon>,
@@ -213,7 +213,7 @@ pub(super) async fn receive(
     let mut reader = Reader::new(key);
     while let Some(message) = messages.message().await? {
         let Some(Message::Data(data)) = message.message else {
-            let why = "only backup data may follow the first message";
+            let why = "only backup data may follow the first message of a restore request";
             return Err(invalid(why, "use a CLI version that matches the manager"));
         };
         reader.push(&data).map_err(|error| invalid_backup(&error))?;
@@ -221,19 +221,23 @@ pub(super) async fn receive(
     reader.finish().map_err(|error| invalid_backup(&error))
 }
 
-fn invalid_backup(error: &ReadError) -> Status {
+fn invalid_backup(error: &ReadBackupError) -> Status {
     let (code, hint) = match error {
-        ReadError::File(BackupError::NotBackup | BackupError::Version) => (
+        ReadBackupError::File(BackupError::NotBackup | BackupError::Version) => (
             Code::NotBackup,
             "specify a file that `bulkhead cluster backup create` wrote",
         ),
-        ReadError::File(BackupError::Key { .. }) => (
+        ReadBackupError::File(BackupError::Key { .. }) => (
             Code::WrongRecoveryKey,
             "specify the recovery key that was in use when the backup was created",
         ),
-        ReadError::File(_) | ReadError::State(_) | ReadError::Manifest | ReadError::Header => (
+        ReadBackupError::File(_)
+        | ReadBackupError::State(_)
+        | ReadBackupError::Manifest
+        | ReadBackupError::Header => (
             Code::CorruptBackup,
-            "use another copy of it, or an older backup; `bulkhead cluster backup verify` checks one without a cluster",
+            "use another copy of the backup, or an older one; \
+             `bulkhead cluster backup verify` checks one without a cluster",
         ),
     };
     malformed(code, format!("cannot read the backup: {error}"), hint)

@@ -21,19 +21,19 @@ use super::key_store::KeyStore;
 
 /// Timeout for a certificate renewal at one manager.
 pub(super) const RENEWAL_TIMEOUT: Duration = Duration::from_secs(15);
-/// Time without acceptance by any manager after which a node tries to re-enroll, in case its certificate is
-/// the cause.
+/// Time after which a node that no manager accepts tries to re-enroll, in case its certificate is the cause.
 pub(super) const ISOLATION_TIMEOUT: Duration = Duration::from_secs(5);
-/// Delay before the next re-enrollment attempt if no manager could decide.
+/// Delay before the next re-enrollment attempt if no manager either accepted or denied the request.
 const UNDECIDED_RETRY_DELAY: Duration = Duration::from_secs(2);
-/// Delay before the next attempt after a denial, which only an operator can resolve.
+/// Delay before the next re-enrollment attempt after a denial, which only an operator can resolve.
 const DENIED_RETRY_DELAY: Duration = Duration::from_secs(15);
 
 /// A manager's address and the identity that it must prove.
 pub(super) type ManagerTarget = (String, ExpectedServer);
 
-/// Returns the other managers in the Raft configuration. A new member's store is empty, and stays empty while
-/// the others reject its certificate, so it falls back to `saved_managers`, the managers in its key file.
+/// Returns the other managers in the Raft configuration. If the Raft store is empty, returns
+/// `saved_managers`, the managers in the key file. A new member's store stays empty for as long as the other
+/// managers reject its certificate.
 pub(super) fn other_managers(
     members: &Members,
     own: NodeId,
@@ -115,7 +115,9 @@ pub(super) async fn reenroll_and_store(
 ) -> Result<(), ReenrollFailedError> {
     let _turn = key_store.renewal_lock.lock().await;
     match key_store.renew(request_credentials(&key_store.identity.current(), managers, entropy).await?) {
-        Ok(()) => tracing::info!(target: "audit", "this node re-enrolled with its committed key"),
+        Ok(()) => {
+            tracing::info!(target: "audit", "this node re-enrolled with its committed key")
+        }
         Err(error) => tracing::error!(error = error_chain(&error), "failed to store the new credentials"),
     }
     Ok(())
@@ -163,7 +165,7 @@ mod tests {
     use crate::testing::Manager;
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn retry_delay_is_short_if_undecided_and_long_if_denied() {
+    async fn reenrollment_is_retried_sooner_after_unavailable_manager_than_after_denial() {
         let manager = Manager::start().await;
         let node = manager.add_node(Role::Worker, "worker-1").await;
         let gone = std::net::TcpListener::bind("127.0.0.1:0").and_then(|listener| listener.local_addr());
@@ -184,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    fn empty_store_falls_back_to_managers_in_key_file() {
+    fn manager_with_empty_raft_store_reads_other_managers_from_key_file() {
         let node = |n: u8| NodeId::from_bytes([n; 16]);
         let address = |n: u8| format!("10.0.0.{n}:7443");
         let member = |n: u8| bulkhead_raft::Member {

@@ -114,8 +114,8 @@ async fn prepare(member: &Member, pending: &mut Option<Renewal>) -> Result<(), M
     Ok(())
 }
 
-/// Polls this node's role with its standby credentials. Gets no response if it restarts while the other
-/// managers are down.
+/// Asks the other managers for this node's role, authenticating with its standby certificate. No manager
+/// responds if this node restarts while the other managers are down.
 async fn poll_role(member: &Member) -> Result<(), MaintenanceError> {
     let keys = KeyFile::load(&member.environment.standby_key_file_path());
     if let Err(StoreError::Corrupt { .. }) = keys {
@@ -151,7 +151,7 @@ mod tests {
     }
 
     #[test]
-    fn demotion_resumes_from_every_step() {
+    fn interrupted_manager_demotion_resumes_from_any_step() {
         let wanted = record(WireRole::Standby, Availability::Active);
         let leaving = record(WireRole::Standby, Availability::Drain);
         let own = record(WireRole::Unspecified, Availability::Active);

@@ -21,11 +21,12 @@ use crate::ticker::Ticker;
 /// The file in the data directory that holds the election timeout, in milliseconds.
 const FILE_NAME: &str = "election-timeout";
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// The delay between the restarts of two managers, so that the others keep the quorum.
+/// The delay between the restarts of two managers that apply a new election timeout. Restarting one at a time
+/// preserves the quorum.
 const RESTART_SPACING: Duration = Duration::from_secs(3);
 
-/// Returns the timing for the next start of the Raft replica. If the copy is missing or corrupt, [`follow`] writes
-/// it again.
+/// Returns the heartbeat and election timing for the next start of the Raft replica. If the file with the
+/// election timeout is missing or corrupt, [`follow`] writes it again.
 pub(super) fn timing(environment: &ManagerEnvironment) -> Timing {
     let text = read_text(&environment.data.join(FILE_NAME)).ok();
     match text.and_then(|text| text.trim().parse().ok()) {

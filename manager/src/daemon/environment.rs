@@ -72,8 +72,9 @@ impl ManagerEnvironment {
         self.data.join("keys")
     }
 
-    /// Returns the directory of the log and snapshot. Each epoch has its own, so the key file alone selects
-    /// the valid one, and a crash leaves either the old or the new epoch intact.
+    /// Returns the directory of the Raft log and snapshot. Each epoch (store generation) has its own
+    /// directory, and the key file names the valid epoch. A crash therefore leaves either the old or the new
+    /// store intact.
     pub(super) fn store_directory(&self, epoch: u64) -> PathBuf {
         match epoch {
             1 => self.data.join("raft"),
@@ -97,8 +98,9 @@ impl ManagerEnvironment {
         }
     }
 
-    /// Creates a store with this initial state and `node` as its only voter, for a key file that is not saved
-    /// yet. Removes a store left by an earlier attempt, to which no key file ever referred.
+    /// Creates a Raft store with this initial state and `node` as its only voter. The key file for the store
+    /// is not saved yet. A store left by an earlier attempt is removed, because no key file ever referred to
+    /// it.
     pub(super) async fn bootstrap_store(
         &self,
         part: &mut ManagerKeyFileState,
@@ -141,8 +143,8 @@ impl ManagerEnvironment {
         })
     }
 
-    /// Generates the key file data for a replacement store that does not exist yet. Keeps the envelope key
-    /// and addresses.
+    /// Generates the key file data for a Raft store that will replace the current one. The manager's
+    /// addresses and its envelope key (which decrypts the key ring) stay the same.
     pub(super) fn next_part(&self, part: &ManagerKeyFileState) -> Result<ManagerKeyFileState, EntropyError> {
         let mut next = self.new_part(part.member, part.epoch, addresses_of(part))?;
         next.envelope_key = part.envelope_key.clone();

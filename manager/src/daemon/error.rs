@@ -55,9 +55,9 @@ pub enum DaemonError {
     #[error("the key, the certificate and the roots in the key file do not match")]
     Credentials(#[from] CredentialsError),
     /// The Raft replica failed to start.
-    #[error("cannot start the replica")]
+    #[error("cannot start the Raft replica")]
     Replica(#[from] StartError),
-    /// Acknowledged entries are missing from the store, and no leader readmitted this manager as a new
+    /// Acknowledged entries are missing from the Raft store, and no leader readmitted this manager as a new
     /// member.
     #[error(
         "this manager's store is lost ({lost}), and it was not readmitted as a new member ({why}): bring \
@@ -71,7 +71,7 @@ pub enum DaemonError {
         why: String,
     },
     /// Consensus or its store failed while running.
-    #[error("the replica stopped")]
+    #[error("the Raft replica stopped")]
     Stopped(#[from] FatalError),
     /// A background task exited unexpectedly.
     #[error("{0} exited unexpectedly")]
@@ -112,9 +112,9 @@ pub(super) enum StartClusterError {
     EmptyBackup,
     #[error("the initial state contains no cluster")]
     EmptyInitialState,
-    #[error("the state has no cluster")]
+    #[error("the replicated state has no cluster object")]
     NoCluster,
-    #[error("the state does not list this manager")]
+    #[error("the cluster state does not list this manager")]
     NotListed,
     #[error("this manager has no cluster state yet")]
     NotReplicated,
@@ -122,13 +122,13 @@ pub(super) enum StartClusterError {
     Removed,
     #[error("this manager is in quarantine")]
     Quarantined,
-    #[error("the key file is not a manager's")]
+    #[error("the key file does not belong to a manager")]
     WrongRole,
     #[error("this manager cannot decrypt the key ring: secrets and the root's key would be lost")]
     CannotDecrypt(#[source] KeyRingError),
-    #[error("the manager did not elect itself")]
+    #[error("this manager is the only Raft voter but did not become the leader in time")]
     NotElected(#[source] Elapsed),
-    #[error("the replica stopped")]
+    #[error("the Raft replica stopped")]
     ReplicaStopped,
     #[error(transparent)]
     Enrollment(#[from] Status),

@@ -17,9 +17,8 @@ pub(super) struct KeyStore {
     path: PathBuf,
     file: Mutex<Arc<KeyFile>>,
     pub(super) identity: Identity,
-    /// Held from requesting new credentials until they are installed. With concurrent requests, the
-    /// credentials committed first could be installed last, and the cluster treats a node that uses an older
-    /// key as a clone.
+    /// A lock that is held from requesting new credentials until they are installed. Without it, concurrent
+    /// renewals could install the older key last. The cluster would then treat this node as a clone.
     pub(super) renewal_lock: tokio::sync::Mutex<()>,
 }
 
@@ -68,7 +67,8 @@ impl KeyStore {
         self.update(|file| file.credentials = file.credentials.with_bundle(bundle).into())
     }
 
-    /// Saves the managers' addresses, for a start with an empty store.
+    /// Saves the managers' addresses in the key file, so that this node can find the managers if it starts
+    /// with an empty Raft store.
     pub(super) fn save_managers(&self, managers: &[ManagerAddress]) -> Result<(), DaemonError> {
         if self.file().managers == managers {
             Ok(())

@@ -18,7 +18,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming, async_trait};
 use zeroize::Zeroizing;
 
-use super::bootstrap::{self, Bootstrap};
+use super::bootstrap::{self, FoundingManager};
 use super::error::StartClusterError;
 use super::join::{self, PROGRESS_CAPACITY};
 use super::key_store::KeyStore;
@@ -114,7 +114,7 @@ impl local_server::Local for LocalService {
             )
         };
         let entering = self.0.enter()?;
-        let bootstrap = Bootstrap::new(&self.0, request.name, addresses, operator).map_err(failed)?;
+        let bootstrap = FoundingManager::new(&self.0, request.name, addresses, operator).map_err(failed)?;
         self.run_to_completion(async move { bootstrap.init(entering, options, &actor).await.map_err(failed) })
             .await
     }
@@ -173,17 +173,17 @@ impl local_server::Local for LocalService {
         let mut messages = request.into_inner();
         let first = messages.message().await?.and_then(|first| first.message);
         let Some(wire::restore_request::Message::Options(options)) = first else {
-            let why = "the first message must contain the restore options";
+            let why = "the first message of a restore request must contain the restore options";
             return Err(invalid(why, "use a CLI version that matches the manager"));
         };
         let key = RecoveryKey::from_wire(&Zeroizing::new(options.recovery_key))
-            .map_err(|error| invalid(error.to_string(), "send the 32-byte private key"))?;
+            .map_err(|error| invalid(error.to_string(), "send the 32-byte private recovery key"))?;
         let addresses = parse_addresses(&options.listen, &options.advertise)?;
         check_forget_count(&options.forget)?;
         let operator = first_operator(&options.operator_csr, &options.operator_id, options.operator_name)?;
         let entering = self.0.enter()?;
         let backup = bootstrap::receive(&mut messages, &key).await?;
-        let bootstrap = Bootstrap::new(&self.0, options.name, addresses, Some(operator));
+        let bootstrap = FoundingManager::new(&self.0, options.name, addresses, Some(operator));
         let bootstrap = bootstrap.map_err(recover::recovery_error)?;
         self.run_to_completion(async move {
             let restored = bootstrap.restore(entering, backup, &options.forget, &actor).await;

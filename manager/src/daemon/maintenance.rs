@@ -26,12 +26,14 @@ use crate::ticker::Ticker;
 
 /// Interval for checking certificate expiry and retrying a failed renewal. Polled because the clock may jump.
 const CERTIFICATE_CHECK_INTERVAL: Duration = Duration::from_secs(10);
-/// Retry interval for root CAs and autolock, which are also checked on every change of the cluster object.
+/// Interval between attempts to apply the cluster's root CAs and autolock settings on this manager. They are
+/// also applied whenever the cluster object changes.
 const TRUST_CHECK_INTERVAL: Duration = Duration::from_secs(2);
-/// Interval for checking whether a new data key is requested, and for retrying.
+/// Interval between checks for a request to re-encrypt the Raft store with a new data key. Failed attempts
+/// are retried at the same interval.
 const RESEAL_CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// Timeout for one attempt to re-encrypt the store. Old entries cannot be discarded without a quorum, so a
-/// later attempt finishes.
+/// Timeout for one attempt to re-encrypt the Raft store. Old log entries cannot be discarded without a
+/// quorum, so an attempt may time out and leave the rest to a later one.
 const RESEAL_TIMEOUT: Duration = Duration::from_secs(60);
 /// Interval between saves of the other managers' watermarks.
 const WATERMARK_SAVE_INTERVAL: Duration = Duration::from_secs(1);
@@ -44,7 +46,7 @@ pub(super) async fn persist_watermarks(member: Arc<Member>) {
         running = ticker.next().await;
         let detector = member.rollback_detector.clone();
         if let Err(error) = member.environment.blocking.run(move || detector.persist()).await {
-            tracing::warn!(%error, "failed to save the other managers' watermarks");
+            tracing::warn!(%error, "failed to save the other managers' Raft log positions, which are used to detect rollbacks");
         }
     }
 }
@@ -189,8 +191,8 @@ async fn report(member: &Member, cluster: &Cluster) {
     updated.await;
 }
 
-/// Rotates the data key whenever the cluster requests it, leaving nothing on disk under the previous key and
-/// no older log entries.
+/// Replaces the key that encrypts the Raft store whenever the cluster requests it. Afterwards, no data under
+/// the previous key and no older log entries remain on disk.
 pub(super) async fn reseal_on_request(member: Arc<Member>) {
     let mut ticker = Ticker::new(RESEAL_CHECK_INTERVAL, &member.stop);
     while ticker.next().await {
@@ -212,7 +214,7 @@ pub(super) async fn reseal_on_request(member: Arc<Member>) {
             Some(Ok(Err(error))) => {
                 tracing::warn!(error = error_chain(&error), "failed to re-encrypt the store")
             }
-            Some(Err(_)) => tracing::info!("the store is not re-encrypted yet"),
+            Some(Err(_)) => tracing::info!("the re-encryption of the Raft store has not finished yet"),
         }
     }
 }

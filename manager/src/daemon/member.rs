@@ -41,8 +41,8 @@ use crate::images::Registry;
 use crate::plan::Step;
 use crate::replication::peers::{Dialer, Peers};
 
-/// Time to wait for the log lock. A stopping member holds it briefly, because the log's readers outlive
-/// consensus.
+/// Time to wait for the lock on the Raft log. A manager that is stopping holds the lock briefly, because
+/// readers of the log may still run after Raft has stopped.
 pub(super) const LOG_LOCK_TIMEOUT: Duration = Duration::from_secs(3);
 pub(super) const LOG_LOCK_RETRY_INTERVAL: Duration = Duration::from_millis(50);
 /// Poll interval and timeout while a new manager waits for its Raft replica to catch up.
@@ -57,9 +57,10 @@ pub(super) struct Member {
     components: ManagerComponents,
     pub(super) addresses: StandbyRecord,
     pub(super) data_keys: Arc<DataKeys>,
-    /// The log watermarks of all members' stores, including this one's.
+    /// The highest known Raft log position of each manager's store, including this manager's. It is used to
+    /// detect a store that was rolled back.
     pub(super) rollback_detector: RollbackDetector,
-    /// The key check for outgoing connections to other managers.
+    /// The managers' keys against which outgoing connections to other managers are verified.
     known: PinnedKeys,
     /// Connections of the local socket, which this member serves along with its own API.
     pub(super) local: mpsc::Sender<LocalConnection>,
@@ -132,7 +133,7 @@ impl Member {
             return;
         }
         if let Err(error) = self.proposer.propose_own(Step::replacing(record, new)).await {
-            tracing::debug!(%error, "the change to this manager's own record was not committed");
+            tracing::debug!(%error, "the change to this manager's node object was not committed");
         }
     }
 
@@ -218,9 +219,9 @@ impl Member {
     }
 }
 
-/// Creates the store if needed, and returns the manager's part of the key file. A new member's store is
-/// created before anything is acknowledged, and is recorded in the key file afterwards. From then on, an
-/// empty directory means data loss.
+/// Creates the Raft store if needed, and returns the manager's part of the key file. A new member creates its
+/// store before it acknowledges any log entry, and then records in the key file that the store exists. From
+/// then on, an empty store directory means data loss.
 async fn ensure_store(
     environment: &ManagerEnvironment,
     keys: &mut KeyFile,
@@ -250,7 +251,10 @@ async fn serve<T>(
         .add_routes(routes);
     let served = server.serve_with_incoming_shutdown(incoming, stop.cancelled_owned());
     if let Err(error) = served.await {
-        tracing::error!(error = error_chain(&error), "a server failed");
+        tracing::error!(
+            error = error_chain(&error),
+            "a gRPC server of this manager failed"
+        );
     }
 }
 

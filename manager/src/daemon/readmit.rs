@@ -22,12 +22,12 @@ use super::error::DaemonError;
 use crate::replication::peers;
 use crate::status_error::{self};
 
-/// Time without responses from a majority after which readmission fails, so that an operator is alerted.
-/// Responding managers extend the wait, because they may be electing a leader or still consider the old
-/// member alive.
+/// Time after which readmission to Raft fails if no majority of the managers responds, so that an operator is
+/// alerted. The wait is extended while they respond, because they may be electing a leader or may still
+/// consider the old member alive.
 const QUORUM_TIMEOUT: Duration = Duration::from_secs(15);
-/// Overall timeout regardless of responses, because another process with this manager's key may keep the old
-/// member alive.
+/// Overall timeout for readmission to Raft, even if the other managers respond. It is needed because another
+/// process with this manager's key may keep the old Raft member alive.
 const TOTAL_TIMEOUT: Duration = Duration::from_secs(120);
 /// Delay between two rounds of readmission requests.
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
@@ -131,7 +131,10 @@ async fn request_member_id(
             return Err(DaemonError::Lost { lost, why });
         }
         if why != last_logged {
-            tracing::warn!(why, "not readmitted yet");
+            tracing::warn!(
+                why,
+                "the other managers have not readmitted this manager to Raft yet"
+            );
             last_logged = why;
         }
         // If the root of this manager's certificate was rotated out, re-enroll by key immediately.
@@ -150,7 +153,8 @@ async fn request_member_id(
     }
 }
 
-/// Returns whether `answering` of the `others` are a majority of all managers, including this one.
+/// Returns whether the managers that respond (`answering`) form a majority of all managers. The total is
+/// `others` plus this manager.
 fn is_majority(answering: usize, others: usize) -> bool {
     answering > others.div_ceil(2)
 }
@@ -173,7 +177,7 @@ mod tests {
     use super::is_majority;
 
     #[test]
-    fn readmission_counts_majority_over_all_managers() {
+    fn majority_needed_for_readmission_is_counted_over_all_managers_including_the_requester() {
         for (others, needed) in [(2, 2), (3, 3), (4, 3), (5, 4), (6, 4)] {
             assert!(is_majority(needed, others), "{needed} of {others}");
             assert!(!is_majority(needed - 1, others), "{} of {others}", needed - 1);

@@ -68,7 +68,10 @@ pub(super) fn recovery_error(error: StartClusterError) -> Status {
         }
         _ => (Code::Internal, "see this manager's log"),
     };
-    tracing::error!(error = error_chain(&error), "failed to start a new epoch");
+    tracing::error!(
+        error = error_chain(&error),
+        "failed to recover or restore the cluster"
+    );
     failed_precondition(code, error_chain(&error), hint)
 }
 
@@ -133,7 +136,7 @@ pub(super) async fn rebuild(
     );
     if let Err(error) = environment.remove_store(before.epoch) {
         // The store is unreadable, because its key was in the old key file.
-        tracing::warn!(%error, "failed to remove the store of the previous epoch");
+        tracing::warn!(%error, "failed to remove the Raft store from before the recovery");
     }
     Ok(())
 }

@@ -14,7 +14,8 @@ use super::member::Member;
 use super::standby::Standby;
 use crate::status_error::failed_precondition;
 
-/// The daemon's lifecycle stage. The strings are status details.
+/// The lifecycle stage of the manager daemon. The string in a variant is the detail text that the daemon's
+/// status shows.
 #[derive(Clone)]
 pub(super) enum Stage {
     Empty(String),
@@ -65,8 +66,9 @@ impl ManagerDaemon {
         self.enter_from(Stage::Empty(failed.to_owned()))
     }
 
-    /// Starts a transition if the daemon is in the same kind of stage as `from`, so that only one runs at a
-    /// time. If the transition fails, the stage reverts to `from`.
+    /// Starts a transition to another lifecycle stage, but only if the daemon's stage is the same variant as
+    /// `from`. This ensures that only one transition runs at a time. If the transition fails, the stage
+    /// reverts to `from`.
     pub(super) fn enter_from(self: &Arc<Self>, from: Stage) -> Result<StageGuard, Status> {
         let mut stage = self.stage_mut();
         if discriminant(&*stage) != discriminant(&from) {

@@ -107,7 +107,7 @@ impl Standby {
         }
     }
 
-    /// Asks the cluster to remove this node.
+    /// Asks the managers to remove this standby from the cluster.
     pub(super) async fn withdraw(&self) -> Result<(), Status> {
         let mut last = Status::unavailable("no manager responded");
         for (attempt, manager) in self.managers().await.into_iter().enumerate() {

@@ -28,9 +28,9 @@ use tokio_util::sync::CancellationToken;
 use crate::ca::{self, clone_detection};
 use crate::replication::freshness::FreshnessMonitor;
 
-/// Time for which the local state or a discovered list stays valid without contact with a quorum. Well above an
-/// election, even on an overloaded machine. A partitioned manager accepts a removed manager for at most this
-/// long.
+/// Time for which this manager trusts its list of managers without contact with a quorum. The list comes from
+/// its Raft replica or from the other managers. The time is much longer than an election, even on an
+/// overloaded machine. A partitioned manager accepts a removed manager for at most this long.
 const TRUST_TTL: Duration = Duration::from_secs(30);
 /// Interval at which the list of managers is discovered again while there is no quorum.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(10);
@@ -47,8 +47,8 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 pub(super) struct TrustedPeers {
     identity: Identity,
     clock: Arc<dyn Clock>,
-    /// Set once the Raft replica runs. Holds no other components, because they refer to this one and would form a
-    /// reference cycle.
+    /// The handles of the running Raft replica, set when it starts. No other components are stored here,
+    /// because they refer to this struct and would form a reference cycle.
     running: OnceLock<(Replica, FreshnessMonitor)>,
     /// The managers listed in the key file, used while the state is empty.
     from_key_file: Vec<ManagerAddress>,
@@ -80,10 +80,10 @@ impl TrustedPeers {
     /// Attaches the Raft replica, whose list of managers is used while the replica is up to date.
     pub(super) fn attach_replica(&self, replica: Replica, fresh: FreshnessMonitor) {
         let first = self.running.set((replica, fresh));
-        debug_assert!(first.is_ok(), "a member has one replica");
+        debug_assert!(first.is_ok(), "the Raft replica is attached only once");
     }
 
-    /// Returns the key check for outgoing connections to managers.
+    /// Returns the managers' keys against which outgoing connections to other managers are verified.
     pub(super) fn known(self: &Arc<Self>) -> PinnedKeys {
         let own = self.clone();
         PinnedKeys::from_fn(move |node, keys| own.member(node, keys, own.clock.now_ms()).is_some())
@@ -206,8 +206,9 @@ impl MemberAuthenticator for TrustedPeers {
     }
 }
 
-/// Returns a manager's member id in `state` if it proved a current key. The newest key that the state knows
-/// decides; newer ones were issued after this state.
+/// Returns a manager's Raft member id in `state`, if the manager proved possession of a current key. Of the
+/// keys that it proved, the newest one that `state` knows is checked. Newer keys are ignored, because they
+/// were issued after `state`.
 fn listed_member(state: &State, node: NodeId, keys: &[KeyId], opened_ms: i64) -> Option<u64> {
     let record = state.node(node)?;
     if !record.role().is_raft_member() || record.quarantined_at != 0 {

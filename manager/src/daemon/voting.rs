@@ -131,7 +131,7 @@ pub(super) async fn leave(member: &Member) -> Result<(), Status> {
 
 /// Sends one leave request to the leader.
 pub(super) async fn request_leave(member: &Member) -> Result<(), Status> {
-    let hint = "a majority of the managers must run: `bulkhead cluster status`";
+    let hint = "a majority of the managers must be running; check with `bulkhead cluster status`";
     let no_leader = || no_quorum("there is no leader", hint);
     let leader = member.replica.leadership().borrow().leader;
     let leader = leader.ok_or_else(no_leader)?;

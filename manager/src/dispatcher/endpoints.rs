@@ -208,11 +208,11 @@ fn share_network(one: &ServiceSpec, other: &ServiceSpec) -> bool {
     })
 }
 
-/// Returns the services that share a network with `local`, each with its additional DNS names, or its full name if it
-/// has no others.
+/// Returns the services that share a network with `local`. Each comes with its additional DNS names, or with
+/// its full name if it has no others.
 ///
-/// Each name resolves to one service. An alias cannot shadow the name of another service, of the client itself, of an
-/// egress destination, or of an upstream that the client declares.
+/// Each DNS name resolves to one service. An alias cannot shadow the name of another service or of the client
+/// itself. It also cannot shadow an egress destination or an upstream service that the client declares.
 fn peers_with_aliases<'a>(
     state: &'a State,
     local: &'a ServiceSpec,
@@ -305,8 +305,8 @@ fn service_by_name<'a>(state: &'a State, name: &str) -> Option<(&'a Service, &'a
     Some((service, current_spec(service)?))
 }
 
-/// Returns the serving tasks of a service, starting at id `from` and wrapping around. Ids are random, so
-/// nodes that each start at their own id get different subsets of a large service.
+/// Returns the serving tasks of a service in id order, starting at id `from` and wrapping around. Each node
+/// starts at its own id, and ids are random, so different nodes get different subsets of a large service.
 pub(super) fn serving_tasks<'a>(
     state: &'a State,
     service: &'a Service,
@@ -420,8 +420,8 @@ pub(super) fn nodes_of(state: &State, services: &BTreeSet<&str>) -> BTreeSet<Nod
         .collect()
 }
 
-/// Returns the identity that a node may get a certificate for: one of its live tasks or, without a task id,
-/// its ingress identity.
+/// Returns the identity for which a node may get a certificate. With a task id, it is the identity of that
+/// task, which must be live and on the node. Without a task id, it is the node's ingress identity.
 fn authorized_identity(state: &State, node: NodeId, task_key: &TaskKey) -> Option<WorkloadPath> {
     if task_key.task_id.is_empty() {
         return Some(WorkloadPath::Ingress(node));
@@ -571,7 +571,7 @@ mod tests {
     }
 
     #[test]
-    fn node_receives_allowed_upstreams_and_clients() {
+    fn node_is_sent_the_services_its_tasks_may_connect_to_and_their_allowed_clients() {
         let state = fixture();
         assert_eq!(
             describe_services(&state, 1),

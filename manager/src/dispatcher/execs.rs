@@ -20,7 +20,7 @@ use super::assignments::to_assigned_task;
 use super::secrets::load_value;
 use crate::keys::key_ring::KeyRing;
 
-/// Time within which a worker must open its stream.
+/// Time within which a worker must open the stream for an exec that this manager has requested.
 const STREAM_OPEN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The target of an exec or copy.
@@ -43,15 +43,15 @@ impl ExecTarget<'_> {
 }
 
 /// Input stream of a command.
-pub type Inputs = BoxStream<'static, ExecInput>;
+pub type ExecInputStream = BoxStream<'static, ExecInput>;
 /// Output stream of a command.
-pub type Outputs = BoxStream<'static, Result<ExecOutput, Status>>;
+pub type ExecOutputStream = BoxStream<'static, Result<ExecOutput, Status>>;
 
 /// An operator's exec stream that is waiting for the worker's stream.
 pub(super) struct PendingExec {
     node: NodeId,
-    input: Inputs,
-    output: oneshot::Sender<Outputs>,
+    input: ExecInputStream,
+    output: oneshot::Sender<ExecOutputStream>,
 }
 
 /// Builds the request to the worker. Returns `None` if the task's spec or image, or the volume's key, is
@@ -103,7 +103,7 @@ impl Sessions {
         target: ExecTarget<'_>,
         command: ExecCommand,
         input: Streaming<ExecInput>,
-    ) -> Result<Outputs, Status> {
+    ) -> Result<ExecOutputStream, Status> {
         let node = NodeId::try_from(target.node_id()).map_err(|_| worker_unreachable())?;
         let request = build_request(state, ring, target, command).ok_or_else(worker_unreachable)?;
         let (input, input_guard) = guarded_input(input);
@@ -127,7 +127,7 @@ impl Sessions {
         node: NodeId,
         stream: u64,
         output: Streaming<ExecOutput>,
-    ) -> Option<Inputs> {
+    ) -> Option<ExecInputStream> {
         let mut all = self.pending_execs();
         all.get(&stream).filter(|pending| pending.node == node)?;
         let pending = all.remove(&stream)?;
@@ -137,9 +137,9 @@ impl Sessions {
     }
 }
 
-/// Forwards an operator's input until the guard is dropped. The response holds the guard, so an operator who
-/// loses access cannot send more input by keeping the request stream open.
-pub(crate) fn guarded_input(from: Streaming<ExecInput>) -> (Inputs, DropGuard) {
+/// Forwards an operator's exec input until the returned guard is dropped. The response stream holds the
+/// guard. An operator who loses access therefore cannot send more input by keeping the request stream open.
+pub(crate) fn guarded_input(from: Streaming<ExecInput>) -> (ExecInputStream, DropGuard) {
     let cancel = CancellationToken::new();
     let next = |mut from: Streaming<ExecInput>| async {
         from.message().await.ok().flatten().map(|input| (input, from))

@@ -18,7 +18,8 @@ use crate::queries;
 /// Maximum length of a message from a worker about a task, in characters.
 const MAX_MESSAGE_CHARS: usize = 1_024;
 
-/// A worker referred to something that it does not own.
+/// The error for a worker message that refers to a task, log line or address that does not belong to that
+/// worker.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum NotOwnerError {
     /// The task is not assigned to the worker.

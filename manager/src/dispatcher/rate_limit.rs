@@ -22,8 +22,8 @@ const BURST_BYTES: u64 = 16 << 20;
 const BYTES_PER_SECOND: u32 = 128 << 10;
 /// Bytes charged to a worker's rate limit for each task status report, in addition to the report's encoded size.
 const REPORT_OVERHEAD_BYTES: usize = 256;
-/// Overhead charged per commit, because the disk writes whole blocks of the log and of its companion files.
-/// Measured: 128 KiB/s of single reports causes 2 MiB/s of writes.
+/// Bytes charged to a worker's rate limit for each commit, because the disk writes whole blocks of the Raft
+/// log and its companion files. In a measurement, 128 KiB/s of single reports caused 2 MiB/s of disk writes.
 const COMMIT_OVERHEAD_BYTES: usize = 32 << 10;
 
 /// The rate limiter for the reports of each worker.
@@ -139,7 +139,7 @@ mod tests {
     }
 
     #[test]
-    fn flooding_worker_is_limited_without_delaying_others() {
+    fn worker_that_floods_status_reports_is_rate_limited_without_delaying_other_workers() {
         let limit = usize::try_from(BURST_BYTES + 60 * u64::from(BYTES_PER_SECOND)).expect("it fits");
         for report_bytes in [1_000, 100_000, 4 << 20] {
             let bytes = bytes_per_minute(report_bytes);
@@ -176,7 +176,7 @@ mod tests {
     }
 
     #[test]
-    fn pending_reports_keep_latest_per_task_and_count_batches() {
+    fn status_report_buffer_keeps_latest_report_per_task_and_counts_merged_batches() {
         let mut pending = PendingReports::default();
         for (sequence, message) in (1..).zip(["one", "two", "three"]) {
             let other = report(2, TaskState::Running, message);

@@ -20,14 +20,14 @@ pub(super) const IN_FLIGHT_GRACE: Duration = Duration::from_millis(300);
 pub(super) const ACTIVITY_TIMEOUT: Duration =
     bulkhead_proto::limits::WORKER_HEARTBEAT_INTERVAL.saturating_mul(2);
 
-/// The state of a session according to the committed node record.
+/// The state of a worker's session, according to the worker's node object in the cluster state.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum SessionState {
     /// The worker's current session.
     Current,
     /// The session is not yet committed to the worker's node record, so it gets no assignments.
     Uncommitted,
-    /// Replaced by a session that was opened from this address.
+    /// The session was replaced by a newer one, which was opened from this address.
     Replaced(String),
 }
 
@@ -48,8 +48,8 @@ pub(super) fn session_state(
     }
 }
 
-/// Returns whether the peer keeps sending on a replaced session. A worker that moved to another manager does
-/// not, so `true` means that two processes use its key.
+/// Returns whether messages still arrive on a worker session that has been replaced. A worker that moved to
+/// another manager stops sending, so `true` means that two processes use its key.
 pub(super) async fn is_still_sending(
     up: &mut (impl Stream<Item = Result<SessionUp, Status>> + Unpin),
 ) -> bool {

@@ -134,7 +134,7 @@ impl Sessions {
     /// Sets the peers to query about sessions on other managers.
     pub(crate) fn set_peers(&self, peers: Peers) {
         let first = self.0.peers.set(peers);
-        debug_assert!(first.is_ok(), "a manager has one set of peers");
+        debug_assert!(first.is_ok(), "the peers are set only once");
     }
 
     /// Returns whether the worker is still using a session on this manager. The session of a worker that has

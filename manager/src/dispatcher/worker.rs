@@ -67,8 +67,8 @@ impl Worker {
         )
     }
 
-    /// Commits to the worker's node record its description, the root CA of its certificate, and `session` as its
-    /// current session.
+    /// Commits an update of the worker's node object. The update stores the worker's self-reported
+    /// description, the root CA of its certificate, and `session` as its current session.
     pub(super) async fn commit_description(
         self,
         hello: SessionHello,

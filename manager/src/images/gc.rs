@@ -16,8 +16,8 @@ use super::{Registry, blobs, blocking};
 use crate::context::Context;
 use crate::ticker::Ticker;
 
-/// Interval between collections. Short relative to the grace period, and long enough not to keep an idle
-/// manager busy.
+/// Interval between garbage collections of unreferenced blobs. It is much shorter than their grace period,
+/// but long enough not to keep an idle manager busy.
 const GC_INTERVAL: Duration = Duration::from_secs(300);
 
 /// Returns the digests of all blobs that the images in `state` refer to.

@@ -95,7 +95,8 @@ fn digest(what: &'static str, text: &str) -> Result<Digest, ImageError> {
     text.parse().map_err(|error| malformed(what, error))
 }
 
-/// Checks a manifest. Returns the digest of the config, and the image as far as the manifest describes it.
+/// Validates an image manifest. Returns the digest of the image config, and an image object with only the
+/// fields that the manifest provides.
 pub(super) fn parse(manifest: Digest, content: &[u8]) -> Result<(Digest, Image), ImageError> {
     let file: Manifest = read("manifest", content)?;
     let schema_version = file

@@ -52,28 +52,28 @@ pub(crate) enum RemoteError {
     #[error(transparent)]
     Dial(#[from] DialError),
     /// The connection failed during the request.
-    #[error("the connection broke")]
+    #[error("the connection to the registry was lost")]
     Http(#[from] hyper::Error),
     /// The registry sent nothing within the idle timeout.
-    #[error("it stopped responding")]
+    #[error("the registry stopped responding")]
     Timeout,
     /// The body was shorter than the blob's size.
-    #[error("its response was truncated")]
+    #[error("the registry's response was truncated")]
     Truncated,
     /// A blob transfer is below the minimum rate.
-    #[error("it sends less than 64 KiB per second")]
+    #[error("the registry sends less than 64 KiB per second")]
     Slow,
     /// The image does not exist, or this user may not see it.
-    #[error("it has no such image, or the image is private")]
+    #[error("the registry has no such image, or the image is private")]
     NotFound,
     /// Credentials are missing or invalid.
-    #[error("it requires a login with valid credentials")]
+    #[error("the registry requires a login with valid credentials")]
     Login,
     /// The registry's rate limit is exceeded.
-    #[error("it rate-limits requests for the next {} s", .0.as_secs())]
+    #[error("the registry rate-limits requests for the next {} s", .0.as_secs())]
     RateLimited(Duration),
     /// Any other error status.
-    #[error("it responded with status {status}: {message}")]
+    #[error("the registry responded with status {status}: {message}")]
     HttpStatus {
         /// The HTTP status code.
         status: u16,
@@ -81,13 +81,13 @@ pub(crate) enum RemoteError {
         message: String,
     },
     /// A redirect is insecure, or there are too many.
-    #[error("it redirects to {0}, which is not safe")]
+    #[error("the registry redirects to {0}, which is not safe")]
     Redirect(String),
     /// A document exceeds the size limit.
-    #[error("it sends a document of more than {0} bytes")]
+    #[error("the registry sent a document of more than {0} bytes")]
     TooLarge(usize),
     /// The response violates the specification.
-    #[error("it sends {0}")]
+    #[error("the registry sent {0}")]
     Format(&'static str),
     /// The image is unsupported, or this manager cannot store or read it.
     #[error(transparent)]
@@ -122,7 +122,7 @@ impl RemoteError {
 }
 
 /// Credentials for a registry.
-pub(crate) struct Login {
+pub(crate) struct RegistryCredentials {
     /// The user name.
     pub(crate) username: String,
     /// The password or access token.
@@ -135,7 +135,7 @@ pub(crate) struct RemoteRegistry {
     anchor: TrustAnchor,
     /// Trust anchor for other hosts that the registry redirects to.
     redirect_anchor: TrustAnchor,
-    login: Option<Login>,
+    login: Option<RegistryCredentials>,
     /// The `Authorization` header from the last successful authentication.
     authorization: Mutex<Option<HeaderValue>>,
 }
@@ -150,7 +150,7 @@ impl RemoteRegistry {
         registry: &str,
         ca: &[u8],
         plain_http: bool,
-        login: Option<Login>,
+        login: Option<RegistryCredentials>,
     ) -> Result<Self, TrustAnchorError> {
         let (anchor, beyond) = if ca.is_empty() {
             (TrustAnchor::public(), TrustAnchor::public())
@@ -170,7 +170,8 @@ impl RemoteRegistry {
         })
     }
 
-    /// Checks that the registry responds and accepts the credentials ("Determining Support").
+    /// Checks that the registry responds and accepts the credentials (OCI Distribution Specification,
+    /// "Determining Support").
     ///
     /// # Errors
     /// Returns [`RemoteError`] if the request fails.
@@ -305,7 +306,9 @@ fn bearer(document: &[u8]) -> Result<HeaderValue, RemoteError> {
         .and_then(|body| body.token.or(body.access_token))
         .map(Zeroizing::new);
     let header = token.and_then(|token| sensitive_header(&Zeroizing::new(format!("Bearer {}", *token))));
-    header.ok_or(RemoteError::Format("no token where one was expected"))
+    header.ok_or(RemoteError::Format(
+        "an authentication response without a valid token",
+    ))
 }
 
 /// Returns the value of `name="value"` in a challenge (RFC 9110, 11.2).

@@ -31,7 +31,7 @@ const MAX_CONCURRENT_RECEIVES: usize = 8;
 #[derive(Debug, thiserror::Error)]
 pub enum BlobError {
     /// The blob was not found.
-    #[error("no reachable manager has {0}")]
+    #[error("no reachable manager has the blob {0}")]
     NotFound(Digest),
     /// The blob exceeds the size limit.
     #[error("{digest} has {size} bytes; the limit is {}", limits::MAX_BLOB_BYTES)]
@@ -45,7 +45,7 @@ pub enum BlobError {
     #[error("the content received for {0} does not match its digest and size")]
     Corrupt(Digest),
     /// The read offset is past the end of the blob.
-    #[error("{0} is shorter than the requested offset")]
+    #[error("the requested offset is past the end of the blob {0}")]
     Offset(Digest),
     /// Storing the blob would use disk space that is reserved for the Raft log.
     #[error(
@@ -79,8 +79,9 @@ pub(super) struct BlobStore {
     receiving: Arc<Semaphore>,
     /// Prevents garbage collection from checking a blob's modification time while that time is being refreshed.
     mtime_lock: Mutex<()>,
-    /// CRC-32C of each blob whose digest this process has verified. On later reads this detects disk
-    /// corruption at a hundredth of the cost, and the receiver verifies the digest anyway.
+    /// The CRC-32C of each blob whose digest this process has verified. Later reads check the CRC instead of
+    /// the digest, which detects disk corruption at a hundredth of the cost. The node that receives the blob
+    /// still verifies the digest.
     checksums: Mutex<BTreeMap<Digest, u32>>,
 }
 
@@ -107,8 +108,8 @@ impl BlobStore {
         self.blobs.join(digest.hex())
     }
 
-    /// Returns the size of a stored blob, and restarts its grace period because the caller is about to rely
-    /// on it.
+    /// Returns the size of a stored blob. Also restarts the grace period that protects the blob from garbage
+    /// collection, because the caller is about to use it.
     pub(super) async fn touch(self: &Arc<Self>, digest: Digest) -> Option<u64> {
         let store = self.clone();
         let touch = move || {

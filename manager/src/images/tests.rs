@@ -172,7 +172,7 @@ async fn corrupt_blob_is_reported_and_deleted() {
 }
 
 #[tokio::test]
-async fn only_old_blobs_without_an_image_are_collected() {
+async fn garbage_collection_removes_only_old_blobs_that_no_image_uses() {
     let manager = manager();
     let kept = stored(&manager.registry, b"kept").await;
     stored(&manager.registry, b"goes").await;
@@ -510,7 +510,7 @@ fn unknown_fields_of_an_image_config_are_skipped() {
 }
 
 #[test]
-fn deeply_nested_document_is_rejected() {
+fn image_with_deeply_nested_json_is_rejected() {
     let deep = "[".repeat(100_000);
     assert!(matches!(
         image::parse(Digest::of(b""), deep.as_bytes()),

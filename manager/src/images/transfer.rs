@@ -16,7 +16,8 @@ use tonic::transport::Channel;
 use super::{BlobError, BlobStore, Registry, parse_digest};
 use crate::status_error::error_status;
 
-/// Idle timeout for a sender, which holds one of the few receive slots.
+/// Time after which an incoming blob transfer is aborted if no data arrives. Only a few blobs are received at
+/// once, so an idle sender would block others.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 
 fn out_of_order() -> Status {

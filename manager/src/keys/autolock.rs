@@ -27,7 +27,10 @@ pub(crate) enum AutolockError {
     #[error("autolock is off")]
     Off,
     /// A manager has been down for so long that its unlock key would be discarded.
-    #[error("a manager may still be locked with unlock key {0}, the oldest of {KEYS} that are kept")]
+    #[error(
+        "a manager may still be locked with unlock key {0}, which is the oldest of the {KEYS} unlock keys \
+         that the cluster keeps"
+    )]
     Behind(u32),
     /// The key ring failed to encrypt or decrypt.
     #[error("this manager cannot decrypt the key ring")]
@@ -119,8 +122,9 @@ pub(crate) fn key(
     Ok(UnlockKey::from_bytes(generation, &opened))
 }
 
-/// Plans the removal of keys that no manager needs anymore. A manager re-encrypts its file before it reports
-/// doing so, so it may need any key from the reported generation on.
+/// Plans the removal of unlock keys that no manager needs anymore. A manager re-encrypts its key file before
+/// it reports the new key generation. It may therefore need the generation that it last reported, or any
+/// later one.
 pub(crate) fn plan(state: &State) -> Option<(Step, &'static str)> {
     let cluster = state.cluster()?;
     // Fast path: the latest key is always kept, and this runs on every commit.

@@ -40,8 +40,8 @@ const NONCE_BYTES: usize = 24;
 /// The encryption key of one key ring epoch (key generation), in locked memory.
 pub type EpochKey = LockedMemory<[u8; KEY_BYTES]>;
 
-/// A manager's X25519 private key, which opens its envelopes. Any 32 bytes are a valid key (RFC 7748 §5
-/// clamps them).
+/// A manager's X25519 private key, which decrypts that manager's copies of the key ring's keys (its
+/// envelopes). Any 32 bytes are a valid key (RFC 7748 §5 clamps them).
 pub type EnvelopeKey = LockedMemory<[u8; KEY_BYTES]>;
 
 /// An error from encrypting or decrypting with the key ring.
@@ -51,7 +51,7 @@ pub enum KeyRingError {
     #[error("the cluster has no key ring")]
     Empty,
     /// The key of this epoch has not been encrypted to this manager's public key.
-    #[error("key-ring epoch {0} has no envelope for this manager")]
+    #[error("the key of key-ring epoch {0} has not been encrypted to this manager")]
     NoEnvelope(u32),
     /// The envelope or value cannot be decrypted: it is corrupt, belongs to another object, or uses another
     /// key.
@@ -61,14 +61,15 @@ pub enum KeyRingError {
     )]
     Decrypt(u32),
     /// The public key is invalid.
-    #[error("this is not an X25519 public key")]
+    #[error("the manager's public key is not a valid X25519 key")]
     PublicKey,
     /// The system's random number generator failed.
     #[error(transparent)]
     Entropy(#[from] EntropyError),
 }
 
-/// One manager's access to the key ring. Clones share the cache of unwrapped keys.
+/// One manager's handle to the key ring, the cluster's set of keys for encrypting secrets. Clones share the
+/// cache of decrypted keys.
 #[derive(Debug, Clone)]
 pub struct KeyRing {
     node: NodeId,
@@ -384,7 +385,7 @@ mod tests {
     }
 
     #[test]
-    fn exported_keys_let_another_manager_decrypt() {
+    fn exported_key_ring_keys_let_another_manager_decrypt_values() {
         let first = ring(1);
         let mut cluster = cluster(&first);
         let sealed = first.seal(&cluster, SECRET, b"hunter2").expect("encrypted");
@@ -399,7 +400,7 @@ mod tests {
     }
 
     #[test]
-    fn sealed_value_is_bound_to_object_and_cluster() {
+    fn encrypted_value_cannot_be_decrypted_for_another_object_or_cluster() {
         let ring = ring(1);
         let cluster = cluster(&ring);
         let sealed = ring.seal(&cluster, SECRET, b"hunter2").expect("encrypted");

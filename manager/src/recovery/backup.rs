@@ -95,7 +95,7 @@ pub(crate) struct Backup {
 
 /// An error from reading a backup.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum ReadError {
+pub(crate) enum ReadBackupError {
     /// The file is invalid or cannot be decrypted.
     #[error(transparent)]
     File(#[from] BackupError),
@@ -107,7 +107,7 @@ pub(crate) enum ReadError {
     Manifest,
     /// The backup's header does not match the cluster state in the backup, so the file was not written by a genuine
     /// manager.
-    #[error("the backup's header does not match its state")]
+    #[error("the backup's header does not match the cluster state in the backup")]
     Header,
 }
 
@@ -132,8 +132,8 @@ impl<'k> Reader<'k> {
     /// Processes the next bytes of the file.
     ///
     /// # Errors
-    /// See [`ReadError`]. The reader is unusable after an error.
-    pub(crate) fn push(&mut self, bytes: &[u8]) -> Result<(), ReadError> {
+    /// See [`ReadBackupError`]. The reader is unusable after an error.
+    pub(crate) fn push(&mut self, bytes: &[u8]) -> Result<(), ReadBackupError> {
         for chunk in self.opener.push(bytes)? {
             match (&self.keys, &mut self.decoder) {
                 (None, _) => self.keys = Some(keys(&chunk)?),
@@ -147,27 +147,27 @@ impl<'k> Reader<'k> {
     /// Returns the backup, if it is complete.
     ///
     /// # Errors
-    /// See [`ReadError`].
-    pub(crate) fn finish(self) -> Result<Backup, ReadError> {
+    /// See [`ReadBackupError`].
+    pub(crate) fn finish(self) -> Result<Backup, ReadBackupError> {
         let header = self.opener.header().cloned();
         self.opener.finish()?;
-        let keys = self.keys.ok_or(ReadError::Manifest)?;
-        let state = self.decoder.ok_or(ReadError::Manifest)?.finish()?;
-        let header = header.ok_or(ReadError::Header)?;
-        let cluster = state.cluster().ok_or(ReadError::Header)?;
+        let keys = self.keys.ok_or(ReadBackupError::Manifest)?;
+        let state = self.decoder.ok_or(ReadBackupError::Manifest)?.finish()?;
+        let header = header.ok_or(ReadBackupError::Header)?;
+        let cluster = state.cluster().ok_or(ReadBackupError::Header)?;
         if (&cluster.id, cluster.epoch, state.index()) != (&header.cluster_id, header.epoch, header.index) {
-            return Err(ReadError::Header);
+            return Err(ReadBackupError::Header);
         }
         Ok(Backup { header, state, keys })
     }
 }
 
-fn keys(manifest: &[u8]) -> Result<Vec<(u32, EpochKey)>, ReadError> {
-    let mut manifest = BackupManifest::decode(manifest).map_err(|_| ReadError::Manifest)?;
+fn keys(manifest: &[u8]) -> Result<Vec<(u32, EpochKey)>, ReadBackupError> {
+    let mut manifest = BackupManifest::decode(manifest).map_err(|_| ReadBackupError::Manifest)?;
     let keys = manifest.keys.iter_mut().map(|entry| {
         let key = EpochKey::from_slice(&entry.key);
         entry.key.zeroize();
-        key.map(|key| (entry.epoch, key)).ok_or(ReadError::Manifest)
+        key.map(|key| (entry.epoch, key)).ok_or(ReadBackupError::Manifest)
     });
     keys.collect()
 }
@@ -217,7 +217,7 @@ mod tests {
         create_backup(state, cluster, ring, &SystemEntropy, 5).map(Iterator::collect)
     }
 
-    fn read(file: &[u8], key: &RecoveryKey) -> Result<Backup, ReadError> {
+    fn read(file: &[u8], key: &RecoveryKey) -> Result<Backup, ReadBackupError> {
         let mut reader = Reader::new(key);
         for part in file.chunks(100_000) {
             reader.push(part)?;
@@ -261,12 +261,12 @@ mod tests {
         let cut = parts[..parts.len() - 1].concat();
         assert!(matches!(
             read(&cut, &key),
-            Err(ReadError::File(BackupError::Truncated { .. }))
+            Err(ReadBackupError::File(BackupError::Truncated { .. }))
         ));
         let other = RecoveryKey::generate(&SystemEntropy).expect("random");
         assert!(matches!(
             read(&parts.concat(), &other),
-            Err(ReadError::File(BackupError::Key { .. }))
+            Err(ReadBackupError::File(BackupError::Key { .. }))
         ));
         let (none, ring) = cluster_with_secrets(None);
         let cluster = none.cluster().expect("the cluster is initialized");

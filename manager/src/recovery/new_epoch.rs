@@ -18,8 +18,9 @@ use crate::ca::bootstrap::BootstrapError;
 use crate::controllers::orchestrator::removal;
 use crate::queries;
 
-/// Number of Raft log indexes reserved for each cluster epoch (the period between two recoveries). Lasts three years at
-/// 10,000 commits per second; a new epoch starts above the last index in any case.
+/// Number of Raft log indexes reserved for each cluster epoch (the period between two recoveries). They last
+/// three years at 10,000 commits per second. Even if they run out, a new epoch starts above the last used
+/// index.
 const INDEXES_PER_EPOCH: u64 = 1_000_000_000_000;
 
 /// Options for starting a new cluster epoch, in which a cluster continues after a restore or a recovery from quorum
@@ -31,9 +32,10 @@ pub(crate) struct NewEpochOptions<'a> {
     pub(crate) keep: Option<NodeId>,
     /// Nodes and operators that must not rejoin, by name or id.
     pub(crate) forget: &'a [String],
-    /// The new cluster object. It holds a root CA that this manager can sign with, and the key ring's keys encrypted to
-    /// this manager. The copies encrypted to the other managers remain, which makes the leader rotate the key ring to
-    /// exclude those managers and then rotate the root CA.
+    /// The cluster object of the new epoch. It holds a root CA that this manager can sign with, and the key
+    /// ring's keys encrypted to this manager. It still contains the copies that were encrypted to the other
+    /// managers. The leader therefore rotates the key ring to exclude those managers, and then rotates the
+    /// root CA.
     pub(crate) cluster: &'a Cluster,
     /// The current time, in Unix milliseconds.
     pub(crate) now_ms: i64,

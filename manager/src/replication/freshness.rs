@@ -19,8 +19,9 @@ use std::{collections::VecDeque, time::Duration};
 /// Time for which a manager remembers that its Raft replica was out of date. An election takes less time.
 const GAP_RETENTION: Duration = Duration::from_secs(5);
 
-/// Maximum number of read indexes waiting to be applied. The freshness window spans 3.3 requests, so at most
-/// four can still matter; the rest is slack.
+/// Maximum number of Raft read indexes that wait to be applied. The period for which one read index proves
+/// the replica up to date spans 3.3 requests, so only the latest four can matter. The rest of the limit is a
+/// safety margin.
 const MAX_PENDING_READS: usize = 8;
 
 /// Tracks whether this manager's Raft replica is fresh, that is, recently confirmed by the leader to be up to date. All
@@ -132,7 +133,7 @@ mod tests {
     }
 
     #[test]
-    fn raft_replica_up_to_date_window_starts_when_read_index_request_is_sent() {
+    fn period_in_which_raft_replica_counts_as_up_to_date_starts_when_read_index_is_requested() {
         let mut freshness = Freshness::new(FRESH_FOR);
         freshness.record_applied(7);
         freshness.record_read_index(ms(100), 7);

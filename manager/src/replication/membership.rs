@@ -130,8 +130,8 @@ fn leave(state: &State, member: u64, alive: &BTreeSet<u64>) -> Result<Step, Leav
     Ok(step)
 }
 
-/// Plans readmitting a manager that lost its store, as a new member that has acknowledged nothing. Returns
-/// `None` if that was already done.
+/// Plans readmitting a manager that lost its Raft store. The manager becomes a new Raft member that has
+/// acknowledged no log entries. Returns `None` if it was already readmitted.
 ///
 /// # Errors
 /// Fails if the manager is unknown or leaving, the store id is malformed, or the old member is still
@@ -198,7 +198,8 @@ pub(crate) fn may_leave(state: &State, member: u64) -> Result<(), LeaveError> {
     leave(state, member, &alive.map(|node| node.member_id).collect()).map(drop)
 }
 
-/// Returns whether a manager is leaving. A manager runs no tasks, so the drain state marks its departure.
+/// Returns whether a manager is leaving the quorum. This is recorded as the availability `drain`, which has
+/// no other meaning for a manager, because managers run no tasks.
 fn is_leaving(node: &Node) -> bool {
     node.availability() == Availability::Drain
 }

@@ -39,7 +39,7 @@ pub enum ProposeError {
     #[error("there is no leader")]
     NoLeader,
     /// This manager is no longer the leader in the plan's term. Nothing was proposed.
-    #[error("the Raft term in which this was planned is over")]
+    #[error("the Raft term in which this change was planned has ended")]
     TermOver,
     /// Too many proposals are in flight. Nothing was proposed.
     #[error("too many proposals are in flight")]
@@ -54,7 +54,7 @@ pub enum ProposeError {
         bytes: usize,
     },
     /// The transaction may or may not be committed. Retry with the same request id.
-    #[error("the outcome is unknown")]
+    #[error("it is unknown whether the change was committed")]
     Unknown,
 }
 
@@ -208,8 +208,8 @@ impl Proposer {
         }
     }
 
-    /// Proposes to the local replica. A response without an outcome means that it is not the leader, and
-    /// names the leader (0 if unknown).
+    /// Proposes a transaction to this manager's Raft replica. If this manager is not the leader, the response
+    /// has no outcome and names the leader instead (0 if unknown).
     pub(crate) async fn propose_here(&self, transaction: Bytes) -> Result<ForwardResponse, ProposeError> {
         let (outcome, leader) = match self.replica.propose(transaction).await {
             Ok(outcome) => (Some(outcome), self.replica.member()),
@@ -238,8 +238,9 @@ impl Proposer {
     }
 }
 
-/// Classifies a failed forward. Returns `None` if the transaction was certainly not proposed and can be
-/// retried. When in doubt, the outcome is unknown.
+/// Converts the failure to forward a transaction to the leader into an error. Returns `None` if the
+/// transaction was certainly not proposed and can be retried. In case of doubt, the error says that the
+/// outcome is unknown.
 fn final_error(status: &Status) -> Option<ProposeError> {
     let mut causes = std::iter::successors(status.source(), |error| (*error).source());
     match status_error::code(status) {

@@ -23,7 +23,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn audit_log_page_starts_after_requested_record_and_includes_hash_chain_anchor_and_head() {
+    fn audit_log_page_starts_after_requested_record_and_includes_hashes_to_verify_it() {
         let state = state((1..=9).map(|n| secret(n, &format!("s{n}"))));
         let response = list(&state, 8);
         let numbers: Vec<u64> = response.records.iter().map(|record| record.sequence).collect();

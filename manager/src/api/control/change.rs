@@ -20,8 +20,9 @@ pub(super) fn cluster(state: &State) -> Result<&Cluster, Status> {
     })
 }
 
-/// Maximum number of attempts for a conflicting change. Nodes report several times per second, but five
-/// conflicts in a row are contention that an operator should see.
+/// Maximum number of attempts to commit a request that conflicts with concurrent changes. Occasional
+/// conflicts are normal, because nodes report several times per second. Five in a row indicate contention
+/// that an operator should see.
 pub(super) const MAX_PLAN_ATTEMPTS: usize = 5;
 
 /// Returns an empty plan if this request has already created the object with the client-chosen `id`.
@@ -60,7 +61,7 @@ impl Plan {
         }
     }
 
-    /// Returns an empty plan for an object that needs no change.
+    /// Returns a plan with no changes, for a request whose object is already in the requested state.
     pub(super) fn done(object: &impl StateObject) -> Self {
         Self::about(object.id())
     }
@@ -121,7 +122,7 @@ pub(super) fn malformed(what: &str) -> Status {
     Code::Invalid.to_status(what, "use a client of the same version as the cluster")
 }
 
-/// Converts a commit's rejection to a gRPC status.
+/// Converts the state machine's rejection of a transaction to a gRPC status.
 pub(super) fn rejected(state: &State, rejection: &Rejection) -> Status {
     let object = rejection.object.as_ref();
     let what = object.map_or_else(|| "the object".to_owned(), |reference| describe(state, reference));

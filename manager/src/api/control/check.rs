@@ -54,7 +54,7 @@ pub(super) fn labels(labels: &[Label]) -> Result<(), Status> {
     }
 }
 
-/// Validates a service spec, as far as that is possible without the state.
+/// Runs the checks on a service spec that do not need the cluster state.
 pub(super) fn spec(spec: &ServiceSpec) -> Result<(), Status> {
     validate::validate_spec(spec).map_err(|errors| validation_error(&errors))
 }

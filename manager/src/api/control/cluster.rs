@@ -93,7 +93,7 @@ pub(super) fn rotate_unlock_key(
     })
 }
 
-/// Activates the newest unlock key, after an operator has confirmed having it.
+/// Activates the newest autolock unlock key, after an operator has confirmed that they have a copy of it.
 pub(super) fn confirm_unlock_key(cluster: &Cluster, generation: u32) -> Result<Cluster, Status> {
     if autolock::generation(cluster) == generation {
         return Ok(cluster.clone());
@@ -102,7 +102,7 @@ pub(super) fn confirm_unlock_key(cluster: &Cluster, generation: u32) -> Result<C
         failed_precondition(
             Code::Conflict,
             format!("unlock key {generation} is not the newest"),
-            "show the newest with `bulkhead cluster unlock-key show`",
+            "show the newest unlock key with `bulkhead cluster unlock-key show`",
         )
     })?;
     Ok(Cluster {
@@ -166,7 +166,7 @@ fn autolock_error(error: &AutolockError) -> Status {
     let (code, hint) = match error {
         AutolockError::Off => (
             Code::Invalid,
-            "turn it on first: `bulkhead cluster update --autolock on`",
+            "turn autolock on first: `bulkhead cluster update --autolock on`",
         ),
         AutolockError::Behind(_) => (
             Code::Unsafe,
@@ -209,7 +209,7 @@ pub(super) fn validate_rotation(
                 "manager {manager} has no certificate from the current root yet, and could not rejoin \
                  after another rotation"
             ),
-            "start it and wait until it has rejoined, or remove it: `bulkhead node rm --force`",
+            "start that manager and wait until it has rejoined, or remove it: `bulkhead node rm --force`",
         ));
     }
     Ok(RotationOptions {
@@ -299,7 +299,8 @@ pub(super) fn validate_signer_update(
     Ok(signer)
 }
 
-/// Returns the cluster with `signer` for `root`, which is the current root CA or a rotation's new root CA.
+/// Returns the cluster object with `signer` as the external signer of `root`. `root` is either the current
+/// root CA or the new root CA of a rotation.
 pub(super) fn with_signer(cluster: &Cluster, root: &[u8], signer: ExternalSigner) -> Cluster {
     let mut new = cluster.clone();
     match &mut new.rotation {
@@ -318,7 +319,8 @@ pub(super) fn cancel(cluster: &Cluster, most_renewed: impl FnOnce() -> bool) -> 
                 "there is nothing to cancel; `bulkhead cluster ca status` shows the root",
             ),
             CancelRotationError::Issuing => (
-                "the new root is already signing: nodes with a certificate from it would be cut off",
+                "the new root is already signing certificates; cancelling would disconnect the nodes \
+                 that have one",
                 "let it finish (see `bulkhead cluster ca status`), then rotate again to replace the new root",
             ),
         };
@@ -383,7 +385,7 @@ mod tests {
     }
 
     #[test]
-    fn autolock_toggles_and_key_rotates_only_while_enabled() {
+    fn autolock_can_be_toggled_and_unlock_key_rotates_only_while_autolock_is_on() {
         let locked = |generation| Autolock {
             on: true,
             generation,

@@ -108,8 +108,8 @@ impl Control {
         Err(conflict_error("the object"))
     }
 
-    /// Commits a plan and returns its index, or the state's index if the plan is empty. Returns `None` on a
-    /// conflict.
+    /// Commits a plan and returns the Raft log index of the commit. An empty plan returns the index of the
+    /// current state. Returns `None` if the plan conflicts with a concurrent change.
     pub(super) async fn commit(
         &self,
         actor: &str,

@@ -9,7 +9,8 @@ use tonic::Status;
 use super::change::{Plan, malformed};
 use super::networks;
 
-/// Plans a new object. `apply` checks that its name is free and that its references exist.
+/// Plans the creation of an object. The state machine later checks that the name is free and that the
+/// referenced objects exist.
 pub(super) fn create(object: &Any) -> Result<Plan, Status> {
     match object {
         Any::Network(network) => networks::check(network)?,
@@ -33,7 +34,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn generic_create_accepts_only_supported_kinds() {
+    fn generic_create_rpc_rejects_unsupported_object_kinds() {
         let network = |name: &str| Network {
             name: name.into(),
             ..Default::default()

@@ -70,7 +70,8 @@ fn public_node(node: &Node) -> Node {
     }
 }
 
-/// Reduces a list item to what tasks may see. Items of other kinds are cleared.
+/// Removes from a list item the fields that tasks may not read through the discovery API. An item of a kind
+/// that the API does not expose is cleared.
 fn redact_item(listed: &mut ListItem) {
     listed.spec = listed.spec.as_ref().map(public_spec);
     match listed.object.as_mut().and_then(|object| object.object.as_mut()) {

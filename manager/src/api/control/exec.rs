@@ -22,17 +22,22 @@ use super::Control;
 use super::check;
 use super::object::{StateObject as _, find, id_text, node_name};
 use super::volumes;
-use crate::dispatcher::execs::{ExecTarget, Outputs, guarded_input, with_guard, worker_unreachable};
+use crate::dispatcher::execs::{ExecOutputStream, ExecTarget, guarded_input, with_guard, worker_unreachable};
 use crate::queries;
 
-/// Time limit for the client's first message, which specifies the command.
+/// Time limit for receiving the first message of an exec stream, which specifies the command.
 const START_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum length of a command name in the audit log.
 const NAME_CHARS: usize = 120;
 
 /// Reads and validates the first message of an exec stream, which has the target and the command.
 pub(crate) async fn start(input: &mut Streaming<ExecInput>) -> Result<(ExecStart, ExecCommand), Status> {
-    let missing_start = || check::invalid("start", "the first message must specify the command");
+    let missing_start = || {
+        check::invalid(
+            "start",
+            "the first message of an exec stream must specify the command",
+        )
+    };
     let Ok(Ok(Some(first))) = timeout(START_TIMEOUT, input.message()).await else {
         return Err(missing_start());
     };
@@ -164,7 +169,7 @@ impl Control {
         &self,
         actor: &str,
         mut input: Streaming<ExecInput>,
-    ) -> Result<Outputs, Status> {
+    ) -> Result<ExecOutputStream, Status> {
         let (requested, command) = start(&mut input).await?;
         let state = self.state();
         let target = target(&state, &requested, &command)?;

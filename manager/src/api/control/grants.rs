@@ -18,7 +18,8 @@ pub(super) fn id(request: &CreateGrantRequest) -> &[u8] {
     request.grant.as_ref().map_or(&[], |grant| &grant.id)
 }
 
-/// Plans a new grant. As with every object, the caller becomes its owner.
+/// Plans the creation of a grant, which permits access to a host path or the host network. The caller becomes
+/// the owner of the grant.
 pub(super) fn create(state: &State, request: &CreateGrantRequest, now_ms: i64) -> Result<Plan, Status> {
     let requested = request.grant.clone().unwrap_or_default();
     let is_network = requested.host_network && requested.host_path.is_empty() && !requested.read_only;

@@ -113,7 +113,7 @@ mod tests {
     }
 
     #[test]
-    fn image_name_is_immutable() {
+    fn image_name_cannot_be_reused_for_different_content() {
         let state = state([image(1, "web:1")]);
         assert!(
             find_existing(&state, &request("web:2", 1))
@@ -154,7 +154,7 @@ mod tests {
     }
 
     #[test]
-    fn removing_image_in_use_fails_and_names_users() {
+    fn removing_image_in_use_fails_and_error_names_the_services_that_use_it() {
         let mut state = state([
             image(1, "web:1"),
             service(2, "shop", 1, |spec| spec.image_id = vec![1; 16]),

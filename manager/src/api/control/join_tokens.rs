@@ -85,7 +85,8 @@ pub(super) fn create(
     let machine = find_if_named::<Node>(state, &request.add_to_node)?;
     if machine.is_some_and(|node| !node.accepts_companion(role) || uses != 1 || !request.for_node.is_empty())
     {
-        let why = "the node must lack this role and not be quarantined, and the token must have one use and no other name";
+        let why = "the node must not have this role already and must not be in quarantine; the join \
+                   token must have exactly one use and must not be combined with --for-node";
         return Err(check::invalid("add_to_node", why));
     }
     Ok(Plan::about(&id).create(JoinToken {
@@ -111,7 +112,8 @@ pub(super) fn revoke_all(state: &State) -> (Plan, Vec<Vec<u8>>) {
     )
 }
 
-/// Returns the cluster id, the role and the managers' addresses for the text of a join token.
+/// Returns the values that are encoded in a join token string besides its secret: the cluster id, the role
+/// and the managers' addresses.
 fn hints(state: &State, token: &JoinToken) -> Result<JoinHints, Status> {
     let id = ClusterId::try_from(&*cluster(state)?.id);
     let id = id.map_err(|error| internal("has a malformed cluster id", &error))?;

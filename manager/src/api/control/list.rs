@@ -57,9 +57,9 @@ pub(super) fn page<'a>(
     (items, Vec::new())
 }
 
-/// Builds an object's list item, with the names of its node and of the services that use it. Both normally
-/// follow from the references between objects; only kinds that differ, or have extra fields, are handled
-/// here.
+/// Builds the entry for one object in a list response. The entry includes the name of the object's node and
+/// the names of the services that use the object. These names usually come from the references between
+/// objects. Some kinds need other lookups or have extra fields.
 pub(super) fn to_list_item(state: &State, object: &Any, now_ms: i64) -> ListItem {
     let more = match object {
         Any::Service(service) => services::summarize(state, service, now_ms),
@@ -115,7 +115,7 @@ mod tests {
     }
 
     #[test]
-    fn list_returns_all_objects_or_selected_one() {
+    fn list_rpc_returns_all_objects_or_only_the_one_named_in_the_request() {
         let config = Config {
             id: vec![7; 16],
             name: "site".into(),

@@ -9,21 +9,24 @@ use futures::stream::{self, BoxStream};
 use futures::{FutureExt as _, StreamExt as _};
 use tokio::time::{Instant, timeout};
 
-/// How long the merge waits for an idle task log. Lines that the idle log sends later are forwarded on arrival.
+/// Time to wait for a task that sends no log lines when the logs of several tasks are merged. Lines that the
+/// task sends later are forwarded as they arrive.
 const IDLE_LOG_TIMEOUT: Duration = Duration::from_millis(200);
-/// Maximum time that lines are held back for older ones, when following and otherwise (a backlog may be
-/// long). Without a limit, a worker could starve the others by sending very old timestamps.
+/// Maximum time to buffer log lines while older lines may still arrive from another task. The first value
+/// applies when the logs are followed. The second applies otherwise, because a backlog may be long. Without a
+/// limit, a worker could block other workers' logs by sending very old timestamps.
 const MAX_HOLD_TIMES: [Duration; 2] = [Duration::from_secs(2), Duration::from_secs(60)];
 /// Total size of buffered lines at which a response is sent.
 const MAX_RESPONSE_BYTES: usize = 64 << 10;
 
 /// One task's log stream, as an input of the merge.
 struct LogSource {
-    /// `None` once the stream has ended.
+    /// The stream of log messages from the task, or `None` after the stream has ended.
     parts: Option<BoxStream<'static, LogsResponse>>,
     /// Lines that were received but not passed on yet.
     lines: VecDeque<LogLine>,
-    /// Whether the log has been idle too long to be waited for.
+    /// Whether this task's log has been idle for so long that the other logs are merged without waiting for
+    /// it.
     is_late: bool,
     /// The time when this log's latest lines arrived.
     last_received: Instant,
@@ -38,7 +41,8 @@ impl LogSource {
         !self.lines.is_empty() && self.last_received.elapsed() > held
     }
 
-    /// Buffers the lines of a received log message, and returns the message's reports of unavailable logs.
+    /// Buffers the lines of a received log message. Returns the message's notices about tasks whose logs are
+    /// unavailable.
     fn receive(&mut self, part: Option<LogsResponse>) -> Vec<String> {
         self.is_late = false;
         let Some(part) = part else {
@@ -76,7 +80,7 @@ async fn next_nonempty(parts: &mut BoxStream<'static, LogsResponse>) -> Option<L
     }
 }
 
-/// Merges the logs into one stream, which ends when all of them have.
+/// Merges the logs of several tasks into one stream, which ends when every log has ended.
 pub(super) fn merged(
     logs: Vec<BoxStream<'static, LogsResponse>>,
     follow: bool,
@@ -102,7 +106,8 @@ pub(super) fn merged(
     stream::unfold((logs, Instant::now()), next).boxed()
 }
 
-/// Returns the next lines and reports of unavailable logs, or `None` once all logs have ended.
+/// Returns the next response of the merged stream: log lines, and notices about unavailable logs. Returns
+/// `None` after all logs have ended.
 async fn next_response(logs: &mut Vec<LogSource>, held: Duration) -> Option<LogsResponse> {
     let mut missing = Vec::new();
     loop {
@@ -124,7 +129,8 @@ async fn next_response(logs: &mut Vec<LogSource>, held: Duration) -> Option<Logs
     }
 }
 
-/// Removes and returns the oldest buffered lines, stopping when a log that the merge waits for could send older ones.
+/// Removes and returns buffered log lines, oldest first. Stops when a log that is still awaited has an empty
+/// buffer, because its next line could be older.
 fn take_oldest_lines(logs: &mut [LogSource], held: Duration) -> Vec<LogLine> {
     let (mut lines, mut bytes) = (Vec::new(), 0);
     while bytes < MAX_RESPONSE_BYTES

@@ -32,20 +32,20 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 const RETRY_DELAY: Duration = Duration::from_millis(300);
 
 /// Error message for a worker that cannot be reached.
-pub(super) const WORKER_UNREACHABLE: &str = "no manager with a session to its worker is reachable";
+pub(super) const WORKER_UNREACHABLE: &str = "the worker is not connected to any reachable manager";
 
 /// A worker's response stream.
 type LogStream = BoxStream<'static, Result<LogUp, Status>>;
 
 /// The interface for requesting task logs from workers. Tests substitute a fake.
-pub(super) trait Workers: Clone + Send + Sync + 'static {
+pub(super) trait WorkerLogClient: Clone + Send + Sync + 'static {
     /// Sends a request to a node, through whichever manager has its session, and returns the response stream.
     fn open(&self, node: NodeId, request: &LogRequest) -> impl Future<Output = Option<LogStream>> + Send;
     /// Returns whether a task may still produce output.
     fn may_write(&self, task: &[u8]) -> bool;
 }
 
-impl Workers for Control {
+impl WorkerLogClient for Control {
     async fn open(&self, node: NodeId, request: &LogRequest) -> Option<LogStream> {
         if let Some(parts) = self.context.sessions.logs(node, request.clone()) {
             return Some(parts.map(Ok).boxed());
@@ -123,7 +123,7 @@ fn select_tasks(state: &State, request: &LogsRequest) -> Result<Vec<LogQuery>, S
 pub(super) fn logs(
     state: &State,
     request: &LogsRequest,
-    workers: &impl Workers,
+    workers: &impl WorkerLogClient,
 ) -> Result<BoxStream<'static, Result<LogsResponse, Status>>, Status> {
     let each = select_tasks(state, request)?.into_iter().map(|query| {
         let log = TaskLog {
@@ -142,13 +142,14 @@ pub(super) fn logs(
 struct TaskLog<W> {
     workers: W,
     query: LogQuery,
-    /// `None` before the request is sent and after the stream has ended.
+    /// The log stream from the worker. `None` before the request is sent and after the stream has ended.
     parts: Option<LogStream>,
     attempts: u64,
 }
 
-impl<W: Workers> TaskLog<W> {
-    /// Returns the next lines or the reason why they are unavailable, or `None` at the end.
+impl<W: WorkerLogClient> TaskLog<W> {
+    /// Returns the task's next log lines, or the reason why they are unavailable. Returns `None` at the end
+    /// of the log.
     async fn next(&mut self) -> Option<LogsResponse> {
         loop {
             if self.parts.is_none() && !self.connect().await {
@@ -195,7 +196,9 @@ impl<W: Workers> TaskLog<W> {
         } else {
             timeout(IDLE_TIMEOUT, parts.next()).await
         };
-        let next = next.map_err(|_| "its worker stopped responding")?.transpose();
+        let next = next
+            .map_err(|_| "the task's worker stopped responding")?
+            .transpose();
         let part = next.map_err(|status| status.message().to_owned())?;
         if part.as_ref().is_some_and(|part| part.error.is_empty()) {
             self.parts = Some(parts);
@@ -203,8 +206,8 @@ impl<W: Workers> TaskLog<W> {
         Ok(part)
     }
 
-    /// Builds a response from `lines` and an optional error, and advances the position from which a retry
-    /// resumes.
+    /// Builds a log response from `lines` and an optional error. Also records the position of the last line,
+    /// so that the log resumes there after a reconnect.
     fn build_response(&mut self, lines: Vec<LogLine>, why: Option<String>) -> LogsResponse {
         let LogQuery {
             node_name, request, ..
@@ -235,7 +238,7 @@ mod tests {
     #[derive(Clone)]
     struct FakeWorkers;
 
-    impl Workers for FakeWorkers {
+    impl WorkerLogClient for FakeWorkers {
         fn may_write(&self, _: &[u8]) -> bool {
             true
         }
@@ -279,7 +282,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn unreachable_logs_are_reported_and_others_delivered() {
+    async fn logs_request_reports_unreachable_workers_and_still_delivers_other_logs() {
         let parts = logs(&fixture(), &request("shop"), &FakeWorkers).expect("a stream");
         let parts: Vec<LogsResponse> = parts.map(|part| part.expect("no error")).collect().await;
         let lines: Vec<_> = parts.iter().flat_map(|part| &part.lines).collect();
@@ -304,7 +307,7 @@ mod tests {
     /// A worker that starts a new session after each line. It records its requests in order.
     #[derive(Clone, Default)]
     struct ReconnectingWorker(Arc<Mutex<Vec<LogRequest>>>);
-    impl Workers for ReconnectingWorker {
+    impl WorkerLogClient for ReconnectingWorker {
         fn may_write(&self, _: &[u8]) -> bool {
             self.0.lock().expect("no panic").len() < 3
         }
@@ -352,7 +355,7 @@ mod tests {
     }
 
     #[test]
-    fn logs_require_exactly_one_selector() {
+    fn logs_request_must_name_exactly_one_of_service_task_or_stack() {
         let check = |service: &str, task: &str, code| {
             let logs_request = LogsRequest {
                 task: task.into(),

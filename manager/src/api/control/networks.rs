@@ -28,7 +28,8 @@ pub(super) fn check_name(name: &str) -> Result<(), Status> {
     selector::validate_member_name(name).map_err(|error| check::bad_name(&error))
 }
 
-/// Checks that no network that `specs` join would exceed its service limit.
+/// Checks that no network would exceed its limit on the number of services if the services in `specs` joined
+/// it.
 pub(super) fn check_capacity<'a>(
     others: impl Iterator<Item = &'a ServiceSpec>,
     specs: &'a [ServiceSpec],

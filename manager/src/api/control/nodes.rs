@@ -32,7 +32,8 @@ fn manager_record<'a>(state: &'a State, node: &'a Node) -> &'a Node {
         .unwrap_or(node)
 }
 
-/// Plans an update of a node's availability, labels or clone alarm.
+/// Plans an update of a node's availability or labels, or clears its clone alarm (the record that a copy of
+/// its key was used).
 pub(super) fn update(state: &State, request: &UpdateNodeRequest) -> Result<Plan, Status> {
     let node = match find::<Node>(state, &request.selector)? {
         node if request.clear_alarm => manager_record(state, node),
@@ -42,7 +43,7 @@ pub(super) fn update(state: &State, request: &UpdateNodeRequest) -> Result<Plan,
     if changes_labels && !node.holds_name() {
         return Err(check::invalid(
             "clear_alarm",
-            "clear the alarm and change the labels in separate commands",
+            "clear the clone alarm and change the labels in separate commands",
         ));
     }
     if node.was_last_changed_by(&request.request_id) {
@@ -283,8 +284,9 @@ fn remove_record(
     Ok(plan.unless_changed(cluster).replace(new))
 }
 
-/// Quarantines an untrusted worker, or a manager that has left Raft or is lost. Its keys are revoked and its
-/// tasks are marked as lost. Its record is kept to show what it had access to.
+/// Quarantines an untrusted worker, or a manager that has left Raft or is lost. The node's keys are revoked
+/// and its tasks are marked as lost. The node object is kept, so that operators can see what the node had
+/// access to.
 pub(super) fn quarantine(
     state: &State,
     request: &NodeRequest,
@@ -327,12 +329,13 @@ fn check_not_needed_for_quorum(node: &Node, force: bool, raft: &Members) -> Resu
 }
 
 fn id(node: &Node) -> Result<NodeId, Status> {
-    NodeId::try_from(node.id())
-        .map_err(|error| crate::status_error::internal("holds a malformed node", &error))
+    NodeId::try_from(node.id()).map_err(|error| {
+        crate::status_error::internal("has a malformed node object in its cluster state", &error)
+    })
 }
 
-/// Returns whether the other voters have a quorum without this member. Only the leader knows which members
-/// are alive, so this is always false elsewhere.
+/// Returns whether the other Raft voters have a quorum without this member. Always returns `false` on a
+/// follower, because only the leader knows which members are alive.
 fn can_be_spared(member: u64, raft: &Members) -> bool {
     let others = || raft.voters.iter().filter(|id| **id != member);
     others().filter(|id| raft.alive.contains(id)).count() > others().count() / 2
@@ -616,7 +619,7 @@ mod tests {
     }
 
     #[test]
-    fn node_removal_protects_quorum_and_skips_operators() {
+    fn node_removal_does_not_break_quorum_and_does_not_apply_to_operators() {
         let state = state([
             with_key(node(1, "boss", Role::Manager)),
             node(2, "ops", Role::Operator),

@@ -11,9 +11,10 @@ use tonic::Status;
 
 use super::check;
 
-/// Maximum number of candidates listed in an error.
+/// Maximum number of objects that an error message lists when a name or id is unknown or ambiguous.
 const MAX_CANDIDATES: usize = 5;
-/// Maximum length of a selector. Image references are the longest names.
+/// Maximum length of a selector, which is the name or id that a user gives for an object. Image references
+/// are the longest names.
 const MAX_SELECTOR_CHARS: usize = limits::MAX_IMAGE_REFERENCE_CHARS;
 
 /// Formats an id as base32.
@@ -107,7 +108,7 @@ pub(super) fn find_any<'a>(state: &'a State, what: KindInfo, selector: &str) -> 
     }
 }
 
-/// Returns a hint with the objects that the user may have meant.
+/// Returns the hint for a "not found" error, which suggests objects with similar names.
 fn not_found_hint(state: &State, what: KindInfo, selector: &str) -> String {
     let listing = what.list_command;
     let all = || all_from(state, what, &[]);
@@ -233,7 +234,7 @@ mod tests {
     }
 
     #[test]
-    fn unmatched_selector_is_rejected_with_suggestions() {
+    fn unknown_object_name_is_rejected_with_suggestions() {
         let state = state([
             node(0xAA, "worker-1", Role::Worker),
             node(0xAB, "worker-2", Role::Worker),

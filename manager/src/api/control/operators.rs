@@ -57,7 +57,8 @@ pub(super) async fn issue(
     Ok(Plan::about(&id).unless_changed(cluster).create(record))
 }
 
-/// Builds the response from the committed certificate, which is the only valid one.
+/// Builds the response to a request for an operator certificate. It uses the certificate in the cluster
+/// state, because a certificate that was signed but not committed is invalid.
 pub(super) fn certificate_response(
     state: &State,
     id: &[u8],
@@ -72,7 +73,7 @@ pub(super) fn certificate_response(
     });
     let (Some(cluster), Some(node), Some(signed)) = (cluster, node, signed) else {
         return Err(Code::Conflict.to_status(
-            "the operator with this id has another key, or this manager does not know it yet",
+            "the operator with this id has a different key, or has not been replicated to this manager yet",
             "send the request again; if the error persists, issue a certificate under a new id",
         ));
     };

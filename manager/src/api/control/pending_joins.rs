@@ -44,7 +44,8 @@ pub(super) async fn approve(
     Ok(plan)
 }
 
-/// Rejects a pending join. The key can never join with this token again.
+/// Rejects a node that is waiting for approval to join. The node's key can never join with the same join
+/// token again.
 pub(super) fn reject(state: &State, request: &NodeRequest) -> Result<Plan, Status> {
     let (join_token, pending) = match find(state, &request.selector)? {
         JoinMatch::Pending(join_token, pending) => (join_token, pending),

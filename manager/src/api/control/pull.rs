@@ -69,7 +69,8 @@ pub(super) fn push(control: Control, request: &PushImageRequest) -> Result<Progr
     }))
 }
 
-/// Prepares a transfer with the registry of `reference`, using the cluster's credentials for it.
+/// Prepares an image pull or push with the registry that `reference` names, using the credentials that the
+/// cluster stores for that registry.
 fn exchange(control: &Control, reference: &str) -> Result<ImageTransfer, Status> {
     let reference = reference.parse::<Reference>();
     let reference = reference.map_err(|error| check::invalid("image", &error.to_string()))?;
@@ -94,7 +95,7 @@ fn transfer_error(exchange: &ImageTransfer, name: &str, error: RemoteError) -> S
     }
 }
 
-/// Runs a transfer, and reports whenever its blobs make progress.
+/// Runs an image pull or push, and streams a progress report whenever more blob data has been transferred.
 fn stream_progress(
     seen: TransferProgress,
     job: impl Future<Output = Result<ChangeResponse, Status>> + Send + 'static,

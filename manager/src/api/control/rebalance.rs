@@ -14,8 +14,8 @@ use crate::controllers::scheduler::{SchedulerCache, rebalance};
 /// Maximum number of tasks that one request moves, so that their records fit into one transaction.
 const MAX_MOVES: usize = 64;
 
-/// Plans the moves. Each service evicts at most as many tasks as its update parallelism allows; the client
-/// repeats the request once their replacements are running.
+/// Plans the task evictions that balance the load across nodes. Each service evicts at most as many tasks as
+/// its update parallelism allows. The client repeats the request once the replacement tasks are running.
 pub(super) fn plan(
     state: &State,
     request: &RebalanceServicesRequest,

@@ -11,7 +11,7 @@ use zeroize::Zeroizing;
 use super::change::{Plan, new_id};
 use super::object::StateObject;
 use super::{check, secrets};
-use crate::images::registry_client::{Login, RemoteError, RemoteRegistry};
+use crate::images::registry_client::{RegistryCredentials, RemoteError, RemoteRegistry};
 use crate::keys::key_ring::KeyRing;
 use crate::status_error::{error_status, internal};
 
@@ -36,7 +36,7 @@ pub(super) fn remote_from_request(
         let why = "specify both a username and a password, or neither";
         return Err(check::invalid("password", why));
     }
-    let login = (!request.username.is_empty()).then(|| Login {
+    let login = (!request.username.is_empty()).then(|| RegistryCredentials {
         username: request.username.clone(),
         password: Zeroizing::new(password.to_vec()),
     });
@@ -106,9 +106,9 @@ pub(super) fn remote(
         .transpose();
     let password = opened.map_err(|error| internal("cannot decrypt secrets", &error))?;
     let username = known.username;
-    let login = password.map(|password| Login { username, password });
+    let login = password.map(|password| RegistryCredentials { username, password });
     RemoteRegistry::new(registry, &known.ca, known.plain_http, login)
-        .map_err(|error| internal("holds a malformed certificate", &error))
+        .map_err(|error| internal("has a malformed CA certificate stored for this registry", &error))
 }
 
 /// Converts a registry error to a gRPC status for the operator.
@@ -123,7 +123,7 @@ pub(super) fn registry_error_status(registry: &str, error: &RemoteError) -> Stat
         RemoteError::Dial(bulkhead_platform::net::dial::DialError::Tls { .. }) => {
             format!("for a registry with a private CA, run `{login} --ca FILE`; for one without TLS, use --plain-http")
         }
-        RemoteError::RateLimited(_) => "wait that long, or log in: registries allow more requests after a login".into(),
+        RemoteError::RateLimited(_) => "wait until the rate limit ends, or log in to get a higher limit".into(),
         _ => "the managers connect to registries: check their outbound network, or load an archive with `bulkhead image load`".into(),
     };
     let (code, grpc) = match error {

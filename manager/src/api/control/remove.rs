@@ -79,6 +79,6 @@ pub(super) fn in_use(what: &str, users: &[String]) -> Status {
     };
     Code::InUse.to_status(
         format!("{what} is used by {by}"),
-        "change or remove what uses it first",
+        "first change or remove the objects that use it",
     )
 }

@@ -42,7 +42,8 @@ impl Control {
         Ok(Plan::change(old, ca::rotation::with_rotation(old, rotation)))
     }
 
-    /// Plans a change of a signer's address, after a probe shows which root CA's key the new address holds.
+    /// Plans a change of an external signer's address. A test signing request first determines which root
+    /// CA's key the signer at the new address holds.
     pub(super) async fn decide_signer(
         &self,
         state: State,

@@ -62,8 +62,8 @@ fn encrypted_secret(id: [u8; 16], value: &[u8], cluster: &Cluster, ring: &KeyRin
     })
 }
 
-/// Returns a secret that belongs to another object. It is named after its purpose and labeled with the
-/// owner's name.
+/// Builds a secret that belongs to another object, such as a volume's encryption key. The secret is named
+/// after its purpose and labeled with the owner's name.
 pub(super) fn owned_secret(
     id: [u8; 16],
     (purpose, kind, name): (&str, &str, &str),

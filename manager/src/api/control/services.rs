@@ -114,8 +114,8 @@ pub(super) struct ResolveContext {
     pub(super) dry_run: bool,
 }
 
-/// Returns the spec with its image, secrets and networks pinned to ids. `current` is the service's existing
-/// spec; its image stays pinned if the request does not change it.
+/// Returns the spec with the names of its image, secrets and networks resolved to ids. `current` is the
+/// service's existing spec. If the request does not change the image, the existing image id is kept.
 pub(super) fn resolve(
     state: &State,
     requested: &ServiceSpec,
@@ -196,8 +196,9 @@ pub(super) fn resolve(
     Ok(spec)
 }
 
-/// Checks for port conflicts. A port that is published on every worker belongs to one service; the scheduler
-/// keeps host-mode ports apart. Ports in `own_ports`, which the service already has, are exempt.
+/// Checks that no other service publishes a port of this service. A port that is published on every worker
+/// can belong to only one service. Host-mode ports may be shared, because the scheduler places their tasks on
+/// different nodes. The ports in `own_ports`, which the service already publishes, are not checked.
 pub(super) fn check_port_conflicts<'a>(
     others: impl Iterator<Item = &'a ServiceSpec>,
     spec: &ServiceSpec,
@@ -226,7 +227,8 @@ fn find_reference<'a, T: StateObject>(
     }
 }
 
-/// Converts "not found" for a referenced object into an error that is distinct from a missing service.
+/// Converts the "not found" error for an object that a spec refers to into a separate error, so that clients
+/// do not mistake it for a missing service.
 fn missing_reference_error<T: StateObject>(status: &Status) -> Status {
     if status.code() != tonic::Code::NotFound {
         return status.clone();
@@ -531,7 +533,7 @@ mod tests {
     }
 
     #[test]
-    fn cluster_wide_port_belongs_to_one_service() {
+    fn two_services_cannot_publish_the_same_cluster_wide_port() {
         let port = |mode: PublishMode| PublishedPort {
             host: 80,
             target: 80,

@@ -23,7 +23,7 @@ const MAX_STACK_SERVICES: usize = 256;
 /// The changes needed to deploy a stack.
 #[derive(Debug)]
 pub(super) struct Deployment {
-    /// Empty if the stack already matches the request.
+    /// The changes to commit. Empty if the deployed stack already matches the request.
     pub(super) plan: Plan,
     pub(super) changes: Vec<StackChange>,
 }
@@ -214,7 +214,7 @@ mod tests {
         }
     }
 
-    /// Describes each change as a service name and one word.
+    /// Returns a short description of each change of a deployment: the service name and the action.
     fn summarize(deployment: &Deployment) -> Vec<String> {
         let one = |change: &StackChange| {
             let spec = change

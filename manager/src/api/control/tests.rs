@@ -222,7 +222,7 @@ async fn secret_is_encrypted_in_state_and_never_returned() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn join_token_from_retry_is_valid_and_never_stored() {
+async fn retried_join_token_creation_returns_valid_token_whose_secret_is_not_stored() {
     let manager = Manager::start().await;
     let mut client = client(&manager);
     let request = CreateJoinTokenRequest {

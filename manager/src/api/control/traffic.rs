@@ -12,7 +12,7 @@ use tokio::time::timeout;
 use tonic::Status;
 
 use super::Control;
-use super::logs::{LogQuery, WORKER_UNREACHABLE, Workers as _};
+use super::logs::{LogQuery, WORKER_UNREACHABLE, WorkerLogClient as _};
 use super::object::{StateObject, find_if_named};
 use crate::queries;
 
@@ -27,7 +27,8 @@ fn has_counted_traffic(spec: &ServiceSpec) -> bool {
     declared || policy::callers(spec).next().is_some()
 }
 
-/// Returns one query for each node that proxies traffic, addressed through one of its tasks.
+/// Returns one traffic statistics query for each node that proxies traffic. Queries are routed like log
+/// requests, so each one names a task on its node.
 fn queries(state: &State) -> Vec<LogQuery> {
     let proxied = state.tasks().filter(|task| {
         let is_known = task.is_live() && queries::spec_of(state, task).is_some();
@@ -49,11 +50,11 @@ async fn query_node(query: LogQuery, workers: &Control) -> Result<Vec<TrafficSta
         match parts.ok_or(WORKER_UNREACHABLE)?.next().await {
             Some(Ok(part)) if part.error.is_empty() => Ok(part.stats),
             Some(Ok(part)) => Err(part.error),
-            Some(Err(_)) | None => Err("the connection to its worker was closed".to_owned()),
+            Some(Err(_)) | None => Err("the connection to the worker was closed".to_owned()),
         }
     };
     let response = timeout(RESPONSE_TIMEOUT, response).await;
-    let response = response.unwrap_or_else(|_| Err("its worker did not respond in time".into()));
+    let response = response.unwrap_or_else(|_| Err("the worker did not respond in time".into()));
     response.map_err(|why| format!("node {}: {why}", query.node_name))
 }
 
@@ -68,7 +69,7 @@ pub(super) async fn list(
         .into_iter()
         .map(|query| query_node(query, workers).boxed());
     let mut responses = stream::iter(responses).buffer_unordered(MAX_CONCURRENT_QUERIES);
-    let (mut all, mut missing) = (Counts::new(), Vec::new());
+    let (mut all, mut missing) = (TrafficTotals::new(), Vec::new());
     while let Some(response) = responses.next().await {
         match response {
             Ok(calls) => calls.into_iter().for_each(|stats| add(&mut all, stats, only)),
@@ -92,10 +93,10 @@ pub(super) async fn list(
     })
 }
 
-type Counts = BTreeMap<(String, String, u32, String), TrafficStats>;
+type TrafficTotals = BTreeMap<(String, String, u32, String), TrafficStats>;
 
 /// Adds one worker's counters to the totals.
-fn add(all: &mut Counts, stats: TrafficStats, only: Option<&str>) {
+fn add(all: &mut TrafficTotals, stats: TrafficStats, only: Option<&str>) {
     if only.is_some_and(|only| only != stats.source && only != stats.destination) {
         return;
     }
@@ -133,7 +134,7 @@ mod tests {
             reference: reference.into(),
             ..Default::default()
         };
-        let mut all = Counts::new();
+        let mut all = TrafficTotals::new();
         for one in [
             stats("web", 3, 90, "old"),
             stats("web", 4, 10, "new"),

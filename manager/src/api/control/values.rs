@@ -12,8 +12,8 @@ use super::change::Plan;
 use super::object::StateObject;
 use crate::status_error::failed_precondition;
 
-/// Plans storing `new`, replacing `old` if given. `successor` selects the field of `old` that points to its
-/// replacement.
+/// Plans storing the secret or config `new`, which replaces `old` if that is given. `successor` selects the
+/// field of `old` that points to its replacement.
 pub(super) fn store<T: StateObject>(
     state: &State,
     old: Option<&T>,
@@ -48,7 +48,7 @@ pub(super) fn check_size(noun: &str, bytes: usize, most: usize) -> Result<(), St
     }
 }
 
-/// Checks that the old and the new value fit in one transaction.
+/// Checks that the old and the new value of a secret or config fit in one transaction together.
 pub(super) fn check_combined_size(old: usize, new: usize) -> Result<(), Status> {
     const MAX_COMBINED_BYTES: usize = limits::MAX_TRANSACTION_BYTES - (8 << 10);
     if old + new <= MAX_COMBINED_BYTES {

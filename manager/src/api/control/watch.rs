@@ -72,8 +72,9 @@ fn compacted_error(error: &CompactedError) -> Status {
     )
 }
 
-/// Splits the events of the given kinds into messages of bounded size. A message's index promises that all
-/// events up to it were sent, so a message that ends within a transaction carries the previous index.
+/// Splits the events of the given kinds into messages of bounded size. Each message carries a Raft log index
+/// up to which all events have been sent. A message that ends in the middle of a transaction therefore
+/// carries the previous index.
 fn batches(events: &[Arc<Event>], kinds: &[Kind], reached: u64) -> Vec<WatchResponse> {
     let mut messages = Vec::new();
     let (mut batch, mut bytes) = (Vec::new(), 0);

@@ -155,7 +155,7 @@ async fn joining_manager_gets_key_ring_only_for_its_own_key() {
 
 /// Two other managers agree that the leader's clock is a minute behind.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn leader_with_skewed_clock_does_not_evaluate_expiry() {
+async fn leader_with_skewed_clock_refuses_requests_that_depend_on_expiry_times() {
     let manager = Manager::start().await;
     let others = [
         manager.add_node(Role::Manager, "manager-2").await,

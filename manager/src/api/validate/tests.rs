@@ -148,7 +148,7 @@ fn tls_requires_published_port_and_one_certificate() {
 }
 
 #[test]
-fn labels_are_validated_without_a_spec() {
+fn labels_can_be_validated_separately_from_a_service_spec() {
     assert_eq!(validate_labels("labels", &[label("a", "1")]), []);
     let invalid = [
         label("", "1"),

@@ -6,15 +6,16 @@
 
 use bulkhead_proto::{Caller, KeyCheck, Method};
 
-/// The status of the caller's key in the key list of its node and role.
+/// The status of the caller's public key among the keys that the cluster state lists for the caller's node
+/// and role.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum KeyState {
-    /// The key is in the committed list.
+    /// The cluster state lists the key for the caller's node.
     Listed,
     /// The key is not listed: it was never admitted, has not reached this Raft replica yet, or was removed.
     Unknown,
-    /// A newer key was in use before the connection was opened, so the caller is a clone or was restored from
-    /// an old copy.
+    /// The node was already using a newer key when this connection was opened. The caller is therefore a copy
+    /// of the node, or was restored from an old backup.
     Superseded,
 }
 
@@ -32,14 +33,15 @@ pub enum ReplicaAge {
 pub enum Decision {
     /// The request may reach the handler.
     Allowed,
-    /// This class of caller may not call the method, whatever its key.
+    /// This kind of caller may not call the method, even with a valid key.
     Denied,
-    /// Denied because the key is not listed or was removed.
+    /// The request is denied, because the cluster state does not list the caller's key.
     Unlisted,
     /// Denied because the node has replaced this key with a newer one, which means that the caller is a copy of the
     /// node.
     Clone,
-    /// This Raft replica cannot decide; another manager may be able to.
+    /// This manager's Raft replica is too out of date to authorize the request. Another manager may be able
+    /// to.
     Unavailable,
 }
 
@@ -83,7 +85,7 @@ mod tests {
     }
 
     #[test]
-    fn caller_not_in_method_table_is_denied_with_any_key() {
+    fn caller_without_permission_for_rpc_method_is_denied_even_with_valid_key() {
         each(|method, caller, key, age, got| {
             if !method.callers().contains(caller) {
                 assert_eq!(

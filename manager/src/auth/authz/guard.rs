@@ -25,10 +25,11 @@ use super::{
 /// may be adjusted.
 const EXPIRY_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
-/// A response body that ends when the caller's authorization does.
+/// A response body that ends the stream as soon as the caller is no longer authorized.
 pub(super) struct GuardedBody {
     body: Body,
-    /// `None` if the method does not depend on the key list.
+    /// The conditions under which the stream may stay open. `None` if the method does not require a key that
+    /// the cluster state lists.
     authorization: Option<Arc<StreamAuthorization>>,
     /// Cancelled when the manager stops.
     stop: CancellationToken,
@@ -70,8 +71,8 @@ impl GuardedBody {
     }
 }
 
-/// Resolves with the reason when the authorization ends or the manager stops. The client then reconnects to
-/// another manager.
+/// Waits until the caller is no longer authorized or this manager stops, and returns the status with which to
+/// close the stream. The client then reconnects to another manager.
 async fn until_ended(authorization: Option<Arc<StreamAuthorization>>, stop: CancellationToken) -> Status {
     tokio::select! {
         biased;
@@ -144,7 +145,7 @@ impl StreamAuthorization {
         (self.freshness_left() == Duration::ZERO).then(lost_contact_error)
     }
 
-    /// Resolves with the reason when the authorization ends.
+    /// Waits until the caller is no longer authorized, and returns the reason.
     async fn until_invalid(&self) -> Status {
         let node = self
             .principal
@@ -201,8 +202,8 @@ impl StreamAuthorization {
         }
     }
 
-    /// Returns how much longer a stale Raft replica may serve the stream, out of
-    /// [`bulkhead_proto::limits::STREAM_GRACE`].
+    /// Returns how much longer the stream may stay open while this manager's Raft replica is out of date. The
+    /// total time allowed is [`bulkhead_proto::limits::STREAM_GRACE`].
     fn freshness_left(&self) -> Duration {
         limits::STREAM_GRACE.saturating_sub(self.authorizer.fresh.stale_for())
     }

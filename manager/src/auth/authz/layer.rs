@@ -30,7 +30,7 @@ use crate::status_error::error_status;
 /// client may call it.
 const HEALTH_PATH_PREFIX: &str = "/grpc.health.v1.Health/";
 
-/// A layer that wraps every service of a server in [`Authz`].
+/// A layer that wraps every service of a server in [`AuthzService`].
 #[derive(Debug, Clone)]
 pub(crate) struct AuthzLayer(pub(crate) Arc<RpcAuthorizer>);
 
@@ -48,10 +48,10 @@ pub(crate) struct RpcAuthorizer {
 }
 
 impl<S> Layer<S> for AuthzLayer {
-    type Service = Authz<S>;
+    type Service = AuthzService<S>;
 
-    fn layer(&self, inner: S) -> Authz<S> {
-        Authz {
+    fn layer(&self, inner: S) -> AuthzService<S> {
+        AuthzService {
             authorizer: self.0.clone(),
             inner,
         }
@@ -60,12 +60,12 @@ impl<S> Layer<S> for AuthzLayer {
 
 /// A service wrapped by [`AuthzLayer`].
 #[derive(Debug, Clone)]
-pub(crate) struct Authz<S> {
+pub(crate) struct AuthzService<S> {
     authorizer: Arc<RpcAuthorizer>,
     inner: S,
 }
 
-impl<S> Service<Request<Body>> for Authz<S>
+impl<S> Service<Request<Body>> for AuthzService<S>
 where
     S: Service<Request<Body>, Response = Response<Body>> + Clone + Send + 'static,
     S::Future: Send,
@@ -109,9 +109,9 @@ where
     }
 }
 
-/// Returns whether the response must end when the caller's authorization does. This is not the case if the
-/// method does not depend on the key list, if the service checks each message itself, or if the call itself
-/// removes the key: a leaving node must receive the response.
+/// Returns whether the response stream must be closed when the caller loses its authorization. Returns
+/// `false` in three cases. The method may not require a listed key. The service may authorize each message
+/// itself. Or the call may remove the caller's own key, and a leaving node must still receive the response.
 fn needs_stream_guard(method: Method) -> bool {
     method != Method::DispatcherDeregister && method.key_check() == KeyCheck::Listed
 }

@@ -21,15 +21,15 @@ use crate::ticker::watch_state;
 #[derive(Debug, Clone)]
 pub struct KeyRegistry {
     replica: Replica,
-    streams: Arc<Mutex<Streams>>,
+    streams: Arc<Mutex<StreamWakers>>,
     /// Cache of the root CAs that were rotated out, with the version of the cluster object that it was computed
     /// from.
     dropped: Arc<Mutex<(u64, Vec<Root>)>>,
 }
 
-/// Wakers of open streams, by the caller's node. Callers without a node are only woken by changes to the
-/// cluster object.
-type Streams = BTreeMap<Option<NodeId>, watch::Sender<()>>;
+/// The channels that wake open streams to check their authorization again, keyed by the caller's node. The
+/// streams of callers without a node are woken only when the cluster object changes.
+type StreamWakers = BTreeMap<Option<NodeId>, watch::Sender<()>>;
 
 impl KeyRegistry {
     /// Creates a view over `replica`. [`KeyRegistry::run`] must be running for streams to close when a key is
@@ -42,7 +42,8 @@ impl KeyRegistry {
         }
     }
 
-    /// Wakes open streams when their caller's node or the cluster object changes, and at no other commit.
+    /// Wakes each open stream to check its authorization again when the caller's node or the cluster object
+    /// changes. Other commits wake no stream.
     pub async fn run(&self, stop: CancellationToken) {
         // Diff from the empty state, because a stream may have checked a state older than the current one.
         watch_state(&self.replica, &stop, |state, seen| self.wake(state, seen)).await;
@@ -96,7 +97,7 @@ impl KeyRegistry {
         }
     }
 
-    fn streams(&self) -> MutexGuard<'_, Streams> {
+    fn streams(&self) -> MutexGuard<'_, StreamWakers> {
         lock(&self.streams)
     }
 }

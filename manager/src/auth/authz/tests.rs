@@ -195,7 +195,7 @@ impl Clock for HourLaterClock {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn completed_response_survives_shutdown_and_withheld_response_reports_unknown_outcome() {
+async fn shutdown_delivers_completed_response_and_reports_unknown_outcome_for_withheld_one() {
     let done = || {
         let mut trailers = http::HeaderMap::new();
         tonic::Status::ok("").add_header(&mut trailers).expect("a status");

@@ -78,14 +78,14 @@ fn csr() -> Vec<u8> {
     IdentityKey::generate().expect("random").csr().expect("signed")
 }
 
-fn decide(state: &State, request: EnrollRequest) -> Result<Admission, AdmissionError> {
+fn decide(state: &State, request: EnrollRequest) -> Result<AdmissionDecision, AdmissionError> {
     plan(state, &AdmissionRequest::from_wire(request, None)?, NOW)
 }
 
 /// Admits a node without signing anything, because planning does not inspect the certificate.
 fn admit(state: &mut State, request: EnrollRequest) -> NodeId {
     let join_request = AdmissionRequest::from_wire(request, None).expect("well formed");
-    let Ok(Admission::New(new)) = plan(state, &join_request, NOW) else {
+    let Ok(AdmissionDecision::New(new)) = plan(state, &join_request, NOW) else {
         panic!("admitted");
     };
     let node = new.node;
@@ -116,7 +116,7 @@ fn join_retry_with_same_key_succeeds_after_join_token_is_used_up() {
     let node = admit(&mut state, request(1, WireRole::Worker, csr.clone()));
     assert_eq!(
         decide(&state, request(1, WireRole::Worker, csr)),
-        Ok(Admission::Known(node))
+        Ok(AdmissionDecision::Known(node))
     );
 }
 
@@ -237,11 +237,11 @@ fn join_is_pending_until_approved() {
     commit(&mut state, vec![join_token_with(7, |token| token.approve = true)]);
     let csr = csr();
     let join_request = |csr: &[u8]| request(7, WireRole::Worker, csr.to_vec());
-    let Ok(Admission::NeedsApproval(change, _)) = decide(&state, join_request(&csr)) else {
+    let Ok(AdmissionDecision::NeedsApproval(change, _)) = decide(&state, join_request(&csr)) else {
         panic!("the join needs approval");
     };
     commit(&mut state, vec![*change]);
-    let Ok(Admission::Pending { pending_join, until }) = decide(&state, join_request(&csr)) else {
+    let Ok(AdmissionDecision::Pending { pending_join, until }) = decide(&state, join_request(&csr)) else {
         panic!("the join is still pending");
     };
     assert_eq!((pending_join.name.as_str(), until), ("web", NOW + 1));
@@ -263,7 +263,10 @@ fn join_is_pending_until_approved() {
         ..Default::default()
     };
     commit(&mut state, new.changes(key, NOW));
-    assert_eq!(decide(&state, join_request(&csr)), Ok(Admission::Known(node)));
+    assert_eq!(
+        decide(&state, join_request(&csr)),
+        Ok(AdmissionDecision::Known(node))
+    );
 }
 
 #[test]
@@ -290,7 +293,7 @@ fn admitted_node_can_retry_after_token_is_deleted() {
     commit(&mut state, vec![delete(&join_token)]);
     assert_eq!(
         decide(&state, join_request(WireRole::Worker)),
-        Ok(Admission::Known(node))
+        Ok(AdmissionDecision::Known(node))
     );
     assert_eq!(
         decide(&state, join_request(WireRole::Manager)),
@@ -305,7 +308,7 @@ fn join_with_key_that_operator_rejected_is_denied() {
     let mut state = state();
     commit(&mut state, vec![join_token_with(7, |token| token.approve = true)]);
     let csr = csr();
-    let Ok(Admission::NeedsApproval(change, join_token)) =
+    let Ok(AdmissionDecision::NeedsApproval(change, join_token)) =
         decide(&state, request(7, WireRole::Worker, csr.clone()))
     else {
         panic!("the join needs approval");
@@ -389,7 +392,7 @@ fn machine_with_two_roles() -> (State, NodeId, NodeId) {
 }
 
 #[test]
-fn second_node_on_same_machine_shares_name_and_labels_of_first() {
+fn node_added_to_existing_machine_gets_name_and_labels_of_existing_node() {
     let (state, manager, worker) = machine_with_two_roles();
     let named = state.named::<Node>("web").expect("the machine");
     assert_eq!(named.id, worker.to_wire());

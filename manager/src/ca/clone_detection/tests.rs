@@ -90,7 +90,7 @@ fn using_new_node_key_supersedes_older_keys_of_same_role() {
 }
 
 #[test]
-fn superseded_keys_are_bounded_and_expire() {
+fn list_of_replaced_node_keys_has_size_limit_and_its_entries_expire() {
     let listed = keys(&[Role::Worker; 20]);
     let mut record = Node::default();
     for key in &listed {

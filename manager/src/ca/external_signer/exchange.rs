@@ -137,8 +137,9 @@ async fn read(response: Response<Incoming>) -> Result<Bytes, SignerError> {
 }
 
 fn certificate(body: &[u8]) -> Result<Vec<u8>, SignerError> {
-    let response: SignResponseBody = serde_json::from_slice(body)
-        .map_err(|_| SignerError::Format("it is not a JSON object with a string 'certificate'"))?;
+    let response: SignResponseBody = serde_json::from_slice(body).map_err(|_| {
+        SignerError::Format("the body is not a JSON object with a string field 'certificate'")
+    })?;
     BASE64
         .decode(response.certificate.as_bytes())
         .map_err(|_| SignerError::Format("'certificate' is not base64"))

@@ -426,13 +426,13 @@ async fn signer_and_manager_authenticate_each_other() {
 fn signer_is_probed_periodically_and_sooner_while_failing() {
     let check = super::super::millis(limits::SIGNER_CHECK_INTERVAL);
     let retry = super::super::millis(limits::SIGNER_RETRY_INTERVAL);
-    let mut health = Health::default();
-    assert!(health.is_due(Urgency::Later, 1_000_000), "never probed");
+    let mut health = ExternalSignerHealth::default();
+    assert!(health.is_due(SignerUrgency::Later, 1_000_000), "never probed");
     health.record_result(1_000_000, Ok(()));
     assert!(health.is_healthy());
-    let due = |health: &Health, at| health.is_due(Urgency::Later, at);
+    let due = |health: &ExternalSignerHealth, at| health.is_due(SignerUrgency::Later, at);
     assert!(!due(&health, 1_000_000 + check - 1) && due(&health, 1_000_000 + check));
-    assert!(health.is_due(Urgency::Soon, 1_000_000 + retry));
+    assert!(health.is_due(SignerUrgency::Soon, 1_000_000 + retry));
     health.record_result(2_000_000, Err("down".into()));
     health.record_result(3_000_000, Err("still down".into()));
     assert!(!health.is_healthy());

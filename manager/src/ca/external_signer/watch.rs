@@ -9,7 +9,7 @@ use bulkhead_proto::wire::{Cluster, ExternalSigner, RotationPhase};
 use bulkhead_raft::Replica;
 use tokio_util::sync::CancellationToken;
 
-use super::Urgency;
+use super::SignerUrgency;
 use crate::ca::{Ca, trust};
 use crate::ticker::Ticker;
 
@@ -41,12 +41,12 @@ pub(crate) async fn watch(replica: Replica, ca: Ca, stop: CancellationToken) {
 }
 
 /// Returns how soon the signer of this root CA will be needed.
-fn urgency(cluster: &Cluster, root: &[u8]) -> Urgency {
+fn urgency(cluster: &Cluster, root: &[u8]) -> SignerUrgency {
     let rotation = cluster.rotation.as_ref();
     match rotation.is_some_and(|rotation| rotation.phase() == RotationPhase::Bundle && rotation.root == root)
     {
-        true => Urgency::Soon,
-        false => Urgency::Later,
+        true => SignerUrgency::Soon,
+        false => SignerUrgency::Later,
     }
 }
 

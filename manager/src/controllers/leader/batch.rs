@@ -84,7 +84,7 @@ mod tests {
     }
 
     #[test]
-    fn small_steps_share_a_transaction_and_its_preconditions() {
+    fn small_plan_steps_are_batched_into_one_transaction_with_shared_preconditions() {
         let batches = pack((0..100).map(|n| step(n, 10)).collect());
         let sizes: Vec<_> = batches
             .iter()
@@ -119,7 +119,7 @@ mod tests {
     }
 
     #[test]
-    fn empty_steps_produce_no_transaction() {
+    fn plan_steps_without_changes_produce_no_transaction() {
         assert_eq!(pack(Vec::new()), []);
         assert_eq!(pack(vec![Step::default()]), []);
     }

@@ -56,7 +56,7 @@ async fn step(context: &Context, ca: &Ca) -> bool {
         // A conflict or a lost leadership. The step is planned again.
         Ok(_) => false,
         Err(error) => {
-            tracing::debug!(%error, "failed to propose a maintenance step; will retry");
+            tracing::debug!(%error, "failed to propose the next step of a root CA or key rotation; will retry");
             false
         }
     }

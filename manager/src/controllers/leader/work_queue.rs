@@ -19,8 +19,8 @@ use crate::plan::Plan;
 /// Plan size, in steps, at which a pass stops reconciling further services. Bounds the memory of a plan and
 /// the time for which it blocks the loop.
 const MAX_STEPS_PER_PASS: usize = 4_096;
-/// Maximum number of services per pass. Needed when a new leader checks all services, most of which yield no
-/// step.
+/// Maximum number of services that one planning pass reconciles. A new leader checks all services, and most
+/// of them need no change, so the limit on the plan size is not enough.
 const MAX_SERVICES_PER_PASS: usize = 256;
 /// Interval between sweeps for expired objects. It can be coarse, because expired join tokens are kept for a
 /// day.
@@ -47,9 +47,9 @@ struct PendingChanges {
     services: BTreeMap<Key, DirtySlots>,
     /// There are pending tasks that the scheduler has not tried to place yet.
     has_new_pending: bool,
-    /// A task that did not fit before may fit now.
+    /// Whether node capacity has changed, so that a pending task that did not fit before may fit now.
     capacity_changed: bool,
-    /// A network may have lost its last service.
+    /// Whether a network may have lost its last service, so that unused networks must be looked for.
     networks_changed: bool,
     /// Whether a grant (a stored permission) was added or removed since the last plan.
     grants_changed: bool,
@@ -133,7 +133,7 @@ impl WorkQueue {
         plan
     }
 
-    /// Requeues the last plan after it was not committed, or only partly.
+    /// Queues the work of the last plan again, after some or all of the plan failed to commit.
     pub fn requeue(&mut self) {
         self.changes
             .mark_services_dirty(std::mem::take(&mut self.planned));
@@ -171,8 +171,8 @@ impl PendingChanges {
         self.services.remove_entry(&next)
     }
 
-    /// Marks a task's slot as dirty. For a task with an old spec, marks all slots, because they all determine
-    /// whether that spec is still needed.
+    /// Marks a task's slot (replica position) as needing reconciliation. If the task has an old spec version,
+    /// marks all slots of the service, because any slot may still need that version.
     fn mark_slot_dirty(&mut self, state: &State, task: &Task) {
         let Some(key) = Key::parse(Kind::Service, &task.service_id) else {
             return;
@@ -187,7 +187,8 @@ impl PendingChanges {
         }
     }
 
-    /// Tracks replaced secrets and configs, and the service updates and task exits that release them.
+    /// Tracks the secrets and configs that have been replaced by a new value. Also notes the service updates
+    /// and task exits after which an old value may be unused.
     fn track_replaced_values(&mut self, state: &State, difference: &Difference<'_>) {
         let object = difference.new.or(difference.old);
         let key = object.and_then(|stored| stored.object.as_ref()?.key());

@@ -7,8 +7,9 @@ use bulkhead_raft::state::State;
 
 use crate::plan::{Plan, Step};
 
-/// Deletes expired grants, which revokes their permissions, and join tokens whose retention period has
-/// passed. Nodes that a token admitted no longer need it. Wakes when the next grant expires.
+/// Plans the deletion of expired grants, which revokes their permissions, and of join tokens whose retention
+/// period has passed. Nodes that joined with a deleted token are not affected. The plan requests another pass
+/// when the next grant expires.
 pub(crate) fn delete_expired(state: &State, now_ms: i64) -> Plan {
     let retention_ms = millis(limits::JOIN_TOKEN_RETENTION);
     let join_tokens = state.join_tokens();
@@ -38,7 +39,7 @@ mod tests {
     use crate::testing::state;
 
     #[test]
-    fn join_token_is_deleted_a_day_after_expiry_and_grant_immediately() {
+    fn expired_join_token_is_deleted_after_a_day_and_expired_grant_is_deleted_immediately() {
         const DAY_MS: i64 = 86_400_000;
         let join_token = |n: u8, expires_at: i64| JoinToken {
             id: vec![n; 16],

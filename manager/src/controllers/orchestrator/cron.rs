@@ -9,14 +9,15 @@ use cronexpr::{Crontab, FallbackTimezoneOption, MakeTimestamp, ParseOptions};
 
 use super::task;
 
-/// Maximum delay of a scheduled run in a slot that has no task yet, as in a new or scaled-up service.
+/// Time after a scheduled cron run during which a replica that has never had a task still starts that run.
+/// This applies to new and scaled-up services.
 const START_WINDOW_MS: i64 = 60_000;
-/// Windows in which to search backward for the latest run: a minute, an hour, a day, a month, and four years
-/// for February 29.
+/// The increasing time spans in which to search backward for the latest run of a cron schedule: a minute, an
+/// hour, a day, a month, and four years (for February 29).
 const WINDOWS_MS: [i64; 5] = [60_000, 3_600_000, 86_400_000, 32 * 86_400_000, 1_462 * 86_400_000];
 
-/// A parsed cron expression. Hourly schedules run again in the repeated hour when clocks are set back; others
-/// do not.
+/// A parsed cron expression. When clocks are set back, an hourly schedule runs again in the repeated hour.
+/// Other schedules do not run twice.
 #[derive(Debug)]
 pub(crate) struct CronSchedule {
     crontab: Crontab,

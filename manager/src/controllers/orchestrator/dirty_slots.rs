@@ -3,8 +3,8 @@
 
 use std::collections::BTreeSet;
 
-/// The slots to reconcile: individual slots, plus all slots from a given one on. Slots above the replica
-/// count are always reconciled.
+/// The slots (replica positions) of a service that need reconciliation. The set consists of individual slots
+/// and of all slots from a given number upward. Slots above the replica count are always reconciled.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct DirtySlots {
     slots: BTreeSet<u32>,

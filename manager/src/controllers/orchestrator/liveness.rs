@@ -44,7 +44,7 @@ pub(crate) struct FailureDetector {
     grace_until: Duration,
 }
 
-/// The result of a liveness check.
+/// The result of checking which workers have missed their heartbeat deadlines.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum LivenessVerdict {
     /// The workers to mark as down. Usually empty.
@@ -112,11 +112,11 @@ impl FailureDetector {
         self.restarting.insert(node, now);
     }
 
-    /// Extends the deadlines of workers whose reporting manager was lost, so that they can reconnect to
-    /// another one.
+    /// Extends the heartbeat deadlines of the workers that were connected to a manager that is now
+    /// unreachable, so that they have time to connect to another manager.
     ///
-    /// The extension counts from now and does not add up, so a flapping manager cannot keep a dead worker alive
-    /// for longer than it flaps.
+    /// The extension starts now, and repeated extensions do not add up. A flapping manager therefore delays
+    /// the detection of a dead worker only for as long as it flaps.
     pub(crate) fn reporter_lost(&mut self, nodes: impl IntoIterator<Item = NodeId>, now: Duration) {
         for node in nodes {
             if let Some(current) = self.deadlines.get_mut(&node) {
@@ -135,8 +135,9 @@ impl FailureDetector {
             .retain(|node, _| self.deadlines.contains_key(node));
     }
 
-    /// Returns the workers that are down at `now`. Has no side effects, so a failed commit yields the same
-    /// verdict again. After the commit, the caller drops the node with [`retain`](Self::retain).
+    /// Returns the workers that are down at `now`. This has no side effects, so the same workers are returned
+    /// again if the status change fails to commit. After a successful commit, the caller stops tracking them
+    /// with [`retain`](Self::retain).
     pub(crate) fn verdict(&self, now: Duration) -> LivenessVerdict {
         let is_restarting = |node| {
             self.restarting
@@ -266,7 +267,7 @@ mod tests {
     }
 
     #[test]
-    fn silent_worker_is_down_after_timeout() {
+    fn worker_without_heartbeats_is_marked_down_after_timeout() {
         check(&with_workers(1), 2_499, &[]);
         check(&with_workers(1), 2_500, &[0]);
     }
@@ -373,7 +374,8 @@ mod tests {
         check(&liveness, 4_500, &[0]);
     }
 
-    /// A worker that could not reach any manager for minutes tries each in turn, seconds apart.
+    /// After an outage of several minutes, a worker needs extra time to reconnect, because it tries the
+    /// managers one at a time, seconds apart.
     #[test]
     fn worker_grace_period_after_cluster_outage_ends_with_its_first_heartbeat() {
         let mut liveness = FailureDetector::for_new_leader([id(0), id(1)], START, false, TIMEOUT);

@@ -26,8 +26,8 @@ type TasksToDelete<'a> = BTreeMap<&'a [u8], &'a wire::Task>;
 
 /// Maximum number of slots of one service to change per pass.
 const MAX_SLOTS_PER_PASS: usize = 4_096;
-/// Maximum number of tasks of surplus slots to delete per pass. They share one step, because the service is
-/// updated with them.
+/// Maximum number of tasks that one pass deletes from slots above the replica count. The deletions are
+/// committed atomically with an update of the service.
 const MAX_DELETIONS_PER_PASS: usize = 500;
 
 /// Returns the tasks of the dirty slots and of the surplus slots (those above the replica count). Marks all
@@ -54,9 +54,9 @@ fn collect_slots<'a>(
     slots
 }
 
-/// Reconciles one service at `now_ms` (Unix milliseconds): fills, replaces, empties and cleans up its dirty
-/// slots. Placement is left to the scheduler. On return, `dirty` holds the slots that did not fit in this
-/// plan.
+/// Plans the task changes for one service at `now_ms` (Unix milliseconds). It creates, replaces, stops and
+/// deletes tasks in the slots (replica positions) listed in `dirty`. The scheduler assigns nodes later. On
+/// return, `dirty` holds the slots that did not fit in this plan.
 pub(crate) fn plan(
     cache: &SchedulerCache,
     service: &wire::Service,
@@ -261,7 +261,8 @@ impl<'a> ReconcilePass<'a> {
         step.if_any()
     }
 
-    /// Reconciles a desired slot: keeps, stops or replaces its latest task, and trims its history.
+    /// Reconciles a slot (replica position) that should have a task. Keeps, stops or replaces the slot's
+    /// latest task, and deletes terminated tasks beyond the history limit.
     fn reconcile_slot(&self, tasks: &[&wire::Task], renew: bool) -> Option<Step> {
         let (latest_task, older) = tasks.split_last()?;
         let mut step = self.step();
@@ -434,8 +435,8 @@ impl<'a> ReconcilePass<'a> {
         self.task(latest_task.slot, latest_task.attempt + 1, spec_version)
     }
 
-    /// Returns the step that updates the service itself and deletes the tasks of retired slots. `kept` lists
-    /// the spec versions to keep, and is known only after a pass over all slots.
+    /// Returns the plan step that updates the service object and deletes the tasks of slots that are no
+    /// longer needed. `kept` lists the spec versions to keep. It is known only after a pass over all slots.
     fn update_service(
         &self,
         kept: Option<BTreeSet<u64>>,
@@ -478,8 +479,9 @@ impl<'a> ReconcilePass<'a> {
     }
 }
 
-/// Returns whether `old`, a task of another spec, was still serving when its replacement failed, or exited on
-/// its own while the replacement existed. Compares log indexes, because the managers' clocks differ.
+/// Returns whether the task `old`, which has another spec version, outlived its replacement. That is the case
+/// if `old` was still serving when the replacement failed, or if it exited on its own while the replacement
+/// existed. Events are ordered by Raft log index, because the managers' clocks differ.
 fn outlived(old: &wire::Task, latest_task: &wire::Task) -> bool {
     let (Some(old_meta), Some(meta)) = (&old.meta, &latest_task.meta) else {
         return false;
@@ -516,8 +518,8 @@ fn starts_first(spec: &wire::ServiceSpec, policy: &wire::UpdatePolicy) -> bool {
     policy.start_first && !writes && !spec.global && spec.max_replicas_per_node == 0
 }
 
-/// Returns the tasks to delete from surplus slots in which nothing can be running. Keeps the last task of the
-/// `kept` most recently terminated slots, so that their logs stay readable.
+/// Returns the tasks to delete from slots above the replica count in which no task can be running. The `kept`
+/// most recently terminated slots keep their last task, so that its logs stay readable.
 fn deletable_tasks<'t, 'a: 't>(
     surplus: impl Iterator<Item = &'t Vec<&'a wire::Task>>,
     kept: usize,
@@ -539,9 +541,10 @@ fn deletable_tasks<'t, 'a: 't>(
         .collect()
 }
 
-/// Returns the spec versions to keep: the latest, the rollback target, those of live tasks and of each slot's
-/// latest task, and as many versions of historical tasks as leave space for one more. The last task of a
-/// retired slot counts as history.
+/// Returns the spec versions that a service must keep. These are the latest version, the rollback target, and
+/// the versions of the live tasks and of each slot's latest task. Versions that only terminated tasks use are
+/// kept while there is still room for one new version. The last task of a slot that is no longer needed is
+/// treated like those terminated tasks.
 fn kept_versions(service: &wire::Service, newest: u64, slots: &Slots<'_>) -> BTreeSet<u64> {
     let known: BTreeSet<u64> = service.versions.iter().map(|version| version.number).collect();
     let latest_tasks = slots.values().filter_map(|tasks| tasks.last());

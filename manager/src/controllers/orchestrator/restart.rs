@@ -177,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn outlasting_restart_window_resets_restart_count_and_run_once_task_is_not_replaced() {
+    fn restart_count_resets_after_long_run_and_run_once_task_is_not_replaced() {
         let terminated = |state: TaskState, ran_ms: i64| wire::Task {
             node_id: vec![1; 16],
             restarts: 2,

@@ -22,7 +22,8 @@ pub enum ReviseError {
         /// The current name.
         was: String,
     },
-    /// Updates were submitted faster than the tasks could follow.
+    /// The service has too many spec versions in use, because updates were submitted faster than its tasks
+    /// were replaced.
     #[error(
         "{} spec versions of the service are in use, which is the limit; wait until the update has \
          replaced its tasks",
@@ -156,7 +157,7 @@ mod tests {
     }
 
     #[test]
-    fn identical_spec_retries_only_a_paused_update() {
+    fn resubmitting_same_service_spec_changes_nothing_unless_update_is_paused() {
         assert_eq!(revise(&service(), spec("web", 3, "a:1"), 6), Ok(service()));
         let mut paused = service();
         paused.update = Some(wire::UpdateStatus {

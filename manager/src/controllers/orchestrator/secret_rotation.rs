@@ -75,7 +75,8 @@ pub(crate) fn plan(state: &State, old: impl IntoIterator<Item = Key>, now_ms: i6
     plan
 }
 
-/// Returns the service updated to use the successor of `last`, or `None` if it must stay unchanged for now.
+/// Returns the service, updated to use the secret or config that replaced `last`. Returns `None` if the
+/// service must stay unchanged for now.
 fn with_new_value(
     state: &State,
     service: &Service,
@@ -215,7 +216,7 @@ mod tests {
     }
 
     #[test]
-    fn service_adopts_new_secret_and_old_one_is_deleted_after_last_task() {
+    fn service_switches_to_new_secret_and_old_secret_is_deleted_once_no_task_uses_it() {
         let mut state = State::default();
         let (first, used) = (secret(1, 0), service(1));
         commit(&mut state, vec![create(first), create(used), create(task(false))]);

@@ -24,8 +24,8 @@ use crate::queries::spec_of;
 pub(crate) struct SchedulerCache {
     state: State,
     pub(super) nodes: NodeSet,
-    /// The pending tasks. Holds the objects themselves, because each is read again and a lookup would cost
-    /// more.
+    /// The tasks that need a node, in scheduling order. The map holds the task objects rather than their ids,
+    /// which saves a lookup each time a task is read.
     pending: BTreeMap<PendingTask, Arc<Object>>,
     /// Assigned tasks that wait for preempted tasks on their node to stop.
     preempting: BTreeMap<Id, Arc<Object>>,
@@ -44,8 +44,8 @@ struct PendingTask {
 }
 
 impl PendingTask {
-    /// Returns the key of a task that needs a node. It is stable, because the priority of a spec version
-    /// never changes.
+    /// Returns the sort key of a task that needs a node. The key never changes, because the priority of a
+    /// spec version is fixed.
     fn of(state: &State, task: &Task) -> Option<Self> {
         if !needs_node(task) {
             return None;
@@ -166,8 +166,8 @@ impl SchedulerCache {
         }
     }
 
-    /// Adds a task's resource reservations and failure to the totals of its node, or subtracts them. The task is
-    /// evaluated against `state`.
+    /// Adds a task's resource reservations, and its failure if it failed, to the totals of its node, or
+    /// subtracts them. The task's spec is looked up in `state`.
     fn count(&mut self, state: &State, task: &Task, count: Adjustment) {
         let [Some(task_id), Some(service), Some(node)] =
             [&task.id, &task.service_id, &task.node_id].map(|bytes| id(bytes))

@@ -20,8 +20,9 @@ const MAX_SUMMARY_LINES: usize = 8;
 /// resource. The line shows the largest amount.
 pub(super) const AT_BEST: &str = ", at best";
 
-/// Maximum numbers of eligible nodes and of rejection lines in a dry run's output.
+/// Maximum number of eligible nodes that the output of a deployment dry run lists for a service.
 const MAX_PLACEMENT_NODES: usize = 5;
+/// Maximum number of lines with rejection reasons that a deployment dry run shows for a service.
 const MAX_PLACEMENT_LINES: usize = 4;
 
 /// The explanation of why a task is pending.
@@ -83,7 +84,8 @@ impl Explanation {
         all.collect()
     }
 
-    /// Returns a short summary for the dry run of a stack.
+    /// Returns a short summary of where the service's tasks could run, for the output of a stack deployment
+    /// dry run.
     pub(crate) fn placement(self) -> Placement {
         let (fitting, others): (Vec<_>, Vec<_>) =
             self.groups.into_iter().partition(|group| group.0.is_empty());
@@ -109,9 +111,9 @@ fn line(count: usize, at_best: &str, reasons: &[FilterReason]) -> String {
     format!("{count} {noun}{at_best}: {}", reasons.join("; "))
 }
 
-/// Summarizes why no node accepts a task, for the task's record. Free resources change with every task that
-/// starts or stops, and thousands of tasks may be pending, so nodes that lack the same resource share one
-/// line with the best value.
+/// Summarizes why no node accepts a task. The summary is stored in the task object. Nodes that lack the same
+/// resource share one line, which shows the largest free amount. Exact amounts would change whenever a task
+/// starts or stops, and thousands of tasks may be pending.
 pub(super) fn summary(infos: &[&NodeInfo], request: &PlacementRequest<'_>) -> Vec<String> {
     let mut groups: BTreeMap<Vec<FilterReason>, (BTreeSet<Vec<FilterReason>>, usize)> = BTreeMap::new();
     for info in infos {

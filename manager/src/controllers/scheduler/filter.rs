@@ -84,7 +84,8 @@ impl<'a> PlacementRequest<'a> {
 }
 
 impl ParsedConstraint {
-    /// Parses a constraint. An invalid one matches no node, because it was meant to exclude some node.
+    /// Parses a placement constraint. An invalid constraint matches no node, because ignoring it would allow
+    /// nodes that the user meant to exclude.
     fn of(wire: &wire::Constraint) -> Self {
         let parsed = Constraint::try_from(wire);
         let text = parsed
@@ -114,8 +115,9 @@ impl ParsedConstraint {
     }
 }
 
-/// Returns whether two versions of a node record are equivalent for every filter. If not, the leader
-/// reconciles the node's tasks and the pending tasks again. Most changes of a record affect only its keys.
+/// Returns whether two versions of a node object give the same result in every scheduler filter. If they do
+/// not, the leader reconciles the node's tasks and the pending tasks again. Most updates of a node object
+/// change only its keys.
 pub(crate) fn is_equivalent_for_scheduling(old: &wire::Node, new: &wire::Node) -> bool {
     (old.role, old.status, old.availability) == (new.role, new.status, new.availability)
         && old.companion_role == new.companion_role

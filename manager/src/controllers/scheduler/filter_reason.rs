@@ -208,11 +208,12 @@ impl fmt::Display for FilterReason {
 
 /// A suggested change that removes one reason why the scheduler rejects a node for a task.
 pub(super) struct Fix {
-    /// `Some` if the fix changes the spec; if it lowers a reservation, the value is the free amount. `None`
-    /// if the fix is an action on the node.
+    /// For a fix that changes the service spec, `Some`. If that fix lowers a reservation, the value is the
+    /// amount that is free on the node. For a fix that changes the node, `None`.
     pub(super) spec_change: Option<u64>,
-    /// From 0 to 9; the fix with the least effort is suggested. Waiting is 0, lowering a reservation 1, one
-    /// command 2 or 3, another spec change 4, a grant 5, and work on the node's host 6 or more.
+    /// The effort that the fix takes, from 0 to 9. The fix with the least effort is suggested. Waiting is 0,
+    /// and lowering a reservation is 1. Running one command is 2 or 3, any other spec change is 4, and
+    /// creating a grant is 5. Work on the node's host is 6 or more.
     pub(super) effort: u32,
     pub(super) text: String,
 }

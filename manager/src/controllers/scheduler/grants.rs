@@ -13,7 +13,7 @@ use super::filter_reason::FilterReason;
 #[derive(Debug, Clone)]
 pub(super) struct HostAccessRequest<'a> {
     resource: HostAccess<'a>,
-    /// Node ids. An empty id matches all nodes.
+    /// The ids of the nodes on which the host resource is granted. An empty id matches all nodes.
     granted_on: Vec<Vec<u8>>,
 }
 

@@ -79,7 +79,8 @@ impl NodeSummary {
 /// A node and the resources that its tasks have reserved.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub(super) struct NodeInfo {
-    /// `None` if the node is a manager, which runs no tasks, or if only terminated tasks still refer to it.
+    /// The worker's node object and its summary. `None` if the node is a manager, which runs no tasks, or if
+    /// only terminated tasks still refer to the node.
     pub(super) worker: Option<(NodeSummary, Arc<Object>)>,
     /// The number of tasks on the node.
     pub(super) tasks: u64,

@@ -30,9 +30,9 @@ const MAX_REASON_UPDATES_PER_PASS: usize = PLACEMENTS_PER_PASS / 4;
 /// Maximum number of tasks that one pass considers for a move to a node with free capacity.
 const MAX_MOVES_PER_PASS: usize = 64;
 
-/// Maximum number of node checks that one pass spends on explaining pending tasks. Once the budget is used
-/// up, a task that has reasons keeps them, and a task without reasons waits for the next pass. Half of the
-/// budget is reserved for tasks without reasons.
+/// Maximum number of node checks that one scheduling pass spends on computing why tasks are pending. Once
+/// this budget is used up, tasks keep their stored reasons, and tasks that have none wait for the next pass.
+/// Half of the budget is reserved for tasks that have no stored reasons.
 const MAX_EXPLAIN_CHECKS: usize = 100_000;
 
 /// Assigns a node to each pending task, highest priority first and then oldest first.
@@ -195,8 +195,8 @@ impl<'a> TaskGroup<'a> {
                 && Some(self.request.service) == cache::id(&task.service_id)
     }
 
-    /// Sets the volumes of the next task. They differ between tasks, and are bound to a node once the first
-    /// task that uses them is placed.
+    /// Sets the volumes that restrict where the next task can be placed. Tasks of one spec can have different
+    /// volumes. A volume is bound to a node when the first task that uses it is placed.
     fn set_volumes(&mut self, volumes: Vec<VolumeConstraint>) {
         if volumes != self.request.volumes {
             self.request.volumes = volumes;
@@ -233,8 +233,8 @@ impl<'a> TaskGroup<'a> {
         Some(candidate)
     }
 
-    /// Returns the reasons why no node fits the task, or `None` if they are not cached and `check_budget` has
-    /// fallen to `reserve`.
+    /// Returns the reasons why no node fits the task. Returns `None` if the reasons are not cached and the
+    /// remaining `check_budget` is not above `reserve`.
     fn explain_pending(
         &mut self,
         reservations: &mut Reservations<'_>,

@@ -66,7 +66,7 @@ pub(super) struct Preemptor<'a> {
 #[derive(Debug, Default)]
 pub(super) struct Candidate<'a> {
     pub(super) node_index: NodeIndex,
-    /// The highest priority among the victims.
+    /// The highest priority among the tasks that would be preempted.
     max_victim_priority: Option<i32>,
     /// Tasks to preempt.
     pub(super) victims: Vec<&'a Task>,

@@ -19,7 +19,7 @@ pub(super) enum NodeRanking {
         skipped: BTreeSet<NodeIndex>,
     },
     /// Tries the nodes of the zone or rack with the fewest replicas of the service first.
-    Spread(Spread),
+    Spread(TopologySpread),
     /// Bin packing: fills one node at a time, so that the others stay empty. The list is sorted with the fullest node
     /// at the end, and that node is tried first.
     Packed(Vec<NodeIndex>),
@@ -33,7 +33,7 @@ impl NodeRanking {
     ) -> Self {
         reservations.restart();
         if !request.spec.spread.is_empty() {
-            return Self::Spread(Spread::new(reservations, request, now_ms));
+            return Self::Spread(TopologySpread::new(reservations, request, now_ms));
         }
         if request.spec.pack {
             let mut node_indexes: Vec<NodeIndex> =
@@ -97,13 +97,13 @@ type TopologyDomain = Vec<String>;
 
 /// The workers grouped by topology domain, such as zone and rack.
 #[derive(Debug, Default)]
-pub(super) struct Spread {
+pub(super) struct TopologySpread {
     workers: BTreeMap<TopologyDomain, BinaryHeap<Reverse<Rank>>>,
     /// Replica count of the service in each domain and in each of its prefixes.
     replicas: BTreeMap<TopologyDomain, u64>,
 }
 
-impl Spread {
+impl TopologySpread {
     fn new(reservations: &mut Reservations<'_>, request: &PlacementRequest<'_>, now_ms: i64) -> Self {
         let mut spread = Self::default();
         while let Some(node_index) = reservations.least_loaded() {
@@ -132,7 +132,8 @@ impl Spread {
         counts.map(|count| count.copied().unwrap_or(0)).collect()
     }
 
-    /// Returns the best fitting worker from the domain with the fewest replicas that has one.
+    /// Returns the best worker that fits the task. Topology domains, such as zones, are tried in order of
+    /// their replica count, lowest first.
     fn take(
         &mut self,
         reservations: &Reservations<'_>,

@@ -17,24 +17,26 @@ const MAX_MOVES: usize = 1_000;
 
 /// A task to move, and its expected destination.
 #[derive(Debug, Clone, PartialEq)]
-pub(crate) struct Move<'a> {
+pub(crate) struct PlannedMove<'a> {
     /// The task in its current state.
     pub(crate) task: &'a Task,
     /// The name of the node that would be chosen in the current state.
     pub(crate) to: String,
 }
 
-/// Plans moves for tasks of `services` that share a node with other tasks while a suitable node has fewer.
+/// Plans moving tasks of `services` from nodes with more tasks to suitable nodes with fewer.
 ///
-/// Every move strictly improves the balance of a service's replicas or, failing that, of the nodes' loads, so
-/// a second plan after the first is empty. Tasks that are on their node for a reason do not move: those with
-/// volumes, packed services, and services that spread over labels, which has its own order. Neither do tasks
-/// that run to completion, which would start over, or tasks of an outdated spec.
+/// Every move strictly improves the balance of a service's replicas or, failing that, of the nodes' loads.
+/// Planning again after the moves therefore yields no further move.
+///
+/// Tasks with volumes never move, and neither do the tasks of services that are bin-packed or spread over
+/// labels, because other rules determine their nodes. Tasks that run to completion, which would start over,
+/// and tasks of an outdated spec do not move either.
 pub(crate) fn plan<'a>(
     cache: &'a SchedulerCache,
     services: impl Iterator<Item = &'a Service>,
     now_ms: i64,
-) -> Vec<Move<'a>> {
+) -> Vec<PlannedMove<'a>> {
     let mut reservations = Reservations::of(&cache.nodes);
     let node_indexes = reservations.all();
     let mut moved_away = BTreeMap::new();
@@ -63,7 +65,7 @@ fn plan_for_service<'a>(
     node_indexes: &[NodeIndex],
     moved_away: &mut BTreeMap<NodeIndex, u64>,
     now_ms: i64,
-) -> Vec<Move<'a>> {
+) -> Vec<PlannedMove<'a>> {
     let movable = current_spec(service).filter(|spec| {
         let has_placement_strategy = spec.global || spec.pack || !spec.spread.is_empty();
         !has_placement_strategy && !service.removing && can_overlap_when_moved(spec) && !has_volumes(spec)
@@ -131,10 +133,10 @@ fn plan_for_service<'a>(
         reservations.place(to, request.service, request.spec);
         *moved_away.entry(from).or_default() += 1;
         tasks_by_node.entry(to).or_default().insert(0, task);
-        moves.push(Move { task, to: name });
+        moves.push(PlannedMove { task, to: name });
     }
     // A task that was moved more than once is reported once, with its final node.
-    let mut last: BTreeMap<&[u8], Move<'a>> = BTreeMap::new();
+    let mut last: BTreeMap<&[u8], PlannedMove<'a>> = BTreeMap::new();
     last.extend(moves.into_iter().map(|planned| (&planned.task.id[..], planned)));
     last.into_values().collect()
 }

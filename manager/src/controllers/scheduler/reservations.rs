@@ -10,9 +10,9 @@ use bulkhead_proto::wire::ServiceSpec;
 use super::node_info::{Adjustment, Id, Load, NodeInfo};
 use super::node_set::NodeSet;
 
-/// Copy-on-write view of the nodes for one pass. The cache sees a placement only after it is committed, so
-/// the pass copies each node on which it places a task. The cost depends on the number of placements, not of
-/// nodes.
+/// A copy-on-write view of the nodes for one scheduling pass. The scheduler cache sees a placement only after
+/// it is committed, so the pass copies each node on which it places a task. The cost grows with the number of
+/// placements, not with the number of nodes.
 #[derive(Debug)]
 pub(super) struct Reservations<'a> {
     cached: &'a NodeSet,

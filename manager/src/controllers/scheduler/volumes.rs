@@ -274,7 +274,7 @@ mod tests {
     }
 
     #[test]
-    fn unbound_volume_gets_a_node_and_bound_volume_keeps_it() {
+    fn scheduler_assigns_node_to_new_volume_and_keeps_existing_volume_on_its_node() {
         let mut state = cluster_with_pending_tasks(&["data"], 2);
         let volume = |node: Vec<u8>| Volume {
             id: vec![7; 16],

@@ -101,7 +101,7 @@ async fn worker_cannot_forge_log_lines_of_foreign_task() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn future_log_timestamp_is_clamped() {
+async fn log_line_timestamp_in_the_future_is_clamped() {
     let (manager, attacker, _) = start_cluster().await;
     let (pushed, received) =
         push_log_lines(&manager, &attacker, vec![vec![line(ATTACKER_TASK, i64::MAX)]]).await;

@@ -54,7 +54,7 @@ async fn serve(
                 .await;
         }
     });
-    let login = Login {
+    let login = RegistryCredentials {
         username: "me".into(),
         password: Zeroizing::new(b"pass".to_vec()),
     };

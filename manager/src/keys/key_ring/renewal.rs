@@ -20,8 +20,9 @@ use crate::queries;
 /// Bytes of values to re-encrypt per transaction. Leaves space for one more value of the maximum size.
 const RESEAL_BATCH_BYTES: usize = 256 << 10;
 
-/// Delay from the epoch that a manager's departure started to the root CA rotation. The departing manager needs
-/// its old certificate to learn that it was removed, and polls several times a second for a few seconds.
+/// Delay between the key ring rotation that follows a manager's departure and the root CA rotation. The
+/// departing manager needs its old certificate to learn that it was removed. It polls for that several times
+/// a second, for a few seconds.
 const ROOT_ROTATION_DELAY: Duration = Duration::from_secs(5);
 
 /// Like [`ROOT_ROTATION_DELAY`], but after a restore or recovery. Gives workers time to rejoin with the root CA

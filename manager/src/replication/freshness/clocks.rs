@@ -17,7 +17,8 @@ use std::time::Duration;
 use bulkhead_platform::sync::lock;
 use bulkhead_proto::{NodeId, limits};
 
-/// Age at which a clock's samples expire. Requests arrive at least once a second.
+/// Age at which the samples of another node's clock expire. A new sample normally arrives at least once a
+/// second.
 const SAMPLE_TTL: Duration = Duration::from_secs(2);
 /// Minimum interval between leadership transfers caused by clock skew, so that leadership does not circulate
 /// when all other managers are down or skewed too. Also limits how often skew is logged.
@@ -36,7 +37,7 @@ struct Inner {
     /// with it.
     all: BTreeSet<NodeId>,
     managers: BTreeMap<NodeId, ClockSamples>,
-    /// Start of the current period in which there has always been a recent manager sample.
+    /// The time since which this manager has continuously had a recent sample of another manager's clock.
     listening_since: Duration,
     workers: BTreeMap<NodeId, ClockSamples>,
     last_transfer: Option<Duration>,
@@ -77,8 +78,8 @@ impl ClockSamples {
 pub struct SkewCheck {
     /// Offset of the requesting manager's clock from the median, or `None` if it is not known yet.
     pub peer_ahead_ms: Option<i64>,
-    /// Set if this manager's own clock is skewed and it should transfer leadership. Holds the median's offset
-    /// from this clock. Rate limited.
+    /// The median clock's offset from this manager's clock, set only if this manager's clock is skewed and it
+    /// should transfer leadership. It is set at most once per rate limit interval.
     pub transfer_leadership: Option<i64>,
 }
 
@@ -182,9 +183,10 @@ impl Inner {
             .collect()
     }
 
-    /// Returns the median's offset from the clock that is `ahead_ms` ahead of this one. Managers without a
-    /// sample count as agreeing with that clock. For an even count, uses the middle value that is closer to
-    /// that clock, because half of the managers are not a majority.
+    /// Returns how far the median of the managers' clocks is ahead of a given clock. That clock is `ahead_ms`
+    /// ahead of this manager's. Managers without a sample count as agreeing with the given clock. For an even
+    /// number of managers, the middle value closer to the given clock is used, because half of the managers
+    /// are not a majority.
     fn median_from(&self, ahead_ms: i64) -> i64 {
         let mut all = self.offsets_from(ahead_ms);
         all.resize(self.all.len().max(all.len()), 0);
@@ -192,11 +194,11 @@ impl Inner {
         0_i64.clamp(all[(all.len() - 1) / 2], all[all.len() / 2])
     }
 
-    /// Returns a clock's offset from the median.
+    /// Returns a clock's offset from the median of the managers' clocks.
     ///
-    /// If no majority agrees or disagrees with the clock, the missing managers could decide, so this returns
-    /// `None` until they are known to be silent. A clock that matches this manager's is accepted immediately,
-    /// because this manager decides by its own clock anyway.
+    /// Returns `None` if the result depends on managers that have no sample yet, until those managers are
+    /// known to be silent. A clock that matches this manager's is accepted immediately, because this manager
+    /// makes its decisions by its own clock anyway.
     fn offset_from_median(&self, ahead_ms: i64, now: Duration) -> Option<i64> {
         let off = self.median_from(ahead_ms).saturating_neg();
         let known = self.offsets_from(ahead_ms);
@@ -424,7 +426,7 @@ mod tests {
     }
 
     #[test]
-    fn skew_logging_is_rate_limited() {
+    fn clock_skew_log_messages_are_rate_limited() {
         let clocks = ClockMonitor::default();
         let now = Duration::from_secs(100);
         assert!(

@@ -42,8 +42,8 @@ pub(crate) async fn record_clock_offsets(context: Arc<Context>, stop: Cancellati
     }
 }
 
-/// Tracks records whose update conflicted. They are skipped until the rest are written, so that one
-/// frequently changing record cannot block its batch.
+/// Remembers the nodes whose clock offset update conflicted with another change. Those nodes are skipped
+/// until the others are written, so that one frequently changing node object cannot block a whole batch.
 fn track_conflicts(conflicted: &mut BTreeSet<NodeId>, outcome: &Outcome) {
     let rejection = outcome.rejection.as_ref();
     match rejection.map(|rejection| rejection.object.as_ref().and_then(Key::from_wire)) {

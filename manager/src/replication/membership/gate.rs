@@ -67,11 +67,11 @@ pub(crate) async fn run(context: Arc<Context>, stop: CancellationToken) {
             Some(MembershipAction::Commit(step)) => {
                 // A rejected or failed proposal is planned again on the next tick.
                 let proposed = context.proposer.propose_in_term(term, step).await;
-                tracing::debug!(?proposed, "proposed a change to the managers' records");
+                tracing::debug!(?proposed, "proposed a change to the managers' node objects");
             }
             Some(MembershipAction::Reconcile { voters, to_remove }) => {
                 if let Err(error) = reconcile(replica, &voters, to_remove).await {
-                    tracing::debug!(%error, "the managers' membership will be checked again");
+                    tracing::debug!(%error, "the Raft membership change did not complete; will check again");
                 }
             }
         }
@@ -84,7 +84,7 @@ async fn reconcile(
     to_remove: BTreeSet<u64>,
 ) -> Result<(), MembershipError> {
     while replica.reconcile_voters(voters).await? == ReconcileProgress::Moved {
-        tracing::info!(?voters, "the voters changed");
+        tracing::info!(?voters, "the set of Raft voters changed");
     }
     for member in to_remove {
         replica.remove_learner(member).await?;

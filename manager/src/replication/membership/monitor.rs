@@ -10,12 +10,12 @@ use bulkhead_raft::state::State;
 use super::{is_leaving, leave, managers};
 use crate::plan::Step;
 
-/// Consecutive checks that a manager must miss to be marked as down. A new leader initially has no heartbeats
-/// from any manager.
+/// Number of consecutive checks in which a manager must be unreachable before it is marked as down. One check
+/// is not enough, because a new leader has no heartbeats from any manager yet.
 const MAX_MISSED_CHECKS: u32 = 4;
-/// Consecutive checks after which a demoted manager that is still a voter is removed. A cooperative manager
-/// gets a standby certificate and leaves within a second or two; half this value would remove an overloaded
-/// one.
+/// Number of consecutive checks after which a demoted manager that is still a Raft voter is removed. A
+/// working manager gets a standby certificate and leaves within a second or two. Half this value would be too
+/// short for an overloaded manager.
 const MAX_DEMOTION_CHECKS: u32 = 30;
 
 /// Number of consecutive checks in which each member met a condition.
@@ -71,8 +71,8 @@ impl ManagerMonitor {
         })
     }
 
-    /// Plans the removal of the first demoted manager that is overdue, if the others keep a quorum. Skips
-    /// `leader`, which must transfer leadership first.
+    /// Plans the removal of the first demoted manager that has not left the quorum in time, if the other
+    /// managers keep a quorum. Skips `leader`, which must transfer leadership first.
     pub(super) fn evict_overdue(&self, state: &State, leader: u64, members: &Members) -> Option<Step> {
         let mut late = self.demoting.0.iter();
         late.find_map(|(member, checks)| {

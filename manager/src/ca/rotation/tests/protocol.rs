@@ -61,17 +61,17 @@ impl ModelNode {
     }
 }
 
-/// A state of the model. The deadline has always passed, because a leader that need not wait can do
-/// everything that a waiting one can.
+/// One state of the root CA rotation model. The model assumes that the rotation deadline has passed, because
+/// the leader can then take every step that it could take before the deadline.
 #[derive(Clone, Copy, Debug)]
-struct World {
+struct ModelState {
     phase: u8,
-    /// Sorted, because managers are interchangeable.
+    /// The managers' states. They are sorted, because managers are interchangeable in the model.
     managers: [ModelNode; 3],
     workers: [ModelNode; 2],
 }
 
-impl World {
+impl ModelState {
     fn new() -> Self {
         let one = ModelNode {
             trusts: OLD,
@@ -127,8 +127,8 @@ struct TransitionTables {
     clusters: [Cluster; 3],
     /// The action that a worker or manager takes when it learns of a phase.
     due: [[[Option<RotationAction>; 3]; CREDENTIAL_STATES]; 2],
-    /// Whether a worker or manager can connect to a manager, by the enrollment protocol and by the ordinary
-    /// one.
+    /// Whether a worker or manager can connect to a manager, separately for enrollment connections and
+    /// regular mTLS connections.
     connects: [[[[bool; 2]; CREDENTIAL_STATES]; CREDENTIAL_STATES]; 2],
     /// Whether the leader has a step to commit, by phase and reported progress.
     steps: BTreeMap<(u8, [NodeProgress; 5]), bool>,
@@ -232,7 +232,7 @@ impl TransitionTables {
     }
 
     /// Returns whether the leader has a step to commit.
-    fn step(&mut self, world: &World) -> bool {
+    fn step(&mut self, world: &ModelState) -> bool {
         let mut reports = [NodeProgress::Old; 5];
         for (at, one) in world.nodes() {
             reports[at] = one.reported;
@@ -242,7 +242,7 @@ impl TransitionTables {
             return *known;
         }
         let here = |(at, at_most): (usize, NodeProgress)| TestNode {
-            role: if World::is_manager(at) {
+            role: if ModelState::is_manager(at) {
                 Role::Manager
             } else {
                 Role::Worker
@@ -260,15 +260,15 @@ impl TransitionTables {
     }
 
     fn can_connect(&self, (caller, one): (usize, ModelNode), manager: ModelNode, ordinary: bool) -> bool {
-        let role = usize::from(World::is_manager(caller));
+        let role = usize::from(ModelState::is_manager(caller));
         self.connects[role][one.credential_state()][manager.credential_state()][usize::from(ordinary)]
     }
 
     /// Returns all successor states.
-    fn moves(&mut self, world: &World) -> Vec<World> {
+    fn moves(&mut self, world: &ModelState) -> Vec<ModelState> {
         let mut moves = Vec::new();
         for (at, one) in world.nodes() {
-            let is_manager = World::is_manager(at);
+            let is_manager = ModelState::is_manager(at);
             if !one.up {
                 moves.push(world.with(at, |one| one.up = true));
                 continue;
@@ -277,7 +277,7 @@ impl TransitionTables {
             // to check.
             let mut others = world
                 .nodes()
-                .filter(|(other, _)| World::is_manager(*other) == is_manager);
+                .filter(|(other, _)| ModelState::is_manager(*other) == is_manager);
             if others.all(|(_, other)| other.up) {
                 moves.push(world.with(at, |one| one.up = false));
             }
@@ -310,7 +310,7 @@ impl TransitionTables {
         // A step planned earlier, or by a crashed leader, is only committed if the cluster is unchanged. It
         // is then this same step, because reported progress never goes back.
         if world.phase != ENDED && self.step(world) {
-            moves.push(World {
+            moves.push(ModelState {
                 phase: world.phase + 1,
                 ..*world
             });
@@ -319,7 +319,7 @@ impl TransitionTables {
     }
 
     /// Returns whether this node can connect to a running manager. A manager tries itself first.
-    fn reaches(&self, world: &World, at: usize, one: ModelNode, ordinary: bool) -> bool {
+    fn reaches(&self, world: &ModelState, at: usize, one: ModelNode, ordinary: bool) -> bool {
         let mut managers = world.managers.iter().enumerate();
         managers.any(|(other, manager)| {
             let own = other == at && ordinary;
@@ -327,14 +327,14 @@ impl TransitionTables {
         })
     }
 
-    fn check(&self, world: &World) {
+    fn check(&self, world: &ModelState) {
         for (at, one) in world.nodes() {
             for (other, manager) in world.managers.iter().copied().enumerate() {
                 if at == other {
                     continue;
                 }
                 let who = || format!("{one:?} and {manager:?} in {world:#?}");
-                if World::is_manager(at) {
+                if ModelState::is_manager(at) {
                     // Managers must always connect to each other, whatever they missed; otherwise quorum
                     // would be lost.
                     assert!(self.can_connect((at, one), manager, false), "Raft: {}", who());
@@ -399,7 +399,7 @@ fn handshake_succeeds(caller: &Credentials, manager: &Credentials, ordinary: boo
 #[test]
 fn rotation_finishes_and_keeps_nodes_connected_in_every_interleaving() {
     let mut tables = TransitionTables::new();
-    let first = World::new();
+    let first = ModelState::new();
     let mut numbers = BTreeMap::from([(first.packed(), 0_u32)]);
     let mut worlds = vec![first];
     let mut before: Vec<Vec<u32>> = vec![Vec::new()];

@@ -93,7 +93,7 @@ fn update_honors_delay_and_continue_on_failure() {
 }
 
 #[test]
-fn failing_update_pauses_with_reason_and_spares_other_slots() {
+fn failing_update_pauses_with_reason_and_leaves_other_replicas_unchanged() {
     let mut cluster = running(3, 3);
     cluster.revise(TestCluster::spec(3, "bad"));
     cluster.run(20);
@@ -429,7 +429,7 @@ fn submitting_a_newer_spec_does_not_stop_the_only_serving_task() {
 }
 
 #[test]
-fn paused_update_keeps_each_slots_spec_across_drain_and_crash() {
+fn during_paused_update_each_replica_keeps_its_spec_version_after_drain_or_crash() {
     let mut cluster = running(3, 1);
     let old = cluster.latest_task(1);
     cluster.revise(spec_with_policy(1, "bad", START_FIRST));

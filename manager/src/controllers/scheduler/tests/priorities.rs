@@ -23,7 +23,7 @@ fn stopping(task: wire::Task) -> wire::Task {
 }
 
 #[test]
-fn task_that_preempts_a_waiting_task_also_waits_for_that_tasks_victims() {
+fn task_that_preempts_a_waiting_task_also_waits_for_earlier_preempted_tasks_to_stop() {
     // A task of service 8 is waiting for its victim from service 7, and is now preempted itself.
     let waits = wire::Task {
         preempted_task_ids: vec![pending(7, 1).id],
@@ -46,7 +46,7 @@ fn task_that_preempts_a_waiting_task_also_waits_for_that_tasks_victims() {
 }
 
 #[test]
-fn preemption_prefers_stopping_tasks_and_spares_own_service() {
+fn preemption_prefers_tasks_that_are_already_stopping_and_skips_tasks_of_same_service() {
     let mut cluster = ClusterFixture {
         nodes: vec![node(1, 300), node(2, 300)],
         services: vec![with_priority(7, 300, 0), with_priority(9, 300, 2)],
@@ -134,7 +134,7 @@ fn preempting_task_stays_on_its_node_once_preempted_tasks_have_stopped() {
 }
 
 #[test]
-fn higher_priority_task_preempts_and_waits_for_victims() {
+fn higher_priority_task_preempts_other_tasks_and_waits_until_they_stop() {
     // The first node needs two victims; the second needs one victim of higher priority.
     let mut cluster = ClusterFixture {
         nodes: vec![node(1, 300), node(2, 300)],
