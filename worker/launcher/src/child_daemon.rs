@@ -32,8 +32,8 @@ const STABLE_UPTIME: Duration = Duration::from_secs(10);
 /// not reading, the launcher restarts the process.
 const MAX_OUTGOING: usize = 4_096;
 
-/// The only environment variables that the worker and the proxy inherit. The proxy variables configure the
-/// forward proxy for egress.
+/// The only environment variables that the worker and the proxy inherit. Variables such as `HTTPS_PROXY`
+/// configure the forward proxy for egress.
 const INHERITED_ENV_VARS: &[&str] = &[
     "RUST_LOG",
     "RUST_BACKTRACE",
@@ -71,8 +71,8 @@ impl ChildKind {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Requester {
     pub kind: ChildKind,
-    /// Identifies which start of the child process sent the request. If the child has restarted since, the reply is
-    /// dropped.
+    /// Identifies the run of the worker or proxy process that sent the request. If that process has restarted
+    /// since then, the launcher drops the reply.
     pub run: u64,
     /// The id of the request.
     pub request: u64,
@@ -142,13 +142,14 @@ pub(crate) struct Child {
     /// This child's pending `ConnectWorkerAndProxy` request. The launcher replies once both the worker and
     /// the proxy have sent that request.
     pub peer_request: Option<Requester>,
-    /// A proxy's pending request for a connection to the proxy that it replaces, or to its own replacement.
+    /// A proxy's pending request for a connection to another proxy process during an upgrade. The new proxy
+    /// asks for the old one, and the old proxy asks for the new one.
     pub handover: Option<Requester>,
 }
 
 impl Child {
-    /// Creates a worker or proxy child that is due to start immediately. `arguments` are the uid, the binary and the
-    /// binary's own arguments.
+    /// Creates the launcher's state for a worker or proxy process, and schedules the process to start
+    /// immediately. `arguments` are the uid, the binary and the binary's own arguments.
     pub(crate) fn new(kind: ChildKind, arguments: Vec<OsString>) -> Child {
         Child {
             kind,
@@ -254,8 +255,8 @@ impl Child {
         }
     }
 
-    /// Signals the child if it is running. A launcher in a container may be unable to signal another user's
-    /// process, and then closes the socket instead.
+    /// Sends a signal to the child process if it is running. A launcher in a container may lack permission to
+    /// signal another user's process. In that case it closes the child's socket instead.
     pub(crate) fn signal(&mut self, signal: Signal) {
         if let Some((process, _)) = &self.running
             && pidfd_send_signal(&process.pidfd, signal) == Err(rustix::io::Errno::PERM)
@@ -272,8 +273,8 @@ impl Child {
         self.outgoing.clear();
     }
 
-    /// Returns the descriptor to poll for this child process. While the child is connected, that is its
-    /// socket. After a disconnect, it is the pidfd if an earlier launcher started the process.
+    /// Returns the file descriptor to poll for this child process. For a connected child, this is the child's
+    /// socket. For a disconnected child that an earlier launcher started, this is the child's pidfd.
     pub(crate) fn poll_fd(&self) -> Option<PollFd<'_>> {
         let Some(connection) = &self.connection else {
             return Some(PollFd::new(&self.adopted_process()?.pidfd, PollFlags::IN));

@@ -32,8 +32,8 @@ impl<T, E: Into<io::Error>> Context<T> for Result<T, E> {
     }
 }
 
-/// Converts the error of a system call to a launcher error with the message "could not STEP". A step's
-/// description must not contain a host path.
+/// Converts the error of a system call to a launcher error with the message "could not STEP", where STEP
+/// describes the failed operation. The description must not contain a host path.
 pub(crate) trait StepContext<T>: Sized {
     /// Wraps the error with `code` and a description of the failed step.
     fn step_as(self, code: LauncherErrorCode, step: &str) -> Result<T, LauncherError>;
@@ -50,7 +50,8 @@ impl<T, E: Into<io::Error>> StepContext<T> for Result<T, E> {
     }
 }
 
-/// Formats an error and its causes. The launcher does not link `bulkhead-platform`, which has the same function.
+/// Formats an error and its causes. This duplicates a function in `bulkhead-platform`, because the launcher
+/// does not link that crate.
 pub(crate) fn error_chain(error: &dyn Error) -> String {
     let causes = std::iter::successors(error.source(), |&cause| cause.source());
     causes.fold(error.to_string(), |text, cause| format!("{text}: {cause}"))

@@ -77,7 +77,8 @@ pub(crate) fn run(channel: Connection) -> io::Result<()> {
     }
 }
 
-/// The started exec process and the worker's ends of its standard streams, or the error that prevented the start.
+/// The result of starting an exec command. On success, it holds the process and the descriptors through which
+/// the worker accesses the command's stdin, stdout and stderr.
 type StartResult = Result<(Process, Vec<OwnedFd>), LauncherError>;
 
 fn start(request: &ExecRequest, mut descriptors: impl Iterator<Item = OwnedFd>) -> StartResult {

@@ -27,8 +27,8 @@ pub(crate) const MAX_ID: u32 = IDS_PER_TASK - 1;
 /// The first host uid and gid that is mapped into tasks. It is above the ids that distributions and directory services
 /// assign.
 const FIRST_HOST_ID: u32 = 0x7000_0000;
-/// The number of per-task uid ranges in one block, which a launcher reserves with one file. Smaller blocks need more
-/// files; larger ones allow fewer launchers per host.
+/// The number of per-task uid ranges in one block. A launcher reserves a whole block by creating one file.
+/// Smaller blocks would need more files, and larger blocks would allow fewer launchers per host.
 const RANGES_PER_BLOCK: u32 = 32;
 /// The number of blocks of uid ranges that the launchers on one host can reserve. They hold 2,048 ranges in total, and
 /// end at uid 0x7800_0000.
@@ -69,8 +69,8 @@ pub(crate) struct IdRangeAllocator {
 }
 
 impl IdRangeAllocator {
-    /// Opens the allocator for one data directory. `in_use` holds the ranges of existing tasks, and `taken`
-    /// the ids (first, count) that belong to accounts on this host.
+    /// Opens the allocator of host uid ranges for one data directory. `in_use` holds the ranges of existing
+    /// tasks. `taken` holds the ranges that belong to user accounts on this host, as (first id, count) pairs.
     pub(crate) fn open(
         claims: &Path,
         data: &Path,
@@ -154,8 +154,8 @@ impl IdRangeAllocator {
         fs::read_to_string(self.path(block)).ok()
     }
 
-    /// Reserves a block of uid ranges for this launcher, if it is a free block or one whose owner's data directory no
-    /// longer exists.
+    /// Tries to reserve a block of uid ranges for this launcher. This succeeds if the block is free, or if
+    /// the data directory of the launcher that reserved it no longer exists.
     fn claim(&self, block: u32) -> io::Result<bool> {
         match self.owner_of(block) {
             Some(owner) if owner == self.owner => return Ok(true),
@@ -176,7 +176,8 @@ impl IdRangeAllocator {
     }
 }
 
-/// Releases all uid ranges that the launcher of one data directory has reserved. None of its tasks may remain.
+/// Releases all uid ranges that the launcher of one data directory has reserved. The caller must first remove
+/// all tasks of that data directory.
 pub(crate) fn release_claims(claims: &Path, data: &Path) -> io::Result<()> {
     let owner = data.to_string_lossy();
     for block in 0..BLOCK_COUNT {
@@ -188,8 +189,8 @@ pub(crate) fn release_claims(claims: &Path, data: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Returns the ids that belong to accounts on this host, given the contents of `passwd`, `subuid` and
-/// `subgid`.
+/// Returns the uid and gid ranges that belong to user accounts on this host, given the contents of `passwd`,
+/// `subuid` and `subgid`.
 pub(crate) fn taken_by_accounts(passwd: &str, sub_ids: &str) -> Vec<(u32, u32)> {
     let accounts = passwd
         .lines()

@@ -15,8 +15,9 @@ use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::time::Duration;
 
-/// Maximum number of concurrent layer jobs, and separately of concurrent volume jobs. The limit is low
-/// because decompression uses one CPU per job, removal is disk-bound, and the node also runs tasks.
+/// Maximum number of concurrent background jobs on image layers. Jobs on volumes have a separate limit of the
+/// same size. The limit is low because decompression uses one CPU per job, removal is disk-bound, and the
+/// node also runs tasks.
 const MAX_CONCURRENT_JOBS: usize = 2;
 /// Maximum number of queued layer jobs. A worker requests the layers of a few images at a time.
 const MAX_QUEUED_LAYER_JOBS: usize = 512;
@@ -67,7 +68,8 @@ pub(crate) struct JobQueue {
 }
 
 impl JobQueue {
-    /// Queues a job. If the same job is already queued or running, the requesters are added to it instead.
+    /// Queues a job on a layer or volume. If an identical job is already queued or running, the new requests
+    /// wait for the result of that job instead.
     pub(crate) fn submit(&mut self, job_request: JobRequest) -> Result<(), LauncherError> {
         let running = self.running.iter_mut().map(|entry| &mut entry.job_request);
         let mut all = running.chain(&mut self.waiting);

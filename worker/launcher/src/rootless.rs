@@ -160,8 +160,9 @@ fn map_ids(process: u32, worker_uid: u32) -> Result<(), RootlessError> {
     Ok(())
 }
 
-/// Returns the id map of a rootless launcher's user namespace, as (inside, outside, count) triples. It maps
-/// the current user to root, and subordinate ids to the range for images and tasks and to the worker's uid.
+/// Returns the id map of a rootless launcher's user namespace, as (inside, outside, count) triples. The
+/// current user becomes root in the namespace. The user's subordinate ids back the worker's uid and the uid
+/// range that images and tasks use.
 fn id_map(own_id: u32, first: u32, worker: u32) -> [u32; 9] {
     [
         0,

@@ -68,8 +68,8 @@ pub(crate) fn create_shared_dir(path: &Path, id: u32) -> io::Result<OwnedFd> {
     Ok(directory)
 }
 
-/// Creates a directory with mode 0700 that belongs to the user `id`. `staging` is a temporary path on the
-/// same file system, under directories that no other user can enter.
+/// Creates a directory with mode 0700 that belongs to the user whose uid is `id`. `staging` is a temporary
+/// path on the same file system, under directories that no other user can enter.
 pub(crate) fn create_dir_for_user(path: &Path, staging: &Path, id: u32) -> io::Result<()> {
     for leftover in [staging.join("new"), staging.to_owned()] {
         let _ = fs::remove_dir(leftover); // left by an interrupted start, if any
@@ -114,8 +114,8 @@ pub(crate) fn change_owner(below: impl AsFd, name: impl Arg, uid: u32, gid: u32)
     Ok(chownat(below, name, uid, gid, flags)?)
 }
 
-/// Atomically writes a file with mode 0600. A symlink at the path, or at that of the temporary file, is
-/// replaced.
+/// Atomically writes a file with mode 0600, by way of a temporary file. A symlink at either file's path is
+/// replaced, not followed.
 pub(crate) fn write_atomic(path: &Path, content: &[u8]) -> io::Result<()> {
     let draft = path.with_extension("draft");
     ignore_not_found(fs::remove_file(&draft))?;
@@ -123,8 +123,8 @@ pub(crate) fn write_atomic(path: &Path, content: &[u8]) -> io::Result<()> {
     fs::rename(&draft, path)
 }
 
-/// A guard that changes the file system uid and gid while it lives. A launcher in a container may be unable
-/// to change owners afterward, but can create files as another user.
+/// A guard that switches the file system uid and gid until it is dropped, so that new files belong to another
+/// user. It is needed because a launcher in a container may lack permission to call `chown`.
 #[derive(Debug)]
 pub(crate) struct FsIdGuard(());
 

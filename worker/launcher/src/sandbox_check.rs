@@ -146,7 +146,8 @@ fn clean_up(directory: &Path, cgroups: &CgroupSet) -> io::Result<()> {
     safe_fs::remove_all(directory)
 }
 
-/// Suggests a fix from the failed step and from the file systems of the root and of the state directory.
+/// Suggests how to fix a failed start of the test sandbox. The suggestion depends on the step that failed,
+/// and on the file system types of `/` and the state directory.
 fn suggest_fix(failure: &str, mountinfo: &str, state: &Path) -> String {
     let data_file_system = file_system_type(mountinfo, state).unwrap_or("an unknown file system");
     let fix = if file_system_type(mountinfo, Path::new("/")) == Some("rootfs") {

@@ -66,7 +66,8 @@ pub(crate) struct Task {
     control: Option<Connection>,
     /// The requests that wait for the supervisor's responses, in order. The first is the start request.
     requesters: VecDeque<Requester>,
-    /// The replies to send once the task is fully removed. A non-empty list means that the removal is in progress.
+    /// The launcher's replies that are held back until the task is fully removed. A non-empty list means that
+    /// the removal is in progress.
     replies_after_removal: Vec<(Requester, Result<Reply, LauncherError>)>,
     /// Whether the launcher has sent SIGTERM to the supervisor.
     sigterm_sent: bool,

@@ -104,7 +104,7 @@ pub(crate) fn run(channel: Connection) -> io::Result<()> {
 }
 
 /// Builds the sandbox and starts the task. The order of the steps matters: everything that needs the host's
-/// file system is opened before leaving it.
+/// file system is opened before the supervisor leaves the host's mount namespace.
 fn start(assignment: Assignment, descriptors: Vec<OwnedFd>) -> Result<Supervisor, LauncherError> {
     let Assignment { spec, record, .. } = &assignment;
     // The task's process clears its signal mask before it executes the application.

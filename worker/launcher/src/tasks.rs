@@ -92,7 +92,8 @@ impl TaskRecord {
             .filter(|supervisor| supervisor.is_alive() && self.is_of_this_boot())
     }
 
-    /// Sends SIGTERM to the supervisor, which stops the task on behalf of the host. Returns the supervisor, unless it had exited.
+    /// Sends SIGTERM to the task's supervisor process, which then stops the task. Returns a handle to the
+    /// supervisor, or `None` if the supervisor has already exited.
     pub(crate) fn terminate_supervisor(&self) -> Option<Process> {
         let supervisor = self.live_supervisor()?.open()?;
         supervisor.signal(Signal::TERM);
@@ -106,7 +107,7 @@ impl TaskRecord {
     }
 
     /// Kills the task. Killing PID 1 of its namespace kills all its descendants, and killing its cgroups
-    /// covers any other process. Returns whether there was nothing to kill.
+    /// covers any other process. Returns `true` if the task had no processes left.
     pub(crate) fn kill(&self) -> io::Result<bool> {
         let process = self
             .process()

@@ -34,7 +34,8 @@ fn at(name: Option<&str>, path: &str) -> Volume {
     }
 }
 
-/// Runs a probe that appends a word to a file in a directory, and returns its listing of that directory.
+/// Runs a test task that appends a word to a file in a directory. Returns the directory listing that the task
+/// reports.
 fn append_and_list(
     node: &mut Node,
     task: &str,

@@ -13,11 +13,12 @@ pub const DNS_SERVER: Ipv4Addr = Ipv4Addr::new(10, 64, 0, 1);
 /// The first virtual IP address for tasks, and the first for services.
 const FIRST_TASK_ADDRESS: u32 = u32::from_be_bytes([10, 64, 0, 2]);
 const FIRST_SERVICE_ADDRESS: u32 = u32::from_be_bytes([10, 72, 0, 1]);
-/// Number of addresses in the virtual IP range for tasks, and in that for services, excluding a few reserved ones at
-/// both ends.
+/// The number of addresses in each of the two virtual IP ranges, one for tasks and one for services. It
+/// excludes a few reserved addresses at both ends of a range.
 const RANGE_SIZE: u32 = (1 << 19) - 8;
 
-/// Returns a task's address, which upstreams see as the source address. Two tasks may share an address.
+/// Returns a task's virtual IP address. The services that the task connects to see it as the source address.
+/// Two tasks may have the same address.
 pub fn of_task(task: TaskId) -> Ipv4Addr {
     Ipv4Addr::from_bits(FIRST_TASK_ADDRESS + hash_offset(task.as_bytes()))
 }

@@ -21,8 +21,8 @@ struct Replica {
     /// The sequence number of the load balancing decision at which this backend was last chosen or last
     /// failed. Among equally loaded backends, the one with the lowest number is chosen.
     last_picked: u64,
-    /// The sequence number of the load balancing decision until which this backend is avoided, because a
-    /// connection to it failed.
+    /// After a failed connection, the load balancer avoids this backend until its counter of load balancing
+    /// decisions reaches this value.
     penalized_until: u64,
 }
 

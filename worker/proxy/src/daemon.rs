@@ -218,8 +218,8 @@ impl ProxyState {
         Ok(Ok(()))
     }
 
-    /// Opens the ports of the last configuration while no worker runs. The handover of sockets from an outdated proxy
-    /// can complete during that time.
+    /// Opens the published ports of the most recent configuration while the worker is not running. This is
+    /// needed because the proxy may inherit the listening sockets of an outdated proxy during that time.
     async fn keep_ports_open(&mut self) -> Infallible {
         self.started.cancelled().await;
         self.is_publishing = true;

@@ -78,7 +78,7 @@ impl DiscoveryCache {
         }
     }
 
-    /// Returns the cached result, or fetches a new one. Concurrent callers wait for the same request.
+    /// Returns the cached cluster state, or fetches it from a manager. Concurrent callers share one request.
     async fn fetch(&self, task: TaskId, kind: Kind) -> FetchResult {
         let mut entries = self.entries.lock().await;
         if let Some((at, list)) = entries.get(&kind)
@@ -120,8 +120,9 @@ struct TaskClusterView<'a> {
 }
 
 impl TaskClusterView<'_> {
-    /// Returns the requested cluster state, from the short-lived cache or from a manager. If the client disconnects,
-    /// the request continues and holds its permit until it completes.
+    /// Returns the requested cluster state, from the short-lived cache or from a manager. If the client
+    /// disconnects, the request to the manager continues, and counts toward the concurrency limit until it
+    /// completes.
     async fn fetch(&self, kind: Kind) -> Result<Arc<Payload>, ApiError> {
         let task = self.task.clone();
         let permit = self.permit.clone();

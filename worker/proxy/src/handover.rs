@@ -28,8 +28,8 @@ use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-/// Maximum time a new proxy waits for its tasks' certificates before it takes over the old proxy's listening sockets
-/// without them.
+/// Maximum time a new proxy waits for its tasks' certificates during an upgrade. After this time, it takes
+/// over the old proxy's listening sockets even if certificates are missing.
 const CERTIFICATE_TIMEOUT: Duration = Duration::from_secs(30);
 const CERTIFICATE_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Maximum time either proxy waits for the other while the sockets are transferred.

@@ -63,8 +63,8 @@ enum FirstSender {
     Neither,
 }
 
-/// Returns whether the server sent an HTTP/2 SETTINGS frame. It may do so before the client sends anything
-/// (RFC 9113, section 3.4), as gRPC servers do.
+/// Returns whether the server sent an HTTP/2 SETTINGS frame. An HTTP/2 server may send this frame before the
+/// client sends anything (RFC 9113, section 3.4), as gRPC servers do.
 fn is_settings(greeting: &[u8]) -> bool {
     matches!(greeting, [_, _, _, 4, 0, 0, 0, 0, 0])
 }
@@ -309,9 +309,9 @@ fn unambiguous_resource<B>(request: &Request<B>) -> Result<Vec<u8>, String> {
     policy::resource(uri.path()).map_err(|error| format!("the request path cannot be authorized: {error}"))
 }
 
-/// Removes any upgrade request other than WebSocket, and returns whether one remains. After an upgrade to
-/// HTTP/2, further requests would bypass inspection. A server may ignore an upgrade request (RFC 9110,
-/// section 7.8).
+/// Removes the `Upgrade` header of a request unless it asks for WebSocket. Returns whether the request still
+/// asks for an upgrade. Other upgrades are removed because requests after an upgrade to HTTP/2 would bypass
+/// inspection. RFC 9110, section 7.8, allows a server to ignore an upgrade request.
 fn filter_upgrade(headers: &mut HeaderMap) -> bool {
     if !headers.contains_key(UPGRADE) {
         return false;

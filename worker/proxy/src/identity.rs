@@ -38,8 +38,8 @@ pub(crate) enum CertifyError {
     RequestAborted(#[from] tokio::task::JoinError),
 }
 
-/// Serializes signing requests. The lock is held until the managers respond, even if the requester is
-/// canceled, so at most one request of each kind is in flight.
+/// A lock that serializes the proxy's certificate signing requests. It is held until the managers respond,
+/// even if the caller is canceled. At most one request per lock is therefore in flight.
 type RequestLock = Arc<tokio::sync::Mutex<()>>;
 
 /// The source of a connection: a task on this node, or `None` for an external client on a published port.

@@ -29,7 +29,8 @@ use zeroize::Zeroizing;
 
 /// Maximum number of in-flight requests, which the launcher handles concurrently. Further requests wait.
 const MAX_IN_FLIGHT: usize = 64;
-/// Capacity of the queue of launcher events. Excess events are dropped, because `List` returns the same information.
+/// Capacity of the queue of launcher events. Excess events are dropped, because the worker can get the same
+/// information with a `List` request.
 const EVENT_QUEUE_CAPACITY: usize = 1024;
 /// Maximum number of pages that the client reads for one list request. At 200 tasks per page, this is far more than a
 /// node can run.
@@ -126,8 +127,8 @@ pub fn launcher_task_id(task: bulkhead_proto::TaskId) -> TaskId {
 }
 
 impl LauncherClient {
-    /// Returns whether no launcher is connected, so that requests wait. This happens only in the proxy, which keeps
-    /// running while the launcher restarts.
+    /// Returns whether the client has no connection to a launcher. Requests wait until a launcher connects.
+    /// Only the proxy can be in this state, because it keeps running while the launcher restarts.
     pub fn is_disconnected(&self) -> bool {
         self.disconnected.load(Ordering::Relaxed)
     }
@@ -245,7 +246,8 @@ impl LauncherClient {
         }
     }
 
-    /// Asks the launcher for a socket that connects the worker and the proxy. Waits until both processes have asked.
+    /// Asks the launcher for a socket that connects the worker and the proxy. The launcher replies only after
+    /// both processes have sent this request.
     pub async fn connect_peer(&self) -> Result<OwnedFd, RuntimeError> {
         match self.call(Request::ConnectWorkerAndProxy, vec![]).await? {
             (Reply::Sockets, mut sockets) if sockets.len() == 1 => Ok(sockets.remove(0)),

@@ -72,8 +72,8 @@ async fn accept_launchers(
     }
 }
 
-/// Sends a request to the connected launcher, and again after each launcher restart, until a response arrives or the
-/// caller stops waiting.
+/// Sends a request to the connected launcher. If the launcher restarts before it responds, sends the request
+/// again. Stops when a response arrives or the caller stops waiting.
 async fn forward(mut call: LauncherCall, mut current: watch::Receiver<Option<LauncherClient>>) {
     let response = async {
         loop {

@@ -20,8 +20,8 @@ use std::path::Path;
 /// The listen backlog. It is large because all processes of a task may request certificates concurrently.
 const LISTEN_BACKLOG: i32 = 1_024;
 
-/// Listens on a Unix socket with this mode. The path is limited to 107 bytes; refer to longer ones through a
-/// directory descriptor.
+/// Listens on a Unix socket at `path`, with the file permissions `mode`. A socket path is limited to 107
+/// bytes. To use a longer path, refer to its directory through a file descriptor.
 pub fn listen(path: &Path, kind: SocketType, mode: u32) -> io::Result<OwnedFd> {
     let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
     let socket = socket_with(AddressFamily::UNIX, kind, flags, None)?;

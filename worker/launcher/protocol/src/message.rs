@@ -82,9 +82,10 @@ pub enum Request {
         /// The layer's id.
         diff_id: DiffId,
     },
-    /// Copies files from or to a volume, which is created if it does not exist. Carries a socket like
-    /// [`Request::Exec`] and, if the volume has a size limit, a pipe with its key. Reply: [`Reply::Done`]
-    /// once the copy is being started.
+    /// Copies files from or to a volume, and creates the volume if it does not exist. A message socket for
+    /// progress events is attached, as for [`Request::Exec`]. If the volume has a size limit, a pipe with the
+    /// volume's encryption key is attached too. Reply: [`Reply::Done`], without waiting for the copy to
+    /// finish.
     CopyVolume {
         /// The volume's id.
         volume: VolumeId,
@@ -108,8 +109,8 @@ pub enum Request {
     /// in order, until EOF.
     Start(Box<TaskSpec>),
     /// Runs a command in the sandbox of a running task. Carries one descriptor: a message socket on which
-    /// [`ExecEvent`]s are sent. Closing that socket stops the command. Reply: [`Reply::Done`] once the
-    /// command is being started.
+    /// [`ExecEvent`]s are sent. Closing that socket stops the command. Reply: [`Reply::Done`] as soon as the
+    /// launcher begins to start the command.
     Exec(Box<ExecSpec>),
     /// Stops or kills a task. Reply: [`Reply::Done`] once the signal has been sent. [`Event::Exited`] reports
     /// the exit later.
@@ -138,8 +139,8 @@ pub enum Request {
         /// The task's id.
         task: TaskId,
     },
-    /// Sets the destinations for which the task's connections are redirected to its mesh listener. All others
-    /// are denied. Reply: [`Reply::Done`].
+    /// Sets the destinations that the task may connect to. Connections to them are redirected to the proxy,
+    /// and all other connections are denied. Reply: [`Reply::Done`].
     SetDestinations {
         /// The task's id.
         task: TaskId,
@@ -182,8 +183,8 @@ pub enum Request {
         /// The task's id.
         task: TaskId,
     },
-    /// Removes an exited task's logs, record, cgroups and id range. Fails for a running task. Reply:
-    /// [`Reply::Done`], also if the task is unknown.
+    /// Removes an exited task's logs, state record and cgroups, and releases its range of host uids and gids.
+    /// Fails for a running task. Reply: [`Reply::Done`], even if the task is unknown.
     Remove {
         /// The task's id.
         task: TaskId,
@@ -201,8 +202,8 @@ pub enum FromLauncher {
         /// The result of the request.
         result: Result<Reply, LauncherError>,
     },
-    /// An unsolicited event. Events may be lost when the worker restarts; `List` provides the same
-    /// information.
+    /// An event that the launcher sends without a request. Events may be lost when the worker restarts, but a
+    /// `List` request returns the same information.
     Event(Event),
 }
 
@@ -250,8 +251,8 @@ pub enum Event {
     Exited {
         /// The task's id.
         task: TaskId,
-        /// The fencing epoch of the task's assignment, which distinguishes this run of the task from a stale
-        /// copy.
+        /// The fencing token of the task's assignment to this node. It distinguishes this run of the task
+        /// from a stale run.
         epoch: u64,
         /// The exit status.
         exit: ExitRecord,

@@ -116,8 +116,8 @@ impl DetachedProxy {
     }
 }
 
-/// Kills the proxy processes that earlier launchers of this state directory left running, and waits until
-/// their ports are closed.
+/// Kills the proxy processes that were left running by earlier launchers that used the state directory
+/// `state`. Waits until the proxies' ports are closed.
 pub(crate) fn kill(state: &Path) -> io::Result<()> {
     kill_previous(state)?;
     kill_recorded(&state.join(RECORD_FILE))

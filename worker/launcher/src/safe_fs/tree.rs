@@ -17,10 +17,10 @@ const READ: OFlags = OFlags::RDONLY.union(OFlags::NOFOLLOW).union(OFlags::CLOEXE
 /// than fit in memory.
 const NAME_BATCH_SIZE: usize = 4_096;
 
-/// Returns a BLAKE3 digest of the names, types, modes, owners, link targets and contents, in name order. Each
-/// part is length-prefixed, so that different trees never produce the same input. The digest never leaves
-/// this node, and is recomputed for every layer after a launcher restart; SHA-256 is many times slower on
-/// CPUs without hardware support.
+/// Returns a BLAKE3 digest of directory trees. It covers each entry's name, type, mode, owner, link target
+/// and content, in name order. Each field is length-prefixed, so that different trees never produce the same
+/// hash input. BLAKE3 is used for speed: every layer is hashed again after a launcher restart, and SHA-256 is
+/// many times slower without hardware support. The digest never leaves this node.
 pub(crate) fn digest(trees: &[BorrowedFd<'_>], depth: usize) -> io::Result<String> {
     let mut hash = Hasher::new();
     for tree in trees {

@@ -11,8 +11,8 @@ use std::os::unix::fs::{PermissionsExt, chown};
 use std::path::{Component, Path, PathBuf};
 use tar::{Archive, Builder, Header};
 
-/// Performs the copy over stdin or stdout, and reports errors on stderr. Returns the exit code, which is 0 on
-/// complete success.
+/// Copies files as a tar archive, which is read from stdin or written to stdout, and reports errors on
+/// stderr. Returns the exit code, which is 0 on complete success.
 pub(crate) fn copy(request: &CopyOperation) -> i32 {
     // Bypass the standard library's streams, which are line-buffered.
     let stream = |end: BorrowedFd<'_>| end.try_clone_to_owned().map(File::from);
@@ -37,8 +37,8 @@ pub(crate) fn copy(request: &CopyOperation) -> i32 {
     }
 }
 
-/// Writes a tar archive of a file or directory. The top entry has the same name, or `.` if the path is `/`.
-/// Returns `false` if an entry was skipped because of an error.
+/// Writes a tar archive of a file or directory. The archive's top-level entry is named after the last
+/// component of `path`, or `.` if `path` is `/`. Returns `false` if an entry was skipped because of an error.
 fn write_archive(path: &Path, output: impl Write) -> io::Result<bool> {
     let with_path = |error: io::Error| io::Error::new(error.kind(), format!("{}: {error}", path.display()));
     // If `path` itself is a symlink, follow it.
@@ -150,8 +150,9 @@ fn extract(path: &Path, input: impl Read) -> io::Result<()> {
 }
 
 /// Extracts a whole archive into `root`, preserving owners and times. `root` gets the mode and owner of the
-/// archive's root entry. Without such an entry, it gets the owner of the first entry. They are set last
-/// because the mode marks a volume as initialized, so an interrupted copy starts over.
+/// archive's root entry. If the archive has no root entry, `root` gets the owner of the first entry. The mode
+/// and owner of `root` are set last, because the mode marks a volume as initialized. An interrupted copy
+/// therefore starts over.
 fn extract_all(root: &Path, input: impl Read) -> io::Result<()> {
     let mut archive = Archive::new(TruncationDetector(input));
     archive.set_preserve_permissions(true);

@@ -26,8 +26,8 @@ pub(super) const BASELINE: CapabilitySet = CapabilitySet::CHOWN
 /// Securebits that permanently forbid raising ambient capabilities (CVE-2022-24769).
 const NO_AMBIENT_CAPS: CapabilitiesSecureBits =
     CapabilitiesSecureBits::NO_CAP_AMBIENT_RAISE.union(CapabilitiesSecureBits::NO_CAP_AMBIENT_RAISE_LOCKED);
-/// Securebits that permanently remove the special treatment of uid 0, and keep no capabilities across
-/// `setuid`.
+/// Securebits that permanently disable the kernel's special treatment of uid 0. They also prevent a process
+/// from keeping capabilities across `setuid`.
 const NO_ROOT: CapabilitiesSecureBits = CapabilitiesSecureBits::NO_ROOT
     .union(CapabilitiesSecureBits::NO_ROOT_LOCKED)
     .union(CapabilitiesSecureBits::NO_SETUID_FIXUP)
@@ -77,8 +77,9 @@ pub(crate) fn become_user(id: u32, keep: CapabilitySet) -> io::Result<()> {
     Ok(set_no_new_privs(true)?)
 }
 
-/// Drops all capabilities in the current user namespace except these, including across `execve`. As the owner
-/// of a task's user namespace, root still has full control of that task.
+/// Drops all capabilities in the current user namespace except `capabilities`. The dropped capabilities do
+/// not return after `execve`. Root still has full control of each task, because root owns the task's user
+/// namespace.
 pub(crate) fn drop_all_except(capabilities: CapabilitySet) -> io::Result<()> {
     clear_ambient_capability_set()?;
     let sets = CapabilitySets {
@@ -98,8 +99,9 @@ fn change_ids(uid: u32, gid: u32, groups: &[u32]) -> io::Result<()> {
     Ok(set_thread_res_uid(uid, uid, uid)?)
 }
 
-/// Drops all capabilities except `keep` from the bounding set. Without CAP_SETPCAP, as in a container, the
-/// set cannot shrink, and no_new_privs prevents gaining its capabilities instead.
+/// Drops all capabilities except `keep` from the bounding set. This needs CAP_SETPCAP, which a launcher in a
+/// container may lack. In that case the set stays unchanged, and no_new_privs prevents the process from
+/// gaining capabilities.
 fn empty_bounding_set(keep: CapabilitySet) -> io::Result<()> {
     let each = (0..u64::BITS).map(|bit| CapabilitySet::from_bits_retain(1 << bit));
     for capability in each.filter(|one| !keep.contains(*one)) {

@@ -46,8 +46,8 @@ struct Cgroup {
     directory: PathBuf,
 }
 
-/// A set of corresponding cgroups, one per mounted hierarchy. The set belongs either to one task, or is the parent of
-/// all task cgroups of a launcher.
+/// A set of corresponding cgroups, one per mounted hierarchy. It holds either the cgroups of one task, or the
+/// parent cgroups of all tasks of a launcher.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct CgroupSet(Vec<Cgroup>);
 
@@ -248,8 +248,8 @@ fn kill_members(directory: &Path) -> io::Result<bool> {
     Ok(false)
 }
 
-/// Kills all processes in the children of `parent`, and removes the children and `parent`. Returns `false` if
-/// one still contains a process.
+/// Kills all processes in the child cgroups of `parent`, then removes those cgroups and `parent`. Returns
+/// `false` if a cgroup still contains a process.
 pub(crate) fn remove_with_members(parent: &Path) -> io::Result<bool> {
     if !parent.exists() {
         return Ok(true);

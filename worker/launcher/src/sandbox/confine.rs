@@ -108,8 +108,8 @@ pub(crate) struct SandboxedCommand<'a> {
 }
 
 impl SandboxedCommand<'_> {
-    /// Runs the final steps, which are common to all commands, and executes the command. Returns only on
-    /// failure.
+    /// Runs the final sandboxing steps, which the task's main command and exec commands share, and then
+    /// executes the command. Returns only on failure.
     pub(crate) fn run(self, user: &ResolvedUser) -> Result<Infallible, LauncherError> {
         let spec = self.spec;
         let is_exec = self.scope != IpcScope::Descendants;
@@ -191,8 +191,8 @@ fn exec_error(error: nix::errno::Errno, spec: &TaskSpec, candidates: &[CString])
     LauncherError::new(LauncherErrorCode::NotExecutable, message)
 }
 
-/// Switches all ids to root of the user namespace. A process in a new user namespace has every capability
-/// there, but still has its host ids, which are unmapped inside.
+/// Switches all uids and gids of this process to root of its user namespace. A process in a new user
+/// namespace has every capability there, but still has its host ids, which are unmapped inside.
 pub(crate) fn become_namespace_root() -> Result<(), LauncherError> {
     act_as_namespace_root().step("switch to uid 0 in the user namespace")?;
     set_thread_res_uid(Uid::ROOT, Uid::ROOT, Uid::ROOT).step("switch to uid 0 in the user namespace")

@@ -20,7 +20,8 @@ const MACHINES: [(u16, &str, &str); 7] = [
     (243, "riscv64", "riscv64"),
 ];
 
-/// Returns what is wrong with the executable at this path, if it exists and a problem is found.
+/// Returns a description of why the file `executable` cannot be executed. Returns `None` if the file does not
+/// exist or no problem is found.
 pub(super) fn diagnose(executable: &CStr) -> Option<String> {
     let path = Path::new(OsStr::from_bytes(executable.to_bytes()));
     if path.is_dir() {

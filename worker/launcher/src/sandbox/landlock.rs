@@ -18,11 +18,11 @@ const TARGET_ABI: ABI = ABI::V6;
 pub(crate) enum IpcScope {
     /// The command may signal, and connect to the abstract sockets of, only its own descendants.
     Descendants,
-    /// The command may signal every process in its task, because exec is commonly used to make the main
+    /// An exec command may signal every process in its task, because exec is commonly used to make the main
     /// process reload its configuration. Landlock adds no restriction; the task's namespaces isolate it.
     Task,
-    /// The command may signal every process in its task, but abstract sockets stay restricted, because the task shares
-    /// them with the host.
+    /// An exec command may signal every process in its task. Landlock still restricts access to abstract Unix
+    /// sockets, because a task on the host network shares those sockets with the host.
     TaskInHostNetwork,
 }
 

@@ -123,8 +123,8 @@ struct PendingMount {
 
 #[derive(Debug, Clone, Copy)]
 enum MountKind {
-    /// A mount that every sandbox has. Its mount point comes from a generated layer above the image, regardless of what
-    /// the image has there.
+    /// A mount that the launcher adds to every sandbox. Its mount point is in a generated overlayfs layer
+    /// above the image, which hides whatever the image has at that path.
     Internal,
     /// The `/run/secrets` mount. Its mount point comes from a generated layer above the image.
     Secrets,

@@ -35,8 +35,8 @@ pub(crate) fn clone_flags(spec: &TaskSpec) -> libc::c_int {
 /// The id of the user `nobody` in every distribution.
 pub(crate) const NOBODY: u32 = 65_534;
 
-/// Maps an id range into the user namespace of a waiting child. Its uid and gid 0 map to the first id of the
-/// range.
+/// Maps a range of host uids and gids into the user namespace of a paused child process. Uid 0 and gid 0 in
+/// the namespace map to the first id of the range.
 pub(crate) fn map_ids(process: &Process, range: IdRange) -> Result<(), LauncherError> {
     let line = format!("0 {} {IDS_PER_TASK}", range.base());
     write_maps(process, [&line, &line]).step("write the uid and gid maps of the user namespace")
@@ -56,9 +56,9 @@ pub(crate) fn layer_mapping(range: IdRange) -> Result<Option<OwnedFd>, LauncherE
     (range != IMAGE_RANGE).then(mapping).transpose()
 }
 
-/// Returns a user namespace for id-mapping a bind mount. Files of the user and group `owner` have the same
-/// ids in the task, whose range starts at `base`, as on the host. Files that the task's root creates belong
-/// to `nobody` on the host. The host's root is not mapped.
+/// Returns a user namespace for an id-mapped bind mount. Files that belong to the uid and gid in `owner` show
+/// the same ids in the task as on the host. `base` is the host uid that the task's uid 0 maps to. Files that
+/// the task's root creates belong to `nobody` on the host. The host's root is not mapped.
 pub(crate) fn host_mapping(owner: [u32; 2], base: u32) -> Result<OwnedFd, LauncherError> {
     // The group of a root-owned path is a system group, such as `shadow`, and is not mapped either.
     let is_system = owner[0] == 0;

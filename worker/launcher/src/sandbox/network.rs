@@ -123,8 +123,8 @@ fn open_sockets(families: &[AddressFamily]) -> io::Result<Vec<OwnedFd>> {
     Ok(sockets)
 }
 
-/// Attaches the BPF program, which steers TCP traffic to the first socket and all other traffic to the
-/// second.
+/// Attaches the BPF program that redirects a task's traffic to the proxy. TCP traffic goes to the first of
+/// the given sockets, and all other traffic goes to the second.
 fn attach_bpf_program(own_address: Ipv4Addr, sockets: &[OwnedFd]) -> io::Result<(MappedBpfArray, OwnedFd)> {
     let policy_map = bpf::create_policy_map()?;
     let allowed = MappedBpfArray::new(policy_map.as_fd(), bpf::POLICY_MAP_BYTES)?;

@@ -16,8 +16,8 @@ use std::ptr;
 use std::sync::atomic::{AtomicU8, Ordering};
 use zeroize::Zeroize;
 
-/// Forks this process into the new namespaces that `namespaces` (CLONE_NEW*) selects. Returns the child in
-/// the parent, and `None` in the child.
+/// Forks this process into the new namespaces that `namespaces` (CLONE_NEW*) selects. The parent gets a
+/// handle to the child process, and the child gets `None`.
 ///
 /// Panics unless the process is single-threaded, as supervisors and unpackers are. Otherwise locks in the
 /// child could be held by threads that do not exist there.

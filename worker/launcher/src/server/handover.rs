@@ -49,16 +49,17 @@ impl Server {
         }
     }
 
-    /// Records a proxy's request for a connection to the proxy that will replace it. A proxy that is not
-    /// outdated gets no reply, and sends the request again to the next launcher.
+    /// Records a running proxy's request for a connection to its future replacement. If the proxy is up to
+    /// date, this launcher never replies. The proxy repeats the request after the next launcher restart.
     pub(super) fn request_successor(&mut self, requester: Requester) {
         if requester.kind == ChildKind::PreviousProxy {
             self.child(ChildKind::PreviousProxy).handover = Some(requester);
         }
     }
 
-    /// Enforces the deadlines for replacing an outdated proxy. Responds to `Predecessor` and `Successor` once both have
-    /// arrived, or if there is no previous proxy.
+    /// Advances a proxy upgrade, and enforces its deadlines. Connects the old and the new proxy once both
+    /// have asked for each other (`Successor` and `Predecessor`). If there is no old proxy, replies to the
+    /// new proxy immediately.
     pub(super) fn advance_handover(&mut self) {
         if self
             .handover

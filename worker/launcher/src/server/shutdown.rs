@@ -12,7 +12,8 @@ use std::time::Duration;
 
 /// Maximum time the worker may take to exit after SIGTERM.
 const WORKER_GRACE_PERIOD: Duration = Duration::from_secs(10);
-/// Maximum time the worker may take to report the stopped tasks. It sends any remaining report after the next boot.
+/// Maximum time the worker may take to report the stopped tasks to the managers during a host shutdown. The
+/// worker sends any remaining reports after the next boot.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The phase of the launcher's lifecycle, from serving requests to exiting. The launcher never returns to an

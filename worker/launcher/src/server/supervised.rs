@@ -117,8 +117,8 @@ impl Server {
         Ok(None)
     }
 
-    /// Finishes removing tasks once none of their processes or cgroups remain. Only then can another task
-    /// reuse their id range.
+    /// Completes the removal of each task that has no processes or cgroups left. Only then can another task
+    /// reuse the removed task's range of host uids.
     pub(super) fn clean_up(&mut self) {
         for id in self.task_ids_where(|task| !task.replies_after_removal.is_empty()) {
             let record = &self.tasks[&id].record;
@@ -180,7 +180,8 @@ impl Server {
         self.start_exec(&ExecRequest::Volume(copy), name, descriptors, target)
     }
 
-    /// Starts the exec monitor for a request. `target` holds the descriptors of the task or volume.
+    /// Starts the helper process that runs and monitors one exec command or file copy. `target` holds the
+    /// descriptors of the task or volume to operate on.
     fn start_exec(
         &self,
         exec_request: &ExecRequest,

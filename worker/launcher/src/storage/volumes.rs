@@ -58,8 +58,9 @@ impl VolumeStore {
         self.directory.join(name)
     }
 
-    /// Creates a volume if it does not exist, with a size limit of `bytes`, or none for 0. For a size-limited
-    /// volume, returns the mount to attach over `root`.
+    /// Creates a volume if it does not exist. `bytes` is the volume's size limit, and 0 means no limit. A
+    /// size-limited volume has its own file system. For such a volume, returns the mount to attach over the
+    /// volume's `root` subdirectory.
     pub(crate) fn create_or_open(&self, name: &str, bytes: u64) -> io::Result<Option<OwnedFd>> {
         let path = self.path(name);
         // `root` exists only once the volume is complete.

@@ -196,7 +196,8 @@ impl Supervisor {
         }
     }
 
-    /// Stops the task on behalf of the host, if SIGTERM is pending. A task that is already stopping gets no second stop signal.
+    /// Stops the task if the supervisor has received SIGTERM, which means that the host wants the task
+    /// stopped. A task that is already stopping gets no second stop signal.
     fn handle_sigterm(&mut self) {
         if let Ok(Some(_)) = self.signals.read_signal() {
             self.stopped_by_host = true;

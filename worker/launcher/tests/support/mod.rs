@@ -29,10 +29,12 @@ use std::sync::OnceLock;
 /// The uid of all test workers. It need not be unique, because they share no directory.
 const WORKER_UID: u32 = 0x6fff_fe00;
 
-/// The first Landlock ABI version with scopes (Linux 6.12). An older one cannot hide the host's abstract sockets, so no task gets the host's network.
+/// The first Landlock ABI version with scopes (Linux 6.12). Older versions cannot hide the host's abstract
+/// sockets from a task, so on older kernels no task may use the host network.
 pub const LANDLOCK_ABI_WITH_SCOPES: u32 = 6;
 
-/// The time without a message after which a launcher counts as hung. It is long enough for an emulated CPU of a busy host.
+/// The time that a test waits for a message before it considers the launcher hung. It is long enough for an
+/// emulated CPU on a busy host.
 const HANG_TIMEOUT: Timespec = Timespec {
     tv_sec: 300,
     tv_nsec: 0,
@@ -170,8 +172,8 @@ pub fn diff_id(tar: &[u8]) -> DiffId {
     DiffId::try_from(format!("sha256:{hex}")).unwrap()
 }
 
-/// A launcher and its data directory. Dropping it stops and removes everything, and checks that nothing is
-/// left.
+/// A launcher under test and its data directory. Dropping this value stops the launcher and its tasks,
+/// removes their resources, and checks that none are left.
 pub struct Node {
     pub dir: tempfile::TempDir,
     launcher: Child,

@@ -9,7 +9,8 @@ use std::process::{Command, Stdio};
 
 /// The environment variable that makes a test binary use rootless launchers.
 const ROOTLESS_ENV_VAR: &str = "BULKHEAD_TEST_AS_NON_ROOT";
-/// The uid of the non-root user and the first of its 65,536 subordinate ids, as the script defines them.
+/// The uid of the non-root user in rootless tests, and the first of that user's 65,536 subordinate ids. The
+/// values must match the setup script.
 const USER: u32 = 77_300;
 pub const FIRST_SUBORDINATE_ID: u32 = 77_400_000;
 /// The worker's uid on the host, which is the last subordinate id.

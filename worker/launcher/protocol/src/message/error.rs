@@ -43,7 +43,8 @@ pub enum LauncherErrorCode {
     UnknownLayer,
     /// A task with this id already exists.
     TaskExists,
-    /// The task is in the wrong state for this request (running when it must not be, or the reverse).
+    /// The task is in the wrong state for this request: the request needs a running task and the task has
+    /// exited, or the reverse.
     WrongState,
     /// The resource is in use, or there are too many concurrent requests. Try again later.
     Busy,

@@ -12,7 +12,8 @@ pub struct ExecSpec {
     pub process: TaskSpec,
     /// The size of the command's terminal. If `None`, the command gets three pipes.
     pub terminal: Option<WindowSize>,
-    /// If set, copies files between the task and the pipes instead of running a command from the image.
+    /// If set, the exec request copies files into or out of the task as a tar stream, instead of running a
+    /// command from the image.
     pub copy: Option<CopyOperation>,
 }
 

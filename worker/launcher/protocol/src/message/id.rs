@@ -45,8 +45,9 @@ ids! {
     DiffId: is_digest;
 }
 
-/// Checks for 1 to 64 of `a-z A-Z 0-9 - _`, starting with a letter or digit. Ids name directories and
-/// cgroups, so they must not look like a path or an option.
+/// Returns whether `text` is a valid id: 1 to 64 characters from `a-z A-Z 0-9 - _`, starting with a letter or
+/// digit. Ids are used as directory and cgroup names, so they must not look like a path or a command-line
+/// option.
 fn is_plain(text: &str) -> bool {
     let valid = |b: u8| b.is_ascii_alphanumeric() || b == b'-' || b == b'_';
     let starts_well = text.starts_with(|c: char| c.is_ascii_alphanumeric());

@@ -20,9 +20,9 @@ pub struct Network {
     pub names: Vec<(String, Ipv4Addr)>,
     /// The destinations, in the cluster or external, that are reachable when the task starts.
     pub open: Vec<Destination>,
-    /// Whether the task must not start without the service mesh, for example because it connects to other
-    /// services. The mesh needs a kernel with BPF. If this is false and BPF is missing, the task starts with
-    /// only a loopback interface and sees loopback addresses instead of its clients' addresses.
+    /// Whether the task needs the service mesh to start, for example because it connects to other services.
+    /// The mesh needs a kernel with BPF. Without BPF, a task that does not need the mesh starts with only a
+    /// loopback interface. That task sees loopback addresses instead of its clients' addresses.
     pub required: bool,
     /// Whether the task gets the Workload API socket at [`WORKLOAD_API_PATH`].
     pub workload_api: bool,

@@ -9,8 +9,8 @@ use serde::{Deserialize, Serialize};
 pub struct TaskSpec {
     /// The task's id.
     pub task: TaskId,
-    /// The fencing epoch of the task's assignment, which tells this run from a stale copy. The launcher repeats the
-    /// epoch in the task's status and events.
+    /// The fencing token of the task's assignment to this node. It distinguishes this run of the task from a
+    /// stale run. The launcher includes it in the task's status and events.
     pub epoch: u64,
     /// Unpacked layers, base first, as in the image's configuration.
     pub layers: Vec<DiffId>,
@@ -89,8 +89,8 @@ pub enum Sandbox {
     /// The task has no Linux capabilities, even if it runs as root.
     #[default]
     Restricted,
-    /// Root has the capabilities that image entrypoint scripts typically need for the task's own files and
-    /// processes: changing their owner and switching to another user.
+    /// The task's root user has the capabilities that image entrypoint scripts typically need, such as
+    /// changing the owner of the task's files and switching to another user.
     Baseline,
 }
 
@@ -196,8 +196,8 @@ pub struct SecretFile {
     pub size: u32,
     /// The absolute path of the file, if it is not in `/run/secrets`.
     pub path: String,
-    /// The owner and mode. By default only the task's user can read a file in `/run/secrets`, and every user
-    /// in the task can read a file elsewhere.
+    /// The owner and mode of a secret or config file. By default only the task's user can read a file in
+    /// `/run/secrets`, and every user in the task can read a file elsewhere.
     pub owner: Option<FileOwner>,
 }
 

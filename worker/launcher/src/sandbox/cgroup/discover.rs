@@ -5,8 +5,8 @@ use std::path::{Path, PathBuf};
 
 /// The controllers that enforce limits.
 pub(crate) const LIMIT_CONTROLLERS: [&str; 3] = ["memory", "pids", "cpu"];
-/// The cgroup v1 controllers that enforce no limit here but that every task still gets. The JVM ignores all
-/// cgroup limits if one of these controllers is missing.
+/// The cgroup v1 controllers that every task is placed in although the launcher sets no limits with them. The
+/// JVM ignores all cgroup limits if one of these controllers is missing.
 const AUXILIARY_CONTROLLERS: [&str; 2] = ["cpuset", "cpuacct"];
 
 /// A mounted cgroup hierarchy, and the launcher's cgroup in it.

@@ -31,8 +31,8 @@ pub(super) struct Device {
 }
 
 impl HostMounts {
-    /// Opens the host paths that the task requests, if the allowlist permits them. `base` is the first host
-    /// id of the task's range.
+    /// Opens the host paths that the task requests as bind mounts or devices, if the host's allowlist permits
+    /// them. `base` is the host uid that the task's uid 0 maps to.
     pub(crate) fn open(
         allowlist: &[AllowedPath],
         spec: &TaskSpec,
@@ -154,8 +154,8 @@ fn open_bind_mount(
     Ok(PendingMount::new(&requested.path, mount, MountKind::Host(mode)))
 }
 
-/// Opens the requested directory or file. Returns it with the uid and gid of its allowlist entry and the mode
-/// of its mount point.
+/// Opens the host directory or file that a task requests as a bind mount. Also returns the uid and gid that
+/// own the matching allowlist path, and the file mode for the mount point.
 fn resolve_host_path(
     allowlist: &[AllowedPath],
     requested: &BindMount,

@@ -26,8 +26,8 @@ pub(super) fn new_proc() -> io::Result<OwnedFd> {
     new_mount("proc", &[], DATA_ONLY)
 }
 
-/// Creates a private devpts instance. Its size is limited because the whole host has only 4,096 terminals.
-/// The gid is that of `tty` in every distribution.
+/// Creates a private devpts instance. It allows a limited number of terminals, because the whole host has
+/// only 4,096. The terminals belong to the gid that all distributions use for the `tty` group.
 pub(super) fn new_devpts() -> io::Result<OwnedFd> {
     let options = [
         ("ptmxmode", "0666"),

@@ -46,8 +46,9 @@ pub(super) fn create_dirs(path: impl AsRef<Path>) -> io::Result<()> {
     fs::DirBuilder::new().recursive(true).mode(0o755).create(path)
 }
 
-/// Pivots from the host's tree into the stage, a small tmpfs in which the task's root is assembled. The stage contains
-/// a full procfs mount, without which the kernel does not let the task mount its own.
+/// Changes the root from the host's file system to a small staging tmpfs, in which the task's root is then
+/// assembled. The staging tmpfs contains a full procfs mount, because the kernel otherwise does not let the
+/// task mount its own procfs.
 pub(super) fn enter_stage(base: u32) -> Result<(), LauncherError> {
     let stage = tmpfs(base, 8 << 20, "0755", NOSUID_NODEV).step("create the staging root")?;
     attach(&stage, "stage").step("enter the staging root")?;
@@ -195,8 +196,8 @@ fn ignore_exists(result: Result<(), Errno>) -> io::Result<()> {
     }
 }
 
-/// Creates the `/dev` mount with the requested host devices. Only the task can see it, so the devices are
-/// accessible to all of its users.
+/// Creates the task's `/dev` mount, including the host devices that the task requests. Every user in the task
+/// can access the devices. This is safe because only the task can see the mount.
 pub(super) fn new_dev(base: u32, host: &HostMounts) -> io::Result<OwnedFd> {
     let attributes = match host.devices[..] {
         [] => DATA_ONLY,

@@ -39,8 +39,8 @@ pub(super) fn apply_ownership(mount: &OwnedFd, user: &ResolvedUser) -> io::Resul
     .map(drop)
 }
 
-/// Applies `change` to a volume's directory if the volume is still uninitialized and no other task
-/// initializes it first.
+/// Initializes a new volume by applying `change` to its directory. Does nothing if the volume is already
+/// initialized, or if another task initializes it first.
 fn init_once(mount: &OwnedFd, change: impl FnOnce(&OwnedFd) -> io::Result<()>) -> io::Result<OwnedFd> {
     let directory = open_directory(mount, ".")?;
     let is_new = || Ok::<_, io::Error>(mode(&fstat(&directory)?) == UNINITIALIZED_MODE);
@@ -57,15 +57,15 @@ fn mode(stat: &Stat) -> u32 {
     stat.st_mode & 0o7777
 }
 
-/// Sets the owner and then the mode. The mode change marks the volume as initialized, so an interrupted
-/// initialization starts over.
+/// Sets the owner and then the mode of a new volume's directory. The mode change marks the volume as
+/// initialized, so an interrupted initialization starts over.
 fn mark_initialized(directory: &OwnedFd, uid: u32, gid: u32, mode: u32) -> io::Result<()> {
     change_owner(directory, "", uid, gid)?;
     Ok(fchmod(directory, Mode::from_raw_mode(mode))?)
 }
 
-/// Takes the initialization lock of a new volume. No application is using the volume yet, so only
-/// initializers hold it.
+/// Takes the initialization lock of a new volume. No application is using the volume yet, so only processes
+/// that initialize the volume can hold the lock.
 fn lock(directory: &OwnedFd) -> io::Result<OwnedFd> {
     let lock = open_directory(directory, ".")?;
     let is_locked = || Ok(flock(&lock, FlockOperation::NonBlockingLockExclusive).is_ok());

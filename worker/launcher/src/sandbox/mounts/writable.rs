@@ -56,8 +56,8 @@ impl WritableLayer {
     }
 }
 
-/// Attaches the writable layer's mount to the staging tmpfs and creates the directories that the overlay needs. The
-/// caller acts as their owner.
+/// Attaches the writable layer's mount to the staging tmpfs and creates the directories that the overlay
+/// needs. The caller must be running as the user that is to own those directories.
 pub(super) fn attach_to_stage(mount: &OwnedFd) -> io::Result<()> {
     attach(mount, "u")?;
     // A new volume has a mode that denies all access.

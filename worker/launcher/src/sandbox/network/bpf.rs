@@ -29,11 +29,12 @@ const AF_INET: u32 = 2;
 const IPPROTO_TCP: u32 = 6;
 /// The BPF program's return value that refuses the traffic.
 const SK_DROP: u32 = 0;
-/// The BPF program's return value that delivers the traffic to the assigned socket, or else continues the normal
-/// lookup.
+/// The BPF program's return value that accepts the traffic. The kernel delivers the traffic to the socket
+/// that the program assigned. If the program assigned none, the kernel continues its normal socket lookup.
 const SK_PASS: u32 = 1;
 
-/// Field offsets in the program's context, the kernel's `struct bpf_sk_lookup`. "Local" is the destination.
+/// Field offsets in the program's context, the kernel's `struct bpf_sk_lookup`. In that struct, the "local"
+/// address and port are the traffic's destination.
 mod sk_lookup {
     pub(super) const FAMILY: i16 = 8;
     pub(super) const PROTOCOL: i16 = 12;
@@ -183,7 +184,8 @@ fn emit_load_address(asm: &mut Assembler<Label>) {
     asm.jump(Label::Denied);
 }
 
-/// Emits code that jumps to `Allowed` if the destination's bit is set. It must agree with [`build_bitmap`].
+/// Emits BPF instructions that jump to `Allowed` if the traffic's destination is in the bitmap of allowed
+/// destinations. The instructions must compute the same bit position as [`build_bitmap`].
 fn emit_jump_if_allowed(
     asm: &mut Assembler<Label>,
     policy_map: BorrowedFd<'_>,
@@ -220,7 +222,8 @@ fn emit_jump_if_allowed(
     asm.jump_if_ne32(R1, Imm(0), Label::Allowed);
 }
 
-/// Emits code that counts the traffic in its destination's slot. It must agree with [`parse_denied_table`].
+/// Emits BPF instructions that increment the destination's counter in the table of denied traffic. The
+/// instructions must use the table layout that [`parse_denied_table`] expects.
 fn emit_count_denied(asm: &mut Assembler<Label>, policy_map: BorrowedFd<'_>) {
     let table = i16::try_from(DENIED_TABLE_OFFSET).expect("the bitmap is small");
     let (address_field, port_field, count_field) = (table, table + 4, table + 8);

@@ -50,7 +50,7 @@ const BPF_EXIT: u8 = 0x90;
 const BPF_PSEUDO_MAP_FD: u8 = 1;
 const BPF_PSEUDO_MAP_VALUE: u8 = 2;
 
-/// A register. R0 holds return values and R1 to R5 hold arguments. A call preserves only R6 and above.
+/// A BPF register. R0 holds return values and R1 to R5 hold arguments. A call preserves only R6 and above.
 #[derive(Clone, Copy)]
 pub(super) enum Register {
     R0 = 0,
@@ -99,7 +99,7 @@ impl Instruction {
     }
 }
 
-/// A program under construction, whose jump targets are labels of type `L`. All jumps go forward.
+/// A BPF program under construction. Its jump targets are labels of type `L`, and all jumps go forward.
 pub(super) struct Assembler<L> {
     code: Vec<Instruction>,
     /// The jumps whose label has not been placed yet, by index in `code`.
