@@ -26,7 +26,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bulkhead_raft::Timing;
+use bulkhead_raft::RaftTiming;
 use bulkhead_raft::log_store::{FlushMode, Options};
 use bulkhead_raft::runtime::{PauseGate, seeded};
 use serde::Serialize;
@@ -185,11 +185,11 @@ impl Plan {
     }
 
     /// Returns the snapshot and log retention settings.
-    pub(crate) fn timing(&self) -> Timing {
-        Timing {
+    pub(crate) fn timing(&self) -> RaftTiming {
+        RaftTiming {
             snapshot_every: self.snapshot_every,
             retained_entries: self.keep,
-            ..Timing::default()
+            ..RaftTiming::default()
         }
     }
 

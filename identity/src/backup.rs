@@ -155,7 +155,7 @@ fn read_length(bytes: &[u8]) -> usize {
 
 /// The part of a backup file before the first chunk.
 #[derive(Debug)]
-struct Preamble {
+struct BackupPreamble {
     header: BackupHeader,
     /// Number of bytes at the start of the backup file that the first encrypted message authenticates.
     authenticated_len: usize,
@@ -164,7 +164,7 @@ struct Preamble {
 }
 
 /// Parses the preamble at the start of `bytes`. Returns `None` if more bytes are needed.
-fn parse_preamble(bytes: &[u8]) -> Result<Option<Preamble>, BackupError> {
+fn parse_preamble(bytes: &[u8]) -> Result<Option<BackupPreamble>, BackupError> {
     let seen = bytes.len().min(MAGIC.len());
     if bytes[..seen] != MAGIC[..seen] {
         let versioned = bytes.len() > MAGIC_PREFIX.len() && bytes.starts_with(MAGIC_PREFIX);
@@ -191,7 +191,7 @@ fn parse_preamble(bytes: &[u8]) -> Result<Option<Preamble>, BackupError> {
         return Err(BackupError::Header);
     }
     let header = BackupHeader::decode(&bytes[start..bound]).map_err(|_| BackupError::Header)?;
-    Ok(Some(Preamble {
+    Ok(Some(BackupPreamble {
         header,
         authenticated_len: bound,
         bytes: summed + CHECKSUM_BYTES,
@@ -321,7 +321,7 @@ impl<'k> BackupDecryptor<'k> {
         self.offset += bytes as u64;
     }
 
-    fn context(&self, head: &Preamble) -> Result<Context, BackupError> {
+    fn context(&self, head: &BackupPreamble) -> Result<Context, BackupError> {
         if head.header.recovery_key != self.key.public() {
             return Err(BackupError::Key {
                 wanted: recovery_key::fingerprint(&head.header.recovery_key),

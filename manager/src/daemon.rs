@@ -46,8 +46,8 @@ use zeroize::Zeroizing;
 
 use self::environment::disk_error;
 use self::member::Member;
-use self::stage::Stage;
-use self::standby::Standby;
+use self::stage::DaemonStage;
+use self::standby::StandbyManager;
 use self::task_group::TaskGroup;
 
 pub use self::environment::{ManagerEnvironment, ReplicaObserver};
@@ -82,7 +82,7 @@ pub(crate) struct ManagerDaemon {
     environment: ManagerEnvironment,
     /// The role to join as: manager or standby.
     role: Role,
-    stage: Mutex<Stage>,
+    stage: Mutex<DaemonStage>,
     attempts: JoinAttempts,
     /// Tasks that the daemon owns and awaits at shutdown.
     work: TaskTracker,
@@ -118,14 +118,14 @@ pub async fn run_on(
     let daemon = Arc::new(ManagerDaemon {
         environment,
         role: config.role,
-        stage: Mutex::new(Stage::Empty(String::new())),
+        stage: Mutex::new(DaemonStage::Empty(String::new())),
         attempts,
         work: TaskTracker::new(),
         stop: stop.clone(),
         failed,
     });
     resume(&daemon, config.unlock_key_file.as_deref()).await?;
-    if matches!(daemon.stage(), Stage::Empty(_)) {
+    if matches!(daemon.stage(), DaemonStage::Empty(_)) {
         daemon
             .work
             .spawn(join::join_unattended(daemon.clone(), config.join));
@@ -177,7 +177,7 @@ async fn resume(daemon: &Arc<ManagerDaemon>, unlock_key_file: Option<&Path>) -> 
                 unlock_key = locked.generation,
                 "this manager is locked; run `bulkhead cluster unlock`"
             );
-            *daemon.stage_mut() = Stage::Locked(locked);
+            *daemon.stage_mut() = DaemonStage::Locked(locked);
             Ok(())
         }
         Err(error) => Err(error.into()),
@@ -205,7 +205,7 @@ fn read_text(path: &Path) -> io::Result<Zeroizing<String>> {
 
 /// The reason why a manager stops running as a cluster member.
 #[derive(Debug)]
-enum StopReason {
+enum ManagerStopReason {
     Stop,
     Left,
     Demoted,
@@ -226,16 +226,16 @@ impl ManagerDaemon {
     /// Removes all cluster data, so that the daemon can join a cluster again.
     fn forget_cluster(&self) {
         let detail = self.environment.remove_cluster_data();
-        *self.stage_mut() = Stage::Empty(detail);
+        *self.stage_mut() = DaemonStage::Empty(detail);
     }
 
     /// Starts this node as a manager or as a standby, according to its key file.
     fn resume_role(self: Arc<Self>, keys: KeyFile) -> BoxFuture<'static, Result<(), DaemonError>> {
         async move {
             let stage = match keys.subject().role {
-                Role::Standby => Stage::Standby(self.start_standby(keys)?),
+                Role::Standby => DaemonStage::Standby(self.start_standby(keys)?),
                 Role::Manager | Role::Worker | Role::Operator => {
-                    Stage::Member(self.resume_member(keys).await?)
+                    DaemonStage::Member(self.resume_member(keys).await?)
                 }
             };
             *self.stage_mut() = stage;
@@ -284,26 +284,27 @@ impl ManagerDaemon {
         self: Arc<Self>,
         member: Arc<Member>,
         mut tasks: TaskGroup,
-        mut stop_requests: mpsc::Receiver<StopReason>,
+        mut stop_requests: mpsc::Receiver<ManagerStopReason>,
     ) {
         let end = tokio::select! {
             biased;
-            () = self.stop.cancelled() => StopReason::Stop,
+            () = self.stop.cancelled() => ManagerStopReason::Stop,
             Some(reason) = stop_requests.recv() => reason,
-            found = member.rollback_detector.rolled_back() => StopReason::RolledBack(found),
-            fatal = member.replica.stopped() => StopReason::Failure(DaemonError::Stopped(fatal)),
-            name = tasks.wait_for_early_exit() => StopReason::Failure(DaemonError::TaskExited(name)),
+            found = member.rollback_detector.rolled_back() => ManagerStopReason::RolledBack(found),
+            fatal = member.replica.stopped() => ManagerStopReason::Failure(DaemonError::Stopped(fatal)),
+            name = tasks.wait_for_early_exit() => ManagerStopReason::Failure(DaemonError::TaskExited(name)),
         };
-        if let StopReason::RolledBack(_) = end {
+        if let ManagerStopReason::RolledBack(_) = end {
             let detail =
                 "this manager's Raft store was restored from a copy; asking to rejoin as a new member"
                     .to_owned();
-            *self.stage_mut() = Stage::Entering(detail);
+            *self.stage_mut() = DaemonStage::Entering(detail);
         }
-        if let StopReason::Restart = end {
-            *self.stage_mut() = Stage::Entering("applying a new election timeout".to_owned());
+        if let ManagerStopReason::Restart = end {
+            *self.stage_mut() = DaemonStage::Entering("applying a new election timeout".to_owned());
         }
-        if !matches!(end, StopReason::Left | StopReason::Demoted) && member.leading().is_some() {
+        if !matches!(end, ManagerStopReason::Left | ManagerStopReason::Demoted) && member.leading().is_some()
+        {
             member.replica.transfer_leadership(None).await;
             // Drain proposals while the peers are still connected. Otherwise callers would wait for the whole
             // shutdown.
@@ -321,28 +322,28 @@ impl ManagerDaemon {
     /// Performs the action that the stop reason calls for, after this manager has stopped as a cluster member.
     async fn handle_stop(
         self: Arc<Self>,
-        end: StopReason,
+        end: ManagerStopReason,
         lock: Option<&UnlockKey>,
     ) -> Result<(), DaemonError> {
         let environment = &self.environment;
         let keys = || KeyFile::open(&environment.key_file_path(), lock);
         let keys = match end {
-            StopReason::Stop => return Ok(()),
-            StopReason::Failure(error) => return Err(error),
-            StopReason::Left => {
+            ManagerStopReason::Stop => return Ok(()),
+            ManagerStopReason::Failure(error) => return Err(error),
+            ManagerStopReason::Left => {
                 self.forget_cluster();
                 return Ok(());
             }
             // The standby key file replaces the manager's. The standby deletes the store when it starts.
-            StopReason::Demoted => {
+            ManagerStopReason::Demoted => {
                 let keys = KeyFile::load(&environment.standby_key_file_path())?;
                 let renamed =
                     std::fs::rename(environment.standby_key_file_path(), environment.key_file_path());
                 renamed.map_err(|error| disk_error(&environment.data, error))?;
                 keys
             }
-            StopReason::Restart => keys()?,
-            StopReason::Recover(order) => {
+            ManagerStopReason::Restart => keys()?,
+            ManagerStopReason::Recover(order) => {
                 if let Err(error) = recover::rebuild(environment, &order, keys()?).await {
                     tracing::error!(
                         error = error_chain(&error),
@@ -351,7 +352,7 @@ impl ManagerDaemon {
                 }
                 keys()?
             }
-            StopReason::RolledBack(found) => {
+            ManagerStopReason::RolledBack(found) => {
                 readmit::readmit(environment, keys()?, found.to_string()).await?
             }
         };
@@ -359,8 +360,8 @@ impl ManagerDaemon {
     }
 
     /// Runs as a standby until the daemon stops, or the node is promoted or leaves.
-    fn start_standby(self: &Arc<Self>, keys: KeyFile) -> Result<Arc<Standby>, DaemonError> {
-        let standby = Arc::new(Standby::new(self.environment.clone(), keys)?);
+    fn start_standby(self: &Arc<Self>, keys: KeyFile) -> Result<Arc<StandbyManager>, DaemonError> {
+        let standby = Arc::new(StandbyManager::new(self.environment.clone(), keys)?);
         tracing::info!(node.id = %standby.key_store.identity.subject().node, "started as a standby of the cluster");
         let (daemon, waiting) = (self.clone(), standby.clone());
         self.work.spawn(async move {
@@ -402,8 +403,11 @@ async fn serve_local(
     });
     while let Some(Some(Ok(connection))) = daemon.stop.run_until_cancelled(incoming.next()).await {
         let server = match daemon.stage() {
-            Stage::Member(member) => member.local.clone(),
-            Stage::Empty(_) | Stage::Entering(_) | Stage::Locked(_) | Stage::Standby(_) => waiting.clone(),
+            DaemonStage::Member(member) => member.local.clone(),
+            DaemonStage::Empty(_)
+            | DaemonStage::Entering(_)
+            | DaemonStage::Locked(_)
+            | DaemonStage::Standby(_) => waiting.clone(),
         };
         // If the queue is full, the connection is dropped and the client retries.
         let _full = server.try_send(connection);

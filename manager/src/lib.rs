@@ -19,5 +19,5 @@ mod testing;
 mod ticker;
 
 pub use context::Context;
-pub use replication::freshness::{Freshness, FreshnessMonitor};
+pub use replication::freshness::{FreshnessMonitor, ReplicaFreshnessTracker};
 pub use replication::proposer::Proposer;

@@ -34,19 +34,19 @@ impl Ticker {
     }
 
     /// Waits for the next tick or applied entry. Returns `None` once stopped. Cancel-safe.
-    pub(crate) async fn next_or_applied(&mut self, applied: &mut Receiver<u64>) -> Option<Tick> {
+    pub(crate) async fn next_or_applied(&mut self, applied: &mut Receiver<u64>) -> Option<TickerWakeup> {
         tokio::select! {
             biased;
             () = self.stop.cancelled() => None,
-            _ = self.ticks.tick() => Some(Tick { is_periodic: true }),
-            changed = applied.changed() => changed.ok().map(|()| Tick { is_periodic: false }),
+            _ = self.ticks.tick() => Some(TickerWakeup { is_periodic: true }),
+            changed = applied.changed() => changed.ok().map(|()| TickerWakeup { is_periodic: false }),
         }
     }
 }
 
 /// One wake-up of a [`Ticker`].
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Tick {
+pub(crate) struct TickerWakeup {
     /// Whether the timer caused the wake-up, rather than an applied entry.
     pub(crate) is_periodic: bool,
 }

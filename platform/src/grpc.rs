@@ -113,10 +113,10 @@ mod tests {
     use super::*;
     use crate::unix_socket;
 
-    struct EchoName;
+    struct NameEchoService;
 
     #[tonic::async_trait]
-    impl Enrollment for EchoName {
+    impl Enrollment for NameEchoService {
         async fn get_root(&self, _: Request<GetRootRequest>) -> Result<Response<GetRootResponse>, Status> {
             Err(Status::unimplemented(""))
         }
@@ -147,7 +147,7 @@ mod tests {
         let incoming = unix_socket::listen(&path, crate::hardening::DaemonKind::Manager).expect("a socket");
         let server = tonic::transport::Server::builder()
             .layer(SingleMessageLayer)
-            .add_service(EnrollmentServer::new(EchoName));
+            .add_service(EnrollmentServer::new(NameEchoService));
         let _server = AbortOnDropHandle::new(tokio::spawn(server.serve_with_incoming(incoming)));
         let call = async |names: &[&str]| {
             let messages: Vec<EnrollRequest> = names

@@ -22,7 +22,7 @@ const GUARD_BYTES: usize = 64 << 10;
 const SLOT_BYTES: usize = 32;
 const SLOTS: usize = REGION_BYTES / SLOT_BYTES;
 
-static REGIONS: Mutex<Regions> = Mutex::new(Regions(Vec::new()));
+static REGIONS: Mutex<LockedRegionPool> = Mutex::new(LockedRegionPool(Vec::new()));
 
 /// A value in memory that is locked against swapping and excluded from core dumps. Like a `Box`, moving it moves only
 /// the pointer.
@@ -110,21 +110,21 @@ pub fn prepare() {
     }
 }
 
-fn regions() -> MutexGuard<'static, Regions> {
+fn regions() -> MutexGuard<'static, LockedRegionPool> {
     REGIONS.lock().unwrap_or_else(PoisonError::into_inner) // it only panics before it changes anything
 }
 
-struct Regions(Vec<Region>);
+struct LockedRegionPool(Vec<LockedRegion>);
 
-struct Region {
+struct LockedRegion {
     start: NonNull<u8>,
     used: [bool; SLOTS],
 }
 
 // SAFETY: a region's memory belongs to the process, and is allocated only under the lock of `REGIONS`.
-unsafe impl Send for Region {}
+unsafe impl Send for LockedRegion {}
 
-impl Regions {
+impl LockedRegionPool {
     fn allocate(&mut self, layout: Layout) -> NonNull<u8> {
         assert!(
             layout.size() <= REGION_BYTES && layout.align() <= SLOT_BYTES,
@@ -137,8 +137,8 @@ impl Regions {
         self.grow().allocate(slots).expect("a new region is empty")
     }
 
-    fn grow(&mut self) -> &mut Region {
-        let region = Region::map().expect("memory for keys");
+    fn grow(&mut self) -> &mut LockedRegion {
+        let region = LockedRegion::map().expect("memory for keys");
         self.0.push(region);
         self.0.last_mut().expect("just pushed")
     }
@@ -163,7 +163,7 @@ fn slots(layout: Layout) -> usize {
     layout.size().div_ceil(SLOT_BYTES).max(1)
 }
 
-impl Region {
+impl LockedRegion {
     fn map() -> rustix::io::Result<Self> {
         let whole = GUARD_BYTES + REGION_BYTES + GUARD_BYTES;
         // SAFETY: the mapping is new, exclusive and never unmapped; only its middle is made accessible.
@@ -254,7 +254,7 @@ mod tests {
 
     #[test]
     fn freed_locked_memory_is_zeroized_and_reused() {
-        let mut regions = Regions(Vec::new());
+        let mut regions = LockedRegionPool(Vec::new());
         let layout = Layout::new::<[u8; 100]>();
         let at = regions.allocate(layout);
         // SAFETY: the region stays mapped, and no other code uses these bytes.
@@ -315,7 +315,7 @@ mod tests {
         #![proptest_config(ProptestConfig::with_cases(32))] // regions are never unmapped
         #[test]
         fn locked_memory_allocations_never_overlap(steps in prop::collection::vec((1..2_000_usize, any::<bool>()), 1..200)) {
-            let mut regions = Regions(Vec::new());
+            let mut regions = LockedRegionPool(Vec::new());
             let mut held: Vec<(usize, Layout)> = Vec::new();
             for (size, gives_back) in steps {
                 if let (true, Some((at, layout))) = (gives_back, held.pop()) {

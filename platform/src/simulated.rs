@@ -1,5 +1,5 @@
 //! Lets a simulation replace the operating system for its own thread. Code on that thread then uses the
-//! simulation's [`World`] for connections, listeners, time, random bytes and keys.
+//! simulation's [`SimulatedOs`] for connections, listeners, time, random bytes and keys.
 //!
 //! This covers the dependencies that are not passed as parameters: sockets, TLS, keys and the random source.
 //! The simulation injects the others, such as a daemon's clock, itself. No production binary enables this
@@ -17,7 +17,7 @@ use tokio::sync::mpsc;
 pub use crate::net::{Io, ListeningSocket};
 
 /// A simulated operating system.
-pub trait World {
+pub trait SimulatedOs {
     /// Listens at `IP:PORT` on the currently running machine.
     fn bind(&self, at: &str) -> BoxFuture<'static, io::Result<Box<dyn ListeningSocket>>>;
     /// Connects from the currently running machine.
@@ -36,27 +36,27 @@ pub trait World {
 }
 
 thread_local! {
-    static WORLD: RefCell<Option<Rc<dyn World>>> = const { RefCell::new(None) };
+    static WORLD: RefCell<Option<Rc<dyn SimulatedOs>>> = const { RefCell::new(None) };
 }
 
 /// A guard that uninstalls this thread's simulated operating system on drop.
 #[derive(Debug)]
 #[must_use = "the world is uninstalled when this is dropped"]
-pub struct WorldGuard(());
+pub struct SimulatedOsGuard(());
 
 /// Installs a simulated operating system for this thread.
-pub fn install(world: Rc<dyn World>) -> WorldGuard {
+pub fn install(world: Rc<dyn SimulatedOs>) -> SimulatedOsGuard {
     WORLD.set(Some(world));
-    WorldGuard(())
+    SimulatedOsGuard(())
 }
 
-impl Drop for WorldGuard {
+impl Drop for SimulatedOsGuard {
     fn drop(&mut self) {
         WORLD.take();
     }
 }
 
 /// Returns this thread's simulated operating system, if one is installed.
-pub fn world() -> Option<Rc<dyn World>> {
+pub fn world() -> Option<Rc<dyn SimulatedOs>> {
     WORLD.with_borrow(Clone::clone)
 }

@@ -233,10 +233,10 @@ mod tests {
 
     use super::*;
 
-    struct EchoUid;
+    struct UidEchoService;
 
     #[tonic::async_trait]
-    impl Enrollment for EchoUid {
+    impl Enrollment for UidEchoService {
         async fn get_root(
             &self,
             request: Request<GetRootRequest>,
@@ -272,7 +272,7 @@ mod tests {
     fn serve(
         connections: impl futures::Stream<Item = io::Result<LocalConnection>> + Send + Unpin + 'static,
     ) -> AbortOnDropHandle<()> {
-        let server = tonic::transport::Server::builder().add_service(EnrollmentServer::new(EchoUid));
+        let server = tonic::transport::Server::builder().add_service(EnrollmentServer::new(UidEchoService));
         AbortOnDropHandle::new(tokio::spawn(async move {
             server.serve_with_incoming(connections).await.expect("a server");
         }))

@@ -20,7 +20,7 @@ const DOMAIN: &[u8] = b"bulkhead audit record 1";
 /// The head of the audit log's hash chain: the sequence number and hash of the newest record so far. The
 /// default value stands for an empty log.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct Head {
+pub struct AuditChainHead {
     /// Sequence number of the newest record, or 0 if there is none.
     pub sequence: u64,
     /// Hash of the newest audit record.
@@ -43,7 +43,7 @@ pub enum AuditChainError {
     Hash(u64),
 }
 
-impl Head {
+impl AuditChainHead {
     /// Appends a record, assigning its sequence number and hash.
     pub fn append(&mut self, mut record: AuditRecord) -> AuditRecord {
         record.sequence = self.sequence + 1;
@@ -80,31 +80,31 @@ impl Head {
 
     /// Parses a head from its protobuf form. Returns `None` if it is malformed.
     pub fn from_wire(head: &AuditHead) -> Option<Self> {
-        Some(Head {
+        Some(AuditChainHead {
             sequence: head.sequence,
             hash: head.hash.as_slice().try_into().ok()?,
         })
     }
 }
 
-impl fmt::Display for Head {
+impl fmt::Display for AuditChainHead {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}:{}", self.sequence, HEXLOWER.encode(&self.hash))
     }
 }
 
-/// An error from parsing a [`Head`].
+/// An error from parsing an [`AuditChainHead`].
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("invalid audit head: expected a number, a colon and 64 hexadecimal digits")]
 pub struct ParseHeadError;
 
-impl FromStr for Head {
+impl FromStr for AuditChainHead {
     type Err = ParseHeadError;
 
     fn from_str(text: &str) -> Result<Self, ParseHeadError> {
         let (sequence, hash) = text.split_once(':').ok_or(ParseHeadError)?;
         let hash = HEXLOWER.decode(hash.as_bytes()).map_err(|_| ParseHeadError)?;
-        Ok(Head {
+        Ok(AuditChainHead {
             sequence: sequence.parse().map_err(|_| ParseHeadError)?,
             hash: hash.try_into().map_err(|_| ParseHeadError)?,
         })
@@ -210,14 +210,14 @@ mod tests {
         }
     }
 
-    fn log(length: u64) -> (Vec<AuditRecord>, Head) {
-        let mut head = Head::default();
+    fn log(length: u64) -> (Vec<AuditRecord>, AuditChainHead) {
+        let mut head = AuditChainHead::default();
         let records = (0..length).map(|n| head.append(record(n))).collect();
         (records, head)
     }
 
-    fn check(records: &[AuditRecord]) -> Result<Head, AuditChainError> {
-        let mut head = Head::default();
+    fn check(records: &[AuditRecord]) -> Result<AuditChainHead, AuditChainError> {
+        let mut head = AuditChainHead::default();
         records.iter().try_for_each(|record| head.verify_next(record))?;
         Ok(head)
     }
@@ -228,7 +228,7 @@ mod tests {
         assert_eq!(check(&records), Ok(head));
         assert_eq!(head.sequence, 5);
         assert_eq!(head.to_string().parse(), Ok(head));
-        assert_eq!(Head::from_wire(&head.to_wire()), Some(head));
+        assert_eq!(AuditChainHead::from_wire(&head.to_wire()), Some(head));
     }
 
     /// The encoding is a stable interface: a head stored years ago must still verify.
@@ -281,7 +281,7 @@ mod tests {
 
     #[test]
     fn malformed_audit_chain_head_is_rejected() {
-        let whole = Head::default().to_string();
+        let whole = AuditChainHead::default().to_string();
         for text in [
             "",
             "1",
@@ -291,7 +291,7 @@ mod tests {
             &whole[..whole.len() - 1],
             &whole.replace(':', " "),
         ] {
-            assert_eq!(text.parse::<Head>(), Err(ParseHeadError), "{text}");
+            assert_eq!(text.parse::<AuditChainHead>(), Err(ParseHeadError), "{text}");
         }
     }
 }

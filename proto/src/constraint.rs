@@ -14,7 +14,7 @@ use crate::{limits, wire};
 
 /// The node attribute that a constraint tests.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Attribute {
+pub enum NodeAttribute {
     /// The node's id, written `node.id` in a constraint.
     Id,
     /// `node.hostname` or `node.name`: matches the node's name in the cluster and its self-reported host
@@ -28,7 +28,7 @@ pub enum Attribute {
 
 /// A constraint's comparison operator.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Relation {
+pub enum ConstraintOperator {
     /// `==`: the node's attribute equals the value.
     Equal,
     /// `!=`: the node's attribute differs from the value.
@@ -43,26 +43,26 @@ pub enum Relation {
     AtMost,
 }
 
-impl Relation {
-    const ALL: [Relation; 6] = [
-        Relation::Equal,
-        Relation::NotEqual,
-        Relation::AtLeast,
-        Relation::AtMost,
-        Relation::In,
-        Relation::Exists,
+impl ConstraintOperator {
+    const ALL: [ConstraintOperator; 6] = [
+        ConstraintOperator::Equal,
+        ConstraintOperator::NotEqual,
+        ConstraintOperator::AtLeast,
+        ConstraintOperator::AtMost,
+        ConstraintOperator::In,
+        ConstraintOperator::Exists,
     ];
 
     /// Returns the comparison operator's text and its protobuf encoding. An older version reads an unknown
     /// operator as `==`, which cannot place a task on a node that the constraint excludes.
     fn encoding(self) -> (&'static str, wire::Relation, bool) {
         match self {
-            Relation::Equal => ("==", wire::Relation::Unspecified, true),
-            Relation::NotEqual => ("!=", wire::Relation::Unspecified, false),
-            Relation::AtLeast => (">=", wire::Relation::AtLeast, true),
-            Relation::AtMost => ("<=", wire::Relation::AtMost, true),
-            Relation::In => (" in ", wire::Relation::In, true),
-            Relation::Exists => (" exists", wire::Relation::Exists, true),
+            ConstraintOperator::Equal => ("==", wire::Relation::Unspecified, true),
+            ConstraintOperator::NotEqual => ("!=", wire::Relation::Unspecified, false),
+            ConstraintOperator::AtLeast => (">=", wire::Relation::AtLeast, true),
+            ConstraintOperator::AtMost => ("<=", wire::Relation::AtMost, true),
+            ConstraintOperator::In => (" in ", wire::Relation::In, true),
+            ConstraintOperator::Exists => (" exists", wire::Relation::Exists, true),
         }
     }
 }
@@ -71,9 +71,9 @@ impl Relation {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Constraint {
     /// The node attribute to test.
-    pub attribute: Attribute,
+    pub attribute: NodeAttribute,
     /// The comparison operator, such as `==`.
-    pub relation: Relation,
+    pub relation: ConstraintOperator,
     /// The value to compare the attribute with.
     pub value: String,
 }
@@ -120,28 +120,30 @@ pub enum ConstraintError {
 const LABEL_PREFIX: &str = "node.labels.";
 
 impl Constraint {
-    fn new(key: &str, relation: Relation, value: &str) -> Result<Self, ConstraintError> {
+    fn new(key: &str, relation: ConstraintOperator, value: &str) -> Result<Self, ConstraintError> {
         let (key, value) = (key.trim(), value.trim());
         let max = limits::MAX_LABEL_CHARS;
         if key.chars().count() > max + LABEL_PREFIX.len() || value.chars().count() > max {
             return Err(ConstraintError::TooLong { max });
         }
         let attribute = match key {
-            "node.id" => Attribute::Id,
-            "node.hostname" | "node.name" => Attribute::Hostname,
-            "node.role" => Attribute::Role,
+            "node.id" => NodeAttribute::Id,
+            "node.hostname" | "node.name" => NodeAttribute::Hostname,
+            "node.role" => NodeAttribute::Role,
             _ => match key.strip_prefix(LABEL_PREFIX) {
-                Some(label) if !label.is_empty() => Attribute::Label(label.to_owned()),
+                Some(label) if !label.is_empty() => NodeAttribute::Label(label.to_owned()),
                 _ => return Err(ConstraintError::Attribute(key.to_owned())),
             },
         };
-        let is_label = matches!(attribute, Attribute::Label(_));
+        let is_label = matches!(attribute, NodeAttribute::Label(_));
         match relation {
-            Relation::Exists if !is_label => return Err(ConstraintError::Exists(key.to_owned())),
-            Relation::Exists if !value.is_empty() => return Err(ConstraintError::Operator(value.to_owned())),
-            Relation::Exists => {}
+            ConstraintOperator::Exists if !is_label => return Err(ConstraintError::Exists(key.to_owned())),
+            ConstraintOperator::Exists if !value.is_empty() => {
+                return Err(ConstraintError::Operator(value.to_owned()));
+            }
+            ConstraintOperator::Exists => {}
             _ if value.is_empty() => return Err(ConstraintError::EmptyValue(key.to_owned())),
-            Relation::AtLeast | Relation::AtMost if value.parse::<f64>().is_err() => {
+            ConstraintOperator::AtLeast | ConstraintOperator::AtMost if value.parse::<f64>().is_err() => {
                 return Err(ConstraintError::Number(value.to_owned()));
             }
             _ => {}
@@ -155,7 +157,7 @@ impl Constraint {
 
     /// Returns whether the node satisfies the constraint.
     pub fn is_satisfied_by(&self, node: &wire::Node, guards: SecretExposure) -> bool {
-        if self.attribute == Attribute::Hostname && guards == SecretExposure::HasSecrets {
+        if self.attribute == NodeAttribute::Hostname && guards == SecretExposure::HasSecrets {
             return false;
         }
         let has = |value: &str| self.values(node).iter().any(|own| self.is_equal(own, value));
@@ -168,30 +170,30 @@ impl Constraint {
             bound.is_ok_and(|bound| own.into_iter().any(|own| compare(&own, &bound)))
         };
         match self.relation {
-            Relation::Equal => has(&self.value),
-            Relation::NotEqual => !has(&self.value),
-            Relation::In => self.value.split(',').any(|value| has(value.trim())),
-            Relation::Exists => !self.values(node).is_empty(),
-            Relation::AtLeast => number(f64::ge),
-            Relation::AtMost => number(f64::le),
+            ConstraintOperator::Equal => has(&self.value),
+            ConstraintOperator::NotEqual => !has(&self.value),
+            ConstraintOperator::In => self.value.split(',').any(|value| has(value.trim())),
+            ConstraintOperator::Exists => !self.values(node).is_empty(),
+            ConstraintOperator::AtLeast => number(f64::ge),
+            ConstraintOperator::AtMost => number(f64::le),
         }
     }
 
     /// Returns the node's values for the attribute.
     fn values(&self, node: &wire::Node) -> Vec<String> {
         match &self.attribute {
-            Attribute::Id => {
+            NodeAttribute::Id => {
                 let id = crate::ids::NodeId::try_from(&node.id[..]);
                 id.into_iter().map(|id| id.to_string()).collect()
             }
-            Attribute::Hostname => {
+            NodeAttribute::Hostname => {
                 let hostname = node
                     .description
                     .as_ref()
                     .map(|description| description.hostname.clone());
                 hostname.into_iter().chain([node.name.clone()]).collect()
             }
-            Attribute::Role => {
+            NodeAttribute::Role => {
                 // As in Swarm, a machine that runs tasks is either a manager or a worker.
                 let role = match node.machine_role() {
                     wire::Role::Standby => node.role(),
@@ -205,7 +207,7 @@ impl Constraint {
                     .map(ToString::to_string)
                     .collect()
             }
-            Attribute::Label(key) => {
+            NodeAttribute::Label(key) => {
                 let labels = node.labels.iter().filter(|label| label.key == *key);
                 labels.map(|label| label.value.clone()).collect()
             }
@@ -214,8 +216,8 @@ impl Constraint {
 
     fn is_equal(&self, own: &str, value: &str) -> bool {
         match &self.attribute {
-            Attribute::Hostname | Attribute::Role => own.eq_ignore_ascii_case(value),
-            Attribute::Id | Attribute::Label(_) => own == value,
+            NodeAttribute::Hostname | NodeAttribute::Role => own.eq_ignore_ascii_case(value),
+            NodeAttribute::Id | NodeAttribute::Label(_) => own == value,
         }
     }
 }
@@ -224,7 +226,7 @@ impl FromStr for Constraint {
     type Err = ConstraintError;
 
     fn from_str(text: &str) -> Result<Self, ConstraintError> {
-        let found = Relation::ALL
+        let found = ConstraintOperator::ALL
             .into_iter()
             .filter_map(|relation| Some((text.find(relation.encoding().0)?, relation.encoding().0, relation)))
             // Split at the first operator, because the value may contain another one.
@@ -240,11 +242,11 @@ impl TryFrom<&wire::Constraint> for Constraint {
     type Error = ConstraintError;
 
     fn try_from(wire: &wire::Constraint) -> Result<Self, ConstraintError> {
-        let is_encoded = |candidate: &Relation| {
+        let is_encoded = |candidate: &ConstraintOperator| {
             let (_, relation, equal) = candidate.encoding();
             relation as i32 == wire.relation && (wire.relation != 0 || equal == wire.equal)
         };
-        match Relation::ALL.into_iter().find(is_encoded) {
+        match ConstraintOperator::ALL.into_iter().find(is_encoded) {
             Some(relation) => Self::new(&wire.key, relation, &wire.value),
             None => Err(ConstraintError::Operator(wire.key.clone())),
         }
@@ -269,13 +271,13 @@ impl From<&Constraint> for wire::Constraint {
     }
 }
 
-impl fmt::Display for Attribute {
+impl fmt::Display for NodeAttribute {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Attribute::Id => f.write_str("node.id"),
-            Attribute::Hostname => f.write_str("node.hostname"),
-            Attribute::Role => f.write_str("node.role"),
-            Attribute::Label(key) => write!(f, "{LABEL_PREFIX}{key}"),
+            NodeAttribute::Id => f.write_str("node.id"),
+            NodeAttribute::Hostname => f.write_str("node.hostname"),
+            NodeAttribute::Role => f.write_str("node.role"),
+            NodeAttribute::Label(key) => write!(f, "{LABEL_PREFIX}{key}"),
         }
     }
 }

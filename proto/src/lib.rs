@@ -31,5 +31,5 @@ pub use ids::{
     ClusterId, Digest, ImageId, JoinTokenId, KeyId, MemberId, NodeId, RequestId, Role, SecretId, ServiceId,
     TaskId, VolumeId,
 };
-pub use method::{Caller, KeyCheck, Method};
+pub use method::{Caller, CallerKeyCheck, Method};
 pub use state_digest::StateDigest;

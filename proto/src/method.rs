@@ -49,9 +49,9 @@ impl fmt::Display for Caller {
 
 /// A set of caller classes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Callers(&'static [Caller]);
+pub struct CallerClassSet(&'static [Caller]);
 
-impl Callers {
+impl CallerClassSet {
     /// Returns whether the set contains `caller`.
     pub fn contains(self, caller: Caller) -> bool {
         self.0.contains(&caller)
@@ -60,7 +60,7 @@ impl Callers {
 
 /// The check of the caller's key that a method requires in addition to the role.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum KeyCheck {
+pub enum CallerKeyCheck {
     /// The key must belong to the member that each message names. The Raft service checks this for every
     /// message, even if the replica is stale or the certificate has expired, because otherwise no leader
     /// could be elected again.
@@ -68,8 +68,8 @@ pub enum KeyCheck {
     /// The caller's key must be listed for its node and role in the cluster state. Only a manager whose Raft replica is
     /// up to date may decide this.
     Listed,
-    /// Like [`KeyCheck::Listed`], but a manager whose Raft replica may be out of date also responds, and marks the
-    /// response as stale.
+    /// Like [`CallerKeyCheck::Listed`], but a manager whose Raft replica may be out of date also responds,
+    /// and marks the response as stale.
     ListedMaybeStale,
     /// The caller's key is not checked.
     None,
@@ -82,12 +82,12 @@ impl Method {
     }
 
     /// Returns the classes of callers that may call the method.
-    pub const fn callers(self) -> Callers {
-        Callers(self.row().0)
+    pub const fn callers(self) -> CallerClassSet {
+        CallerClassSet(self.row().0)
     }
 
     /// Returns the check that the caller's key must pass.
-    pub const fn key_check(self) -> KeyCheck {
+    pub const fn key_check(self) -> CallerKeyCheck {
         self.row().1
     }
 
@@ -112,26 +112,29 @@ impl Method {
 
     /// Returns the method's entry in the authorization table. Each gRPC service has a default entry, which
     /// individual methods override.
-    const fn row(self) -> (&'static [Caller], KeyCheck) {
+    const fn row(self) -> (&'static [Caller], CallerKeyCheck) {
         use Caller::{Anonymous, Local, Manager, Operator, Standby, Worker};
         match (self.service(), self) {
-            (Service::Enrollment, _) => (&[Anonymous, Worker, Manager, Operator, Standby], KeyCheck::None),
+            (Service::Enrollment, _) => (
+                &[Anonymous, Worker, Manager, Operator, Standby],
+                CallerKeyCheck::None,
+            ),
 
-            (_, Method::DispatcherDeregister) => (&[Worker, Standby], KeyCheck::Listed),
-            (_, Method::DispatcherStandbyHeartbeat) => (&[Standby], KeyCheck::Listed),
-            (_, Method::DispatcherRenew) => (&[Worker, Manager, Operator, Standby], KeyCheck::Listed),
-            (Service::Dispatcher | Service::Discovery, _) => (&[Worker], KeyCheck::Listed),
+            (_, Method::DispatcherDeregister) => (&[Worker, Standby], CallerKeyCheck::Listed),
+            (_, Method::DispatcherStandbyHeartbeat) => (&[Standby], CallerKeyCheck::Listed),
+            (_, Method::DispatcherRenew) => (&[Worker, Manager, Operator, Standby], CallerKeyCheck::Listed),
+            (Service::Dispatcher | Service::Discovery, _) => (&[Worker], CallerKeyCheck::Listed),
 
-            (Service::Raft, _) => (&[Manager], KeyCheck::Member),
-            (Service::Peer, _) => (&[Manager], KeyCheck::Listed),
+            (Service::Raft, _) => (&[Manager], CallerKeyCheck::Member),
+            (Service::Peer, _) => (&[Manager], CallerKeyCheck::Listed),
 
             // The holder of the recovery key can read every secret in the next backup, which operators must
             // not.
-            (_, Method::ControlSetRecoveryKey) => (&[Local], KeyCheck::Listed),
-            (_, Method::ControlGetClusterStatus) => (&[Operator, Local], KeyCheck::ListedMaybeStale),
-            (Service::Control, _) => (&[Operator, Local], KeyCheck::Listed),
+            (_, Method::ControlSetRecoveryKey) => (&[Local], CallerKeyCheck::Listed),
+            (_, Method::ControlGetClusterStatus) => (&[Operator, Local], CallerKeyCheck::ListedMaybeStale),
+            (Service::Control, _) => (&[Operator, Local], CallerKeyCheck::Listed),
 
-            (Service::Local, _) => (&[Local], KeyCheck::None),
+            (Service::Local, _) => (&[Local], CallerKeyCheck::None),
         }
     }
 }

@@ -15,7 +15,7 @@ pub const NAMES: [&str; 6] = [
 
 /// A parsed placeholder.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Placeholder<'a> {
+pub enum TemplatePlaceholder<'a> {
     /// An entry of [`NAMES`], without the leading dot and the braces.
     Name(&'a str),
     /// An environment variable of the task.
@@ -28,7 +28,7 @@ const MAX_EXPANDED_BYTES: usize = 2 * limits::MAX_CONFIG_BYTES;
 
 /// Replaces each placeholder with the result of `value`. Unknown placeholders and those without a value are
 /// left unchanged.
-pub fn expand(text: &str, value: impl Fn(Placeholder<'_>) -> Option<String>) -> String {
+pub fn expand(text: &str, value: impl Fn(TemplatePlaceholder<'_>) -> Option<String>) -> String {
     let mut filled = String::with_capacity(text.len());
     let mut rest = text;
     while let Some((before, written, after)) = split_at_placeholder(rest) {
@@ -64,15 +64,15 @@ fn split_at_placeholder(text: &str) -> Option<(&str, &str, &str)> {
     Some((&text[..start], &text[start..end], &text[end..]))
 }
 
-fn parse_placeholder(written: &str) -> Option<Placeholder<'_>> {
+fn parse_placeholder(written: &str) -> Option<TemplatePlaceholder<'_>> {
     let inner = written.strip_prefix("{{")?.strip_suffix("}}")?.trim();
     if let Some(name) = inner.strip_prefix('.') {
         let known = NAMES.iter().any(|known| known[3..known.len() - 2] == *name);
-        return known.then_some(Placeholder::Name(name));
+        return known.then_some(TemplatePlaceholder::Name(name));
     }
     let quoted = inner.strip_prefix("env")?.trim();
     let name = quoted.strip_prefix('"')?.strip_suffix('"')?;
-    (!name.contains('"')).then_some(Placeholder::Variable(name))
+    (!name.contains('"')).then_some(TemplatePlaceholder::Variable(name))
 }
 
 #[cfg(test)]
@@ -81,9 +81,9 @@ mod tests {
 
     #[test]
     fn template_expands_only_known_placeholders() {
-        let value = |place: Placeholder<'_>| match place {
-            Placeholder::Name("Task.Slot") => Some("3".to_owned()),
-            Placeholder::Variable("A") => Some("{{.Task.Slot}}".to_owned()),
+        let value = |place: TemplatePlaceholder<'_>| match place {
+            TemplatePlaceholder::Name("Task.Slot") => Some("3".to_owned()),
+            TemplatePlaceholder::Variable("A") => Some("{{.Task.Slot}}".to_owned()),
             _ => None,
         };
         for (text, filled) in [

@@ -52,7 +52,7 @@ async fn main() -> io::Result<()> {
     Ok(())
 }
 
-async fn run(directory: &Path) -> io::Result<(Percentiles, Percentiles)> {
+async fn run(directory: &Path) -> io::Result<(LatencyPercentiles, LatencyPercentiles)> {
     let store = Store {
         fs: Arc::new(RealFileSystem),
         directory: directory.join("log"),
@@ -66,7 +66,7 @@ async fn run(directory: &Path) -> io::Result<(Percentiles, Percentiles)> {
         log: Options::default(),
     };
     let mut store = LogStore::open(&store).map_err(io::Error::other)?;
-    let plain = PlainLog::new(&directory.join("plain"))?;
+    let plain = UnencryptedBaselineLog::new(&directory.join("plain"))?;
 
     let payload = Bytes::from(vec![0xA5; ENTRY_BYTES]);
     let (mut log, mut file) = (Vec::new(), Vec::new());
@@ -96,7 +96,7 @@ async fn run(directory: &Path) -> io::Result<(Percentiles, Percentiles)> {
     ))
 }
 
-fn print(log: Percentiles, file: Percentiles) {
+fn print(log: LatencyPercentiles, file: LatencyPercentiles) {
     println!("{ENTRIES} x {ENTRY_BYTES} B per batch, n={ROUNDS}      p50        p99");
     println!(
         "log store                     {:>9.1?}  {:>9.1?}",
@@ -114,8 +114,8 @@ fn print(log: Percentiles, file: Percentiles) {
 }
 
 /// Prints the results as one line of JSON, for `make bench`.
-fn print_json(log: Percentiles, file: Percentiles) {
-    let times = |latency: Percentiles| {
+fn print_json(log: LatencyPercentiles, file: LatencyPercentiles) {
+    let times = |latency: LatencyPercentiles| {
         format!(
             r#"{{"p50_ms":{:.4},"p99_ms":{:.4}}}"#,
             latency.p50.as_secs_f64() * 1e3,
@@ -130,12 +130,12 @@ fn print_json(log: Percentiles, file: Percentiles) {
 }
 
 /// The baseline: a log that only writes, without encryption, checksums or a writer thread.
-struct PlainLog {
+struct UnencryptedBaselineLog {
     file: Box<dyn File>,
     batch: Vec<u8>,
 }
 
-impl PlainLog {
+impl UnencryptedBaselineLog {
     fn new(path: &Path) -> io::Result<Self> {
         let file = RealFileSystem.open(path, OpenMode::CreateNew)?;
         file.write_all_at(&vec![0; FILE_BYTES], 0)?;
@@ -152,14 +152,14 @@ impl PlainLog {
 }
 
 #[derive(Clone, Copy)]
-struct Percentiles {
+struct LatencyPercentiles {
     p50: Duration,
     p99: Duration,
 }
 
-fn percentiles(mut times: Vec<Duration>) -> Percentiles {
+fn percentiles(mut times: Vec<Duration>) -> LatencyPercentiles {
     times.sort_unstable();
-    Percentiles {
+    LatencyPercentiles {
         p50: times[times.len() / 2],
         p99: times[times.len() * 99 / 100],
     }

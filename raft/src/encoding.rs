@@ -1,7 +1,7 @@
 //! Converts openraft's types to and from the protobuf messages that members exchange and the log stores.
 //!
-//! Decoding never panics: any input yields a value or [`MalformedError`]. Commands remain the bytes that
-//! their proposer encoded.
+//! Decoding never panics: any input yields a value or [`MalformedRaftMessageError`]. Commands remain the
+//! bytes that their proposer encoded.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,11 +16,11 @@ use crate::type_config::{Command, Entry, LogId, Member, Membership, StoredMember
 /// attacker.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("the message is malformed, or of an unknown format")]
-pub(crate) struct MalformedError;
+pub(crate) struct MalformedRaftMessageError;
 
-impl From<prost::DecodeError> for MalformedError {
+impl From<prost::DecodeError> for MalformedRaftMessageError {
     fn from(_: prost::DecodeError) -> Self {
-        MalformedError
+        MalformedRaftMessageError
     }
 }
 
@@ -68,7 +68,7 @@ pub(crate) fn from_members(membership: &Membership) -> RaftMembers {
     }
 }
 
-pub(crate) fn to_members(wire: RaftMembers) -> Result<Membership, MalformedError> {
+pub(crate) fn to_members(wire: RaftMembers) -> Result<Membership, MalformedRaftMessageError> {
     if wire == RaftMembers::default() {
         return Ok(Membership::default());
     }
@@ -79,10 +79,10 @@ pub(crate) fn to_members(wire: RaftMembers) -> Result<Membership, MalformedError
     let voters: Vec<BTreeSet<u64>> = voters.collect();
     let mut members = BTreeMap::new();
     for RaftMember { id, node_id, address } in wire.members {
-        let node = NodeId::try_from(node_id.as_slice()).map_err(|_| MalformedError)?;
+        let node = NodeId::try_from(node_id.as_slice()).map_err(|_| MalformedRaftMessageError)?;
         members.insert(id, Member { node, address });
     }
-    Membership::new(voters, members).map_err(|_| MalformedError)
+    Membership::new(voters, members).map_err(|_| MalformedRaftMessageError)
 }
 
 pub(crate) fn from_entry(entry: &Entry) -> LogEntry {
@@ -98,12 +98,12 @@ pub(crate) fn from_entry(entry: &Entry) -> LogEntry {
     }
 }
 
-pub(crate) fn to_entry(wire: LogEntry) -> Result<Entry, MalformedError> {
+pub(crate) fn to_entry(wire: LogEntry) -> Result<Entry, MalformedRaftMessageError> {
     let payload = match (wire.command, wire.members) {
         (None, None) => EntryPayload::Blank,
         (Some(bytes), None) => EntryPayload::Normal(Command(bytes)),
         (None, Some(members)) => EntryPayload::Membership(to_members(members)?),
-        (Some(_), Some(_)) => return Err(MalformedError),
+        (Some(_), Some(_)) => return Err(MalformedRaftMessageError),
     };
     let log_id = to_id(wire.id.unwrap_or_default());
     Ok(Entry { log_id, payload })
@@ -119,7 +119,7 @@ pub(crate) fn from_head(vote: Option<&Vote>, meta: &SnapshotMeta) -> SnapshotHea
     }
 }
 
-pub(crate) fn to_head(head: SnapshotHead) -> Result<(Vote, SnapshotMeta), MalformedError> {
+pub(crate) fn to_head(head: SnapshotHead) -> Result<(Vote, SnapshotMeta), MalformedRaftMessageError> {
     let members = to_members(head.members.unwrap_or_default())?;
     let meta = SnapshotMeta {
         last_log_id: head.last.map(to_id),
@@ -162,9 +162,9 @@ pub(crate) mod tests {
     fn raft_membership_with_invalid_voter_is_rejected() {
         let mut wire = from_members(&membership());
         wire.members.remove(0);
-        assert_eq!(to_members(wire), Err(MalformedError));
+        assert_eq!(to_members(wire), Err(MalformedRaftMessageError));
         let mut wire = from_members(&membership());
         wire.members[0].node_id.pop();
-        assert_eq!(to_members(wire), Err(MalformedError));
+        assert_eq!(to_members(wire), Err(MalformedRaftMessageError));
     }
 }

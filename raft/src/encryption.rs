@@ -37,7 +37,7 @@ const MAX_CONTENT_BYTES: usize = 8 << 20;
 
 /// The part of the Raft store that an encrypted frame belongs to. The numbers are part of the on-disk format.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum StorePart {
+pub enum RaftStoreSection {
     /// The header that identifies the Raft store.
     Header = 1,
     /// The Raft log.
@@ -50,7 +50,7 @@ pub enum StorePart {
 /// includes the authentication tag of the previous one.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct FramePosition {
-    part: StorePart,
+    part: RaftStoreSection,
     pub(crate) number: u64,
     /// The tag of the previous frame.
     previous: [u8; TAG_BYTES],
@@ -58,7 +58,7 @@ pub(crate) struct FramePosition {
 
 impl FramePosition {
     /// Returns the position of the first frame of the header, the log or a snapshot.
-    pub(crate) fn first(part: StorePart) -> Self {
+    pub(crate) fn first(part: RaftStoreSection) -> Self {
         Self {
             part,
             number: 1,
@@ -120,7 +120,7 @@ impl<'a> Frame<'a> {
     ///
     /// # Errors
     /// [`FrameError`].
-    pub fn read(part: StorePart, bytes: &'a [u8]) -> Result<Self, FrameError> {
+    pub fn read(part: RaftStoreSection, bytes: &'a [u8]) -> Result<Self, FrameError> {
         let bytes = bytes
             .get(..Self::total_len(bytes)?)
             .ok_or(FrameError::Truncated)?;
@@ -145,9 +145,9 @@ type Cipher = LockedMemory<XChaCha20Poly1305>;
 
 /// The keys that encrypt a manager's Raft store on disk. During a key rotation, the previous key is kept
 /// until no data needs it. The keys are zeroized on drop and never printed.
-pub struct DataKeys(RwLock<Ciphers>);
+pub struct DataKeys(RwLock<DataKeyCiphers>);
 
-struct Ciphers {
+struct DataKeyCiphers {
     current: Cipher,
     previous: Option<Cipher>,
 }
@@ -165,7 +165,7 @@ fn cipher(key: &[u8; 32]) -> Cipher {
 impl DataKeys {
     /// Creates the keys of a Raft store. `previous` is set if a key rotation has not finished.
     pub fn new(current: &[u8; 32], previous: Option<&[u8; 32]>) -> Self {
-        Self(RwLock::new(Ciphers {
+        Self(RwLock::new(DataKeyCiphers {
             current: cipher(current),
             previous: previous.map(cipher),
         }))
@@ -188,7 +188,7 @@ impl DataKeys {
         self.write().previous = None;
     }
 
-    fn write(&self) -> RwLockWriteGuard<'_, Ciphers> {
+    fn write(&self) -> RwLockWriteGuard<'_, DataKeyCiphers> {
         self.0.write().unwrap_or_else(PoisonError::into_inner) // each change is one assignment
     }
 }
@@ -258,7 +258,7 @@ impl FrameCipher {
 
     /// Returns a frame's associated data. Its fields have a fixed size and order, so the encoding is
     /// unambiguous.
-    fn associated_data(&self, part: StorePart, prefix: &[u8]) -> Vec<u8> {
+    fn associated_data(&self, part: RaftStoreSection, prefix: &[u8]) -> Vec<u8> {
         let epoch = self.cluster_epoch.to_le_bytes();
         let member = self.member.to_le_bytes();
         [&self.store[..], &epoch, &member, &[part as u8], prefix].concat()
@@ -282,14 +282,18 @@ mod tests {
     fn encrypt_frame(sealing: &FrameCipher, content: &[u8]) -> Vec<u8> {
         let mut buffer = vec![0; HEADER_BYTES];
         buffer.extend_from_slice(content);
-        let position = FramePosition::first(StorePart::Log).after([4; TAG_BYTES]);
+        let position = FramePosition::first(RaftStoreSection::Log).after([4; TAG_BYTES]);
         sealing
             .seal(&CountingEntropy::default(), position, &mut buffer)
             .expect("a short frame");
         buffer
     }
 
-    fn decrypt_frame(sealing: &FrameCipher, part: StorePart, bytes: &[u8]) -> Result<Vec<u8>, FrameError> {
+    fn decrypt_frame(
+        sealing: &FrameCipher,
+        part: RaftStoreSection,
+        bytes: &[u8],
+    ) -> Result<Vec<u8>, FrameError> {
         Ok(sealing.open(&Frame::read(part, bytes)?)?.to_vec())
     }
 
@@ -297,7 +301,7 @@ mod tests {
     fn encrypted_frame_decrypts_only_with_same_store_file_type_and_key() {
         let frame = encrypt_frame(&cipher_with_key(1), b"entry");
         assert_eq!(
-            decrypt_frame(&cipher_with_key(1), StorePart::Log, &frame),
+            decrypt_frame(&cipher_with_key(1), RaftStoreSection::Log, &frame),
             Ok(b"entry".to_vec())
         );
         let elsewhere = [
@@ -317,12 +321,12 @@ mod tests {
         ];
         for sealing in elsewhere {
             assert_eq!(
-                decrypt_frame(&sealing, StorePart::Log, &frame),
+                decrypt_frame(&sealing, RaftStoreSection::Log, &frame),
                 Err(FrameError::Decrypt)
             );
         }
         assert_eq!(
-            decrypt_frame(&cipher_with_key(1), StorePart::Snapshot, &frame),
+            decrypt_frame(&cipher_with_key(1), RaftStoreSection::Snapshot, &frame),
             Err(FrameError::Decrypt)
         );
     }
@@ -334,24 +338,24 @@ mod tests {
             let mut corrupted = frame.clone();
             corrupted[bit / 8] ^= 1 << (bit % 8);
             assert!(
-                decrypt_frame(&cipher_with_key(1), StorePart::Log, &corrupted).is_err(),
+                decrypt_frame(&cipher_with_key(1), RaftStoreSection::Log, &corrupted).is_err(),
                 "bit {bit}"
             );
         }
         for bytes in 0..frame.len() {
             assert_eq!(
-                decrypt_frame(&cipher_with_key(1), StorePart::Log, &frame[..bytes]),
+                decrypt_frame(&cipher_with_key(1), RaftStoreSection::Log, &frame[..bytes]),
                 Err(FrameError::Truncated)
             );
         }
-        let nothing = Frame::read(StorePart::Log, &[0; 99]).expect_err("zeros");
+        let nothing = Frame::read(RaftStoreSection::Log, &[0; 99]).expect_err("zeros");
         assert_eq!(nothing, FrameError::Blank);
     }
 
     #[test]
     fn oversized_encrypted_frame_is_rejected() {
         let mut buffer = vec![0; HEADER_BYTES + MAX_CONTENT_BYTES + 1];
-        let position = FramePosition::first(StorePart::Log);
+        let position = FramePosition::first(RaftStoreSection::Log);
         assert!(
             sealing()
                 .seal(&CountingEntropy::default(), position, &mut buffer)
@@ -359,7 +363,7 @@ mod tests {
         );
         let mut frame = encrypt_frame(&cipher_with_key(1), b"entry");
         frame[..4].copy_from_slice(&u32::MAX.to_le_bytes());
-        let rejected = Frame::read(StorePart::Log, &frame).expect_err("too long");
+        let rejected = Frame::read(RaftStoreSection::Log, &frame).expect_err("too long");
         assert_eq!(rejected, FrameError::Length(u32::MAX));
     }
 
@@ -371,18 +375,21 @@ mod tests {
         assert!(!both.keys.rotate(&[3; 32]), "the previous key is still needed");
         let new = encrypt_frame(&both, b"entry");
         assert!(
-            decrypt_frame(&cipher_with_key(2), StorePart::Log, &new).is_ok()
-                && decrypt_frame(&cipher_with_key(1), StorePart::Log, &new).is_err()
+            decrypt_frame(&cipher_with_key(2), RaftStoreSection::Log, &new).is_ok()
+                && decrypt_frame(&cipher_with_key(1), RaftStoreSection::Log, &new).is_err()
         );
         for frame in [&old, &new] {
-            assert_eq!(decrypt_frame(&both, StorePart::Log, frame), Ok(b"entry".to_vec()));
+            assert_eq!(
+                decrypt_frame(&both, RaftStoreSection::Log, frame),
+                Ok(b"entry".to_vec())
+            );
         }
         both.keys.forget_previous();
         assert_eq!(
-            decrypt_frame(&both, StorePart::Log, &old),
+            decrypt_frame(&both, RaftStoreSection::Log, &old),
             Err(FrameError::Decrypt)
         );
-        assert!(decrypt_frame(&both, StorePart::Log, &new).is_ok() && both.keys.rotate(&[3; 32]));
+        assert!(decrypt_frame(&both, RaftStoreSection::Log, &new).is_ok() && both.keys.rotate(&[3; 32]));
     }
 
     #[test]
@@ -393,7 +400,7 @@ mod tests {
     proptest! {
         #[test]
         fn frame_parser_never_panics_on_arbitrary_bytes(bytes in proptest::collection::vec(any::<u8>(), 0..200)) {
-            let _error = decrypt_frame(&cipher_with_key(1), StorePart::Log, &bytes);
+            let _error = decrypt_frame(&cipher_with_key(1), RaftStoreSection::Log, &bytes);
         }
     }
 }

@@ -51,7 +51,7 @@ pub trait FileSystem: fmt::Debug + Send + Sync + 'static {
     ///
     /// # Errors
     /// [`io::ErrorKind::WouldBlock`] if it is already locked.
-    fn lock(&self, directory: &Path) -> io::Result<Box<dyn Lock>>;
+    fn lock(&self, directory: &Path) -> io::Result<Box<dyn DirectoryLock>>;
 }
 
 /// An open file. All I/O takes an offset, so there is no cursor to share by mistake.
@@ -75,7 +75,7 @@ pub trait File: fmt::Debug + Send + Sync {
 }
 
 /// An exclusive lock on a directory, released on drop.
-pub trait Lock: fmt::Debug + Send + Sync {}
+pub trait DirectoryLock: fmt::Debug + Send + Sync {}
 
 /// Atomically replaces a file's content. After a crash, the file has either the old or the new content.
 ///

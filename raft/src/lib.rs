@@ -23,11 +23,11 @@ mod type_config;
 
 pub use membership::Members;
 pub use replica::{
-    FatalError, Leadership, MembershipError, ProposeError, ReadError, ReconcileProgress, Replica,
-    ReplicaConfig, StartError,
+    FatalReplicaError, LeadershipStatus, MembershipError, ProposeError, ReadError, ReconcileProgress,
+    Replica, ReplicaConfig, StartError,
 };
 pub use state_machine::{Raft, Snapshot, StateMachine, StateSnapshotBuilder};
-pub use timing::Timing;
+pub use timing::RaftTiming;
 pub use type_config::{
     ApplyResponse, Command, Entry, LogId, Member, Membership, SnapshotMeta, StoredMembership, TypeConfig,
     Vote, log_id,

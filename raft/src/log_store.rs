@@ -58,7 +58,7 @@ impl DurableWatermark {
 
 /// An error from opening a Raft store.
 #[derive(Debug, thiserror::Error)]
-pub enum OpenError {
+pub enum OpenStoreError {
     /// Another process has the Raft store open.
     #[error("{} is in use by another process; stop that process first", directory.display())]
     Locked {
@@ -113,15 +113,15 @@ pub enum OpenError {
     },
 }
 
-impl OpenError {
+impl OpenStoreError {
     /// Returns a `map_err` adapter for I/O errors on `file`.
     fn io(file: &Path) -> impl FnOnce(io::Error) -> Self {
         let file = file.to_owned();
-        |source| OpenError::Io { file, source }
+        |source| OpenStoreError::Io { file, source }
     }
 
     fn corrupt(file: &Path, offset: u64, what: impl Into<String>) -> Self {
-        OpenError::Corrupt {
+        OpenStoreError::Corrupt {
             file: file.to_owned(),
             offset,
             what: what.into(),
@@ -160,10 +160,10 @@ impl LogStore {
     /// Opens a Raft store's log, or creates an empty one. Blocks while it reads at most a few segments.
     ///
     /// # Errors
-    /// [`OpenError`]. Nothing was modified, except for a store that was being created.
-    pub fn open(store: &Store) -> Result<Self, OpenError> {
+    /// [`OpenStoreError`]. Nothing was modified, except for a store that was being created.
+    pub fn open(store: &Store) -> Result<Self, OpenStoreError> {
         let (disk, view) = recovery::open(store)?;
-        let guard = WriterGuard::start(disk, view).map_err(OpenError::io(&store.directory))?;
+        let guard = WriterGuard::start(disk, view).map_err(OpenStoreError::io(&store.directory))?;
         Ok(Self(Arc::new(guard)))
     }
 

@@ -39,7 +39,7 @@ use bulkhead_platform::environment::random;
 use bulkhead_proto::mutants::{Bug, is_injected};
 
 pub use config::{ReplicaConfig, StartError};
-pub use leadership::Leadership;
+pub use leadership::LeadershipStatus;
 
 /// Maximum number of in-flight proposals. Each can hold a 1 MiB transaction until it is committed, so twice
 /// this limit would let clients pin 2 GiB on a leader that has lost quorum.
@@ -124,7 +124,7 @@ pub enum ReconcileProgress {
 
 /// The reason why the Raft replica stopped.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum FatalError {
+pub enum FatalReplicaError {
     /// The log or the state machine failed: the disk is full or faulty, or an entry was written by a newer
     /// version.
     #[error("the store failed: {0}")]
@@ -139,13 +139,13 @@ pub enum FatalError {
 
 /// A manager's Raft replica. Clones are handles to the same replica.
 #[derive(Clone)]
-pub struct Replica(Arc<Inner>);
+pub struct Replica(Arc<SharedReplicaState>);
 
-struct Inner {
+struct SharedReplicaState {
     member: u64,
     raft: Raft,
     view: Arc<AppliedStateView>,
-    leadership: Receiver<Leadership>,
+    leadership: Receiver<LeadershipStatus>,
     /// Whether free disk space is above the reserved minimum.
     has_disk_space: AtomicBool,
     lease: Duration,
@@ -199,8 +199,8 @@ impl Replica {
         let view = machine.view.clone();
         let keeper = machine.snapshots.clone();
         let raft = Raft::new(member, config, replica_config.network, log.clone(), machine).await;
-        let leadership = Sender::new(Leadership::default());
-        let replica = Self(Arc::new(Inner {
+        let leadership = Sender::new(LeadershipStatus::default());
+        let replica = Self(Arc::new(SharedReplicaState {
             member,
             raft: raft.map_err(StartError::Raft)?,
             view,
@@ -221,8 +221,8 @@ impl Replica {
     /// Makes this Raft replica the first voter of a new cluster. Does nothing if the replica is already initialized.
     ///
     /// # Errors
-    /// Returns [`FatalError`] if the replica has stopped.
-    pub async fn initialize(&self, me: Member) -> Result<(), FatalError> {
+    /// Returns [`FatalReplicaError`] if the replica has stopped.
+    pub async fn initialize(&self, me: Member) -> Result<(), FatalReplicaError> {
         let members = BTreeMap::from([(self.0.member, me)]);
         match self.0.raft.initialize(members).await {
             Ok(()) | Err(RaftError::APIError(_)) => Ok(()), // the only API error is "already initialized"
@@ -285,7 +285,7 @@ impl Replica {
     }
 
     /// Subscribes to the current leader and to whether this Raft replica may act as the leader.
-    pub fn leadership(&self) -> Receiver<Leadership> {
+    pub fn leadership(&self) -> Receiver<LeadershipStatus> {
         self.0.leadership.clone()
     }
 
@@ -494,13 +494,13 @@ impl Replica {
     }
 
     /// Resolves when the Raft replica stops. The process must exit on any result other than `Stopped`.
-    pub async fn stopped(&self) -> FatalError {
+    pub async fn stopped(&self) -> FatalReplicaError {
         let mut metrics = self.0.raft.metrics();
         let mut is_gone = false;
         loop {
             match &metrics.borrow_watched().running_state {
                 Err(error) => return to_fatal_error(error),
-                Ok(()) if is_gone => return FatalError::Panicked, // the core exited without reporting an error
+                Ok(()) if is_gone => return FatalReplicaError::Panicked, // the core exited without reporting an error
                 Ok(()) => {}
             }
             is_gone = metrics.changed().await.is_err();
@@ -527,10 +527,10 @@ impl Replica {
     }
 }
 
-fn to_fatal_error(error: &RaftFatal<TypeConfig>) -> FatalError {
+fn to_fatal_error(error: &RaftFatal<TypeConfig>) -> FatalReplicaError {
     match error {
-        RaftFatal::StorageError(error) => FatalError::Store(error.to_string()),
-        RaftFatal::Panicked => FatalError::Panicked,
-        RaftFatal::Stopped => FatalError::Stopped,
+        RaftFatal::StorageError(error) => FatalReplicaError::Store(error.to_string()),
+        RaftFatal::Panicked => FatalReplicaError::Panicked,
+        RaftFatal::Stopped => FatalReplicaError::Stopped,
     }
 }

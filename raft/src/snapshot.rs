@@ -12,8 +12,8 @@ use bulkhead_proto::wire::SnapshotHead;
 use prost::Message as _;
 use zeroize::Zeroizing;
 
-use crate::encoding::{MalformedError, from_head, to_head};
-use crate::encryption::{Frame, FrameError, FramePosition, HEADER_BYTES, StorePart};
+use crate::encoding::{MalformedRaftMessageError, from_head, to_head};
+use crate::encryption::{Frame, FrameError, FramePosition, HEADER_BYTES, RaftStoreSection};
 use crate::file_system::{File, OpenMode};
 use crate::state::{Decoder, State, chunks};
 use crate::store_config::Store;
@@ -46,7 +46,7 @@ impl Store {
 
     fn write_snapshot(&self, path: &Path, meta: &SnapshotMeta, state: &State) -> io::Result<u64> {
         let file = self.fs.open(path, OpenMode::CreateNew)?;
-        let (mut offset, mut position) = (0, FramePosition::first(StorePart::Snapshot));
+        let (mut offset, mut position) = (0, FramePosition::first(RaftStoreSection::Snapshot));
         let mut write = |content: &[u8]| -> io::Result<u64> {
             let mut buffer = vec![0; HEADER_BYTES];
             buffer.extend_from_slice(content);
@@ -80,16 +80,16 @@ impl Store {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
             opened => opened?,
         };
-        let mut reader = Reader {
+        let mut reader = SnapshotReader {
             store: self,
             end: file.len()?,
             file: &*file,
             offset: 0,
-            next: FramePosition::first(StorePart::Snapshot),
+            next: FramePosition::first(RaftStoreSection::Snapshot),
         };
         match reader.read() {
             Ok((meta, state)) => Ok(Some((meta, state, reader.end))),
-            Err(LoadError::Io(error)) => Err(error),
+            Err(SnapshotLoadError::Io(error)) => Err(error),
             Err(what) => {
                 let file = path.display();
                 let offset = reader.offset;
@@ -101,13 +101,13 @@ impl Store {
 }
 
 #[derive(Debug, thiserror::Error)]
-enum LoadError {
+enum SnapshotLoadError {
     #[error(transparent)]
     Io(#[from] io::Error),
     #[error(transparent)]
     Frame(#[from] FrameError),
     #[error(transparent)]
-    Head(#[from] MalformedError),
+    Head(#[from] MalformedRaftMessageError),
     #[error(transparent)]
     State(#[from] crate::state::SnapshotError),
     #[error("an encrypted block of the snapshot does not follow the previous block")]
@@ -116,7 +116,7 @@ enum LoadError {
     TrailingData,
 }
 
-struct Reader<'a> {
+struct SnapshotReader<'a> {
     store: &'a Store,
     file: &'a dyn File,
     end: u64,
@@ -124,9 +124,9 @@ struct Reader<'a> {
     next: FramePosition,
 }
 
-impl Reader<'_> {
-    fn read(&mut self) -> Result<(SnapshotMeta, State), LoadError> {
-        let head = SnapshotHead::decode(&**self.read_frame()?).map_err(MalformedError::from)?;
+impl SnapshotReader<'_> {
+    fn read(&mut self) -> Result<(SnapshotMeta, State), SnapshotLoadError> {
+        let head = SnapshotHead::decode(&**self.read_frame()?).map_err(MalformedRaftMessageError::from)?;
         let (_, meta) = to_head(head)?;
         let mut decoder = Decoder::new(&self.read_frame()?)?;
         loop {
@@ -137,19 +137,19 @@ impl Reader<'_> {
                 return if chunk[..] == number.to_le_bytes() {
                     Ok((meta, decoder.finish()?))
                 } else {
-                    Err(LoadError::TrailingData)
+                    Err(SnapshotLoadError::TrailingData)
                 };
             }
             decoder.push(&chunk)?;
         }
     }
 
-    fn read_frame(&mut self) -> Result<Zeroizing<Vec<u8>>, LoadError> {
+    fn read_frame(&mut self) -> Result<Zeroizing<Vec<u8>>, SnapshotLoadError> {
         let mut bytes = self.read_bytes(HEADER_BYTES)?;
         bytes = self.read_bytes(Frame::total_len(&bytes)?)?;
-        let frame = Frame::read(StorePart::Snapshot, &bytes)?;
+        let frame = Frame::read(RaftStoreSection::Snapshot, &bytes)?;
         if frame.position != self.next {
-            return Err(LoadError::Chain);
+            return Err(SnapshotLoadError::Chain);
         }
         let content = self.store.sealing.open(&frame)?;
         self.next = frame.next();
@@ -157,7 +157,7 @@ impl Reader<'_> {
         Ok(content)
     }
 
-    fn read_bytes(&self, bytes: usize) -> Result<Vec<u8>, LoadError> {
+    fn read_bytes(&self, bytes: usize) -> Result<Vec<u8>, SnapshotLoadError> {
         if self.end - self.offset < bytes as u64 {
             return Err(FrameError::Truncated.into());
         }

@@ -69,14 +69,14 @@ impl PartialEq for HashedObject {
 
 /// An object that differs between two states.
 #[derive(Debug, Clone, Copy)]
-pub struct Difference<'a> {
+pub struct ObjectDifference<'a> {
     /// The object in the older state.
     pub old: Option<&'a Arc<Object>>,
     /// The object in the newer state.
     pub new: Option<&'a Arc<Object>>,
 }
 
-impl<'a> Difference<'a> {
+impl<'a> ObjectDifference<'a> {
     /// Returns the old and the new object, if they are of kind `T`.
     pub fn of<T: StateObject>(&self) -> Option<(Option<&'a T>, Option<&'a T>)> {
         let of = |object: Option<&'a Arc<Object>>| object.and_then(|object| T::of(object));
@@ -156,7 +156,7 @@ impl State {
 
     /// Returns the differences from an older state of the same cluster, ordered by kind and id. The cost is
     /// proportional to the number of changes, not of objects.
-    pub fn since<'a>(&'a self, older: &'a State) -> impl Iterator<Item = Difference<'a>> {
+    pub fn since<'a>(&'a self, older: &'a State) -> impl Iterator<Item = ObjectDifference<'a>> {
         let recent = self.recent.since(older.index);
         // Fall back to diffing the maps, which skips shared subtrees.
         let all = recent.is_none().then(|| older.objects.diff(&self.objects));
@@ -170,7 +170,7 @@ impl State {
         recent
             .filter(|(old, new)| old != new)
             .chain(all)
-            .map(|(old, new)| Difference {
+            .map(|(old, new)| ObjectDifference {
                 old: old.map(|held| &held.object),
                 new: new.map(|held| &held.object),
             })

@@ -19,7 +19,7 @@ use crate::runtime::watch::Sender;
 use crate::state::{ApplyResult, Event, EventRing, State};
 use crate::store_config::Store;
 use crate::type_config::SnapshotMeta;
-use crate::{ApplyResponse, Command, LogId, StoredMembership, Timing, TypeConfig};
+use crate::{ApplyResponse, Command, LogId, RaftTiming, StoredMembership, TypeConfig};
 use bulkhead_proto::mutants::{Bug, is_injected};
 
 /// A snapshot: its metadata and the state.
@@ -167,7 +167,7 @@ pub struct StateMachine {
 
 impl StateMachine {
     /// Loads the snapshot from disk, or starts with an empty state.
-    pub(crate) fn load(store: Store, blocking: BlockingExecutor, timing: &Timing) -> io::Result<Self> {
+    pub(crate) fn load(store: Store, blocking: BlockingExecutor, timing: &RaftTiming) -> io::Result<Self> {
         let found = store.load_snapshot()?;
         let (meta, state, _) = found.clone().unwrap_or_default();
         Ok(Self {
@@ -379,7 +379,8 @@ mod tests {
     use crate::type_config::log_id;
 
     fn machine(store: &Store) -> StateMachine {
-        StateMachine::load(store.clone(), BlockingExecutor::Inline, &Timing::default()).expect("a machine")
+        StateMachine::load(store.clone(), BlockingExecutor::Inline, &RaftTiming::default())
+            .expect("a machine")
     }
 
     /// Applies blank entries until a snapshot is due, and counts them.

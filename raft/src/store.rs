@@ -11,7 +11,7 @@ use std::path::PathBuf;
 
 use openraft::EntryPayload;
 
-use crate::log_store::{LogStore, MAX_READ_BYTES, OpenError};
+use crate::log_store::{LogStore, MAX_READ_BYTES, OpenStoreError};
 use crate::state::{FatalApplyError, State};
 pub use crate::store_config::Store;
 use crate::type_config::SnapshotMeta;
@@ -32,7 +32,7 @@ pub struct StoreContents {
 pub enum OfflineStoreError {
     /// The log cannot be opened.
     #[error(transparent)]
-    Open(#[from] OpenError),
+    Open(#[from] OpenStoreError),
     /// The snapshot cannot be read or written.
     #[error("the snapshot cannot be read or written")]
     Snapshot(#[source] io::Error),
@@ -54,8 +54,8 @@ impl Store {
     /// Creates an empty store, unless one exists.
     ///
     /// # Errors
-    /// See [`OpenError`].
-    pub fn create(&self) -> Result<(), OpenError> {
+    /// See [`OpenStoreError`].
+    pub fn create(&self) -> Result<(), OpenStoreError> {
         LogStore::open(self).map(drop)
     }
 

@@ -8,7 +8,7 @@ use bulkhead_proto::timeouts::{Timeouts, as_millis};
 
 /// Raft timeouts, and snapshot and retention thresholds.
 #[derive(Clone, Debug)]
-pub struct Timing {
+pub struct RaftTiming {
     /// The range from which the election timeout is drawn, in milliseconds.
     pub election_ms: Range<u64>,
     /// Interval between the leader's heartbeats.
@@ -31,7 +31,7 @@ pub struct Timing {
     pub events: usize,
 }
 
-impl Default for Timing {
+impl Default for RaftTiming {
     fn default() -> Self {
         Self {
             election_ms: 0..0,
@@ -46,7 +46,7 @@ impl Default for Timing {
     }
 }
 
-impl Timing {
+impl RaftTiming {
     /// Returns this timing with elections that start at most `timeout` after the leader's last heartbeat.
     ///
     /// A follower first waits for the leader's lease, which equals the end of the election range, and then for a random

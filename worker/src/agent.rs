@@ -15,5 +15,5 @@ pub(crate) mod task_state;
 pub use assignment::{Assignment, Image, Layer};
 pub use assignments::{AssignmentError, Assignments, ClusterPosition};
 pub use plan::{Action, AgentState, Plan, plan};
-pub use reporter::Reporter;
+pub use reporter::TaskStatusReporter;
 pub use run::{Agent, AgentError, AgentInput, AgentOutput, AgentSummary, BlobFetcher};

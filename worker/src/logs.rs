@@ -4,7 +4,9 @@
 pub mod forward;
 
 use bulkhead_launcher_client::{LauncherClient, RuntimeError, launcher_task_id};
-use bulkhead_launcher_protocol::log_file::{CorruptLogError, Decoder, HEADER_BYTES, Stream, file_number};
+use bulkhead_launcher_protocol::log_file::{
+    CorruptLogError, Decoder, HEADER_BYTES, LogRecordKind, file_number,
+};
 use bulkhead_proto::wire::{LogLine, LogRequest};
 use bulkhead_proto::{TaskId, limits};
 use std::collections::VecDeque;
@@ -51,13 +53,13 @@ pub(crate) async fn read<F: Future<Output = bool>>(
             let tail = usize::try_from(tail).unwrap_or(usize::MAX);
             pending.drain(..pending.len().saturating_sub(tail));
         }
-        let has_ended = step == ReadState::End || step == ReadState::CaughtUp && !request.follow;
+        let has_ended = step == LogReadState::End || step == LogReadState::CaughtUp && !request.follow;
         if has_ended {
             pending.extend(reader.flush_partial_lines());
-        } else if step == ReadState::CaughtUp && is_current {
+        } else if step == LogReadState::CaughtUp && is_current {
             sleep(FOLLOW_POLL_INTERVAL).await;
         }
-        is_current |= step != ReadState::More;
+        is_current |= step != LogReadState::More;
         while is_current && !pending.is_empty() {
             if !send(take_batch(&mut pending)).await {
                 return Ok(());
@@ -83,7 +85,7 @@ fn take_batch(lines: &mut VecDeque<LogLine>) -> Vec<LogLine> {
 
 /// The state of a log after a read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum ReadState {
+pub(crate) enum LogReadState {
     /// The read reached its size limit, and more data may be available.
     More,
     /// Everything written so far has been read.
@@ -141,39 +143,39 @@ impl LogReader {
     }
 
     /// Reads up to one chunk and returns the complete lines.
-    pub(crate) fn read(&mut self) -> Result<(ReadState, Vec<LogLine>), LogError> {
+    pub(crate) fn read(&mut self) -> Result<(LogReadState, Vec<LogLine>), LogError> {
         let Some((number, file)) = self.files.front() else {
-            return Ok((ReadState::CaughtUp, self.lines.take())); // the next file does not exist yet
+            return Ok((LogReadState::CaughtUp, self.lines.take())); // the next file does not exist yet
         };
         let mut buffer = vec![0; limits::CHUNK_BYTES];
         let length = file.read_at(&mut buffer, self.offset)?;
         if length == 0 {
-            return Ok((ReadState::CaughtUp, self.lines.take()));
+            return Ok((LogReadState::CaughtUp, self.lines.take()));
         }
         self.offset += length as u64;
         let number = *number;
         for record in self.decoder.push(&buffer[..length])? {
             match record.stream {
-                Stream::Output => self.lines.add(record.time_ns, false, &record.content),
-                Stream::Error => self.lines.add(record.time_ns, true, &record.content),
-                Stream::Lost => {
+                LogRecordKind::Output => self.lines.add(record.time_ns, false, &record.content),
+                LogRecordKind::Error => self.lines.add(record.time_ns, true, &record.content),
+                LogRecordKind::Lost => {
                     let bytes = String::from_utf8_lossy(&record.content).into_owned();
                     self.lines
                         .push_notice(format!("({bytes} bytes of output were lost: the disk was full)"));
                 }
-                Stream::Continued => {
+                LogRecordKind::Continued => {
                     self.files.pop_front();
                     self.next_number = Some(number + 1);
                     self.offset = 0;
                     self.decoder = Decoder::default();
-                    return Ok((ReadState::More, self.lines.take()));
+                    return Ok((LogReadState::More, self.lines.take()));
                 }
-                Stream::End => {
-                    return Ok((ReadState::End, self.flush_partial_lines()));
+                LogRecordKind::End => {
+                    return Ok((LogReadState::End, self.flush_partial_lines()));
                 }
             }
         }
-        Ok((ReadState::More, self.lines.take()))
+        Ok((LogReadState::More, self.lines.take()))
     }
 
     /// Returns the buffered lines, including incomplete ones, for a reader that does not wait for their

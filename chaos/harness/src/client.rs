@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use bulkhead_identity::enrollment::reenroll::reenroll;
-use bulkhead_identity::enrollment::renewal::Renewal;
+use bulkhead_identity::enrollment::renewal::CertificateRenewal;
 use bulkhead_identity::key_file::KeyFile;
 use bulkhead_identity::root_rotation::{AnnouncedRoots, RotationAction, next_action};
 use bulkhead_identity::tls::{self, ExpectedServer};
@@ -115,7 +115,11 @@ impl Operator {
             current = self.identity.current();
         }
         if next_action(&current, &trust) == Some(RotationAction::Renew) {
-            self.store_credentials(Renewal::new(&SystemEntropy)?.send(self.channel(address)?).await?)?;
+            self.store_credentials(
+                CertificateRenewal::new(&SystemEntropy)?
+                    .send(self.channel(address)?)
+                    .await?,
+            )?;
         }
         Ok(())
     }

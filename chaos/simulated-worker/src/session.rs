@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use anyhow::{Context as _, anyhow};
 use bulkhead_identity::enrollment::reenroll::RenewError;
-use bulkhead_identity::enrollment::renewal::Renewal;
+use bulkhead_identity::enrollment::renewal::CertificateRenewal;
 use bulkhead_identity::root_rotation::{self, AnnouncedRoots, RotationAction};
 use bulkhead_identity::tls::{self, ExpectedServer};
 use bulkhead_identity::{Bundle, Identity};
@@ -137,7 +137,7 @@ async fn update_credentials(
 /// Fails if the renewal is denied, or is still deferred after 30 seconds.
 pub async fn renew(identity: &Identity, channel: &Channel) -> anyhow::Result<usize> {
     let (deadline, mut deferrals) = (Instant::now() + RETRY_TIMEOUT, 0);
-    let renewal = Renewal::new(&SystemEntropy)?;
+    let renewal = CertificateRenewal::new(&SystemEntropy)?;
     let credentials = loop {
         match renewal.send(channel.clone()).await {
             Err(RenewError::Rpc(status))

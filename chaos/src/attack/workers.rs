@@ -6,7 +6,7 @@ use anyhow::Context as _;
 use bulkhead_harness::client::{new_id, retry_unavailable};
 use bulkhead_harness::nodes;
 use bulkhead_identity::Key;
-use bulkhead_identity::x509::workload::{self, Issuers, Svid, Workload};
+use bulkhead_identity::x509::workload::{self, Svid, TrustedWorkloadIssuers, Workload};
 use bulkhead_proto::wire::session_down::Message as Down;
 use bulkhead_proto::wire::session_up::Message as Up;
 use bulkhead_proto::wire::{
@@ -191,7 +191,7 @@ async fn connect_as(
         certificate,
         key,
     };
-    let issuers = Issuers::from_ders(issuers.iter().map(Vec::as_slice))?;
+    let issuers = TrustedWorkloadIssuers::from_ders(issuers.iter().map(Vec::as_slice))?;
     let config = workload::client_config(&svid, &issuers, victim);
     let stream = tokio::net::TcpStream::connect((fixture.worker_host()?, limits::MESH_PORT)).await?;
     let stream = tokio_rustls::TlsConnector::from(config).connect(workload::server_name(victim), stream);

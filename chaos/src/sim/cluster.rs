@@ -14,7 +14,7 @@ use bulkhead_raft::file_system::SimFileSystem;
 use bulkhead_raft::runtime::{BlockingExecutor, PauseGate};
 use bulkhead_raft::store::Store;
 use bulkhead_raft::transport::{MemberIdentity, Network, RaftService, RollbackDetector};
-use bulkhead_raft::{FatalError, Member, ReconcileProgress, Replica, ReplicaConfig, Timing};
+use bulkhead_raft::{FatalReplicaError, Member, RaftTiming, ReconcileProgress, Replica, ReplicaConfig};
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use tokio::time::{Instant, sleep, timeout};
 use tonic::{Extensions, Status};
@@ -224,7 +224,7 @@ impl Cluster {
                 binding,
                 rollback_detector.clone(),
             ),
-            timing: Timing {
+            timing: RaftTiming {
                 snapshot_timeout: Duration::from_secs(5),
                 events: plan.events,
                 ..plan.timing()
@@ -283,14 +283,14 @@ impl Cluster {
             }
         };
         match fatal {
-            FatalError::Panicked => {
+            FatalReplicaError::Panicked => {
                 record.violation(Rule::NoPanic, format_args!("m{id}: consensus panicked"))
             }
-            FatalError::Store(why) => {
+            FatalReplicaError::Store(why) => {
                 record.count(Counter::DiskFailures);
                 record.note(format_args!("m{id} stopped: {why}"));
             }
-            FatalError::Stopped => {}
+            FatalReplicaError::Stopped => {}
         }
         self.stop(id, StopMode::Killed).await;
     }

@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bulkhead_proto::wire::{Sealed, Secret};
-use bulkhead_raft::Timing;
+use bulkhead_raft::RaftTiming;
 use bulkhead_raft::log_store::Options;
 use bulkhead_raft::state::{create, replace};
 use openraft::async_runtime::WatchReceiver as _;
@@ -60,8 +60,8 @@ pub(crate) fn run(snapshot_every: u64, enough: impl Fn(Duration, usize) -> bool)
         members: 3,
         faults: false,
         snapshot_every,
-        keep: Timing::default().retained_entries,
-        events: Timing::default().events,
+        keep: RaftTiming::default().retained_entries,
+        events: RaftTiming::default().events,
         flush_micros: 500,
         segment_bytes: Options::default().segment_bytes,
         ..Plan::for_core(0)

@@ -11,7 +11,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bulkhead_platform::environment::{Clock, Entropy as _};
-use bulkhead_platform::simulated::{self, Io, ListeningSocket, World as Simulated, WorldGuard};
+use bulkhead_platform::simulated::{self, Io, ListeningSocket, SimulatedOs, SimulatedOsGuard};
 use futures::future::BoxFuture;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
@@ -41,7 +41,7 @@ struct World {
 }
 
 /// Installs a new simulated environment for this thread, until the guard is dropped.
-pub(crate) fn install(seed: u64, clock: SimClock) -> WorldGuard {
+pub(crate) fn install(seed: u64, clock: SimClock) -> SimulatedOsGuard {
     simulated::install(Rc::new(World {
         clock,
         entropy: SimRng::new(seed, 2),
@@ -50,7 +50,7 @@ pub(crate) fn install(seed: u64, clock: SimClock) -> WorldGuard {
     }))
 }
 
-impl Simulated for World {
+impl SimulatedOs for World {
     fn bind(&self, at: &str) -> BoxFuture<'static, io::Result<Box<dyn ListeningSocket>>> {
         let at = at.parse::<SocketAddr>().map_err(io::Error::other);
         Box::pin(async move {

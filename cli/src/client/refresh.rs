@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use bulkhead_identity::Bundle;
 use bulkhead_identity::enrollment::reenroll::reenroll;
-use bulkhead_identity::enrollment::renewal::Renewal;
+use bulkhead_identity::enrollment::renewal::CertificateRenewal;
 use bulkhead_identity::root_rotation::{AnnouncedRoots, RotationAction, next_action};
 use bulkhead_identity::tls::ExpectedServer;
 use bulkhead_platform::environment::SystemEntropy;
@@ -40,7 +40,7 @@ async fn try_refresh(context: &Context, channel: Channel, status: &ClusterStatus
         changed = true;
     }
     if next_action(&current, &trust) == Some(RotationAction::Renew) {
-        context.replace(Renewal::new(&SystemEntropy)?.send(channel).await?)?;
+        context.replace(CertificateRenewal::new(&SystemEntropy)?.send(channel).await?)?;
         changed = true;
     }
     Ok(changed)

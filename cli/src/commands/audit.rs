@@ -3,7 +3,7 @@
 
 mod verify;
 
-use bulkhead_proto::audit::{Head, action_name};
+use bulkhead_proto::audit::{AuditChainHead, action_name};
 use bulkhead_proto::object;
 use bulkhead_proto::wire::{AuditAction, AuditRecord, Kind, ObjectRef, Role};
 use clap::Args;
@@ -37,7 +37,7 @@ pub(crate) struct AuditOptions {
     /// Also verify that nothing was rewritten since this head was printed: the head, or a file that contains
     /// it
     #[arg(long, value_name = "HEAD|FILE", requires = "verify", value_parser = verify::parse_head)]
-    head: Option<Head>,
+    head: Option<AuditChainHead>,
 }
 
 pub(crate) async fn run(audit: AuditOptions, app: &mut App<'_>) -> Result<(), CliError> {

@@ -32,7 +32,7 @@ use crate::{Bundle, Credentials, UnlockKey, tls};
 use bulkhead_platform::environment::Clock;
 use bulkhead_platform::net::dial::{self, DialError};
 
-use self::attempts::Attempt;
+use self::attempts::JoinAttempt;
 pub use self::attempts::JoinAttempts;
 
 /// Maximum number of manager addresses in one join.
@@ -170,7 +170,7 @@ pub async fn enroll(
         let hint = "pass --join HOST:PORT for one or more managers";
         return Err(JoinError::Final(failure(Code::Invalid, message, hint)));
     }
-    let joiner = Joiner {
+    let joiner = JoinClient {
         attempt: attempts.attempt_for(&request).ok_or_else(no_entropy)?,
         request: &request,
         clock,
@@ -201,13 +201,13 @@ struct VerifiedResponse {
     bundle: Bundle,
 }
 
-struct Joiner<'a> {
-    attempt: Attempt,
+struct JoinClient<'a> {
+    attempt: JoinAttempt,
     request: &'a JoinOptions,
     clock: &'a dyn Clock,
 }
 
-impl Joiner<'_> {
+impl JoinClient<'_> {
     /// Sends the join request to each manager in turn, until one succeeds or fails permanently.
     async fn try_managers(&self, steps: &ProgressReporter) -> Result<VerifiedResponse, JoinError> {
         let (last, others) = self

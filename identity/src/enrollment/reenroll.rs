@@ -18,7 +18,7 @@ use sha2::{Digest as _, Sha256};
 use tokio::time::timeout;
 use tonic::transport::Channel;
 
-use crate::enrollment::renewal::Renewal;
+use crate::enrollment::renewal::CertificateRenewal;
 use crate::x509::certificate::parse;
 use crate::{BundleError, Certificate, Credentials, CredentialsError, KeyError, ProfileError, Subject, tls};
 use bulkhead_platform::environment::{Entropy, EntropyError, millis, random};
@@ -176,7 +176,7 @@ pub async fn reenroll(
     let subject = current.certificate.subject();
     let exchange = async {
         let (mut client, challenge) = fetch_challenge(current, address, expect).await?;
-        let renewal = Renewal::new(entropy)?;
+        let renewal = CertificateRenewal::new(entropy)?;
         let RenewRequest { csr, request_id, .. } = renewal.request.clone();
         let message = SignaturePurpose::Reenroll(&csr).message(&current.certificate, &challenge);
         let request = ReenrollRequest {

@@ -12,12 +12,12 @@ use bulkhead_platform::environment::{Entropy, random};
 /// A certificate renewal for a new key, retried until it succeeds. All attempts use the same key, so if a response is
 /// lost and the node has not changed since, the retry returns the same certificate.
 #[derive(Debug)]
-pub struct Renewal {
+pub struct CertificateRenewal {
     key: Key,
     pub(crate) request: RenewRequest,
 }
 
-impl Renewal {
+impl CertificateRenewal {
     /// Starts a certificate renewal by generating the node's new private key.
     ///
     /// # Errors
@@ -48,8 +48,8 @@ impl Renewal {
         Ok(self.send_with_response(channel).await?.0)
     }
 
-    /// Like [`Renewal::send`], but also returns the response, which has more fields for a node that becomes a
-    /// manager.
+    /// Like [`CertificateRenewal::send`], but also returns the response, which has more fields for a node
+    /// that becomes a manager.
     ///
     /// # Errors
     /// [`RenewError`].

@@ -17,11 +17,11 @@ const MAX_PKCS8_BYTES: usize = 512;
 /// A private key that is never printed. Clones share the same key.
 #[derive(Clone)]
 pub struct Key {
-    private: Arc<LockedMemory<Private>>,
+    private: Arc<LockedMemory<PrivateKeyMaterial>>,
     key_id: KeyId,
 }
 
-struct Private {
+struct PrivateKeyMaterial {
     pair: EcdsaKeyPair,
     pkcs8: [u8; MAX_PKCS8_BYTES],
     pkcs8_len: usize,
@@ -67,7 +67,7 @@ impl Key {
         let pair = EcdsaKeyPair::from_pkcs8(&ECDSA_P256_SHA256_ASN1_SIGNING, pkcs8, &SystemRandom::new())
             .map_err(|_| KeyError::Pkcs8)?;
         let key_id = KeyId::of_spki(&spki(pair.public_key().as_ref()));
-        let mut private = LockedMemory::new(Private {
+        let mut private = LockedMemory::new(PrivateKeyMaterial {
             pair,
             pkcs8: [0; MAX_PKCS8_BYTES],
             pkcs8_len: pkcs8.len(),

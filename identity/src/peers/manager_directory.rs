@@ -11,7 +11,7 @@ use bulkhead_platform::sync::lock;
 use bulkhead_proto::wire::ManagerAddress;
 use tokio::time::Instant;
 
-use crate::peers::manager_discovery::{self, DiscoveryError, Quorum};
+use crate::peers::manager_discovery::{self, DiscoveryError, DiscoveryQuorum};
 use crate::tls::ExpectedServer;
 use crate::{Credentials, PinnedKeys};
 
@@ -48,10 +48,10 @@ impl TrustedManagers {
 
 /// A node's in-memory record of its last contact with the managers.
 #[derive(Debug, Default)]
-pub struct ManagerDirectory(Mutex<ContactState>);
+pub struct ManagerDirectory(Mutex<ManagerContactState>);
 
 #[derive(Debug, Default)]
-struct ContactState {
+struct ManagerContactState {
     last_contact: Option<Instant>,
     discovered: Option<(Instant, Vec<ManagerAddress>)>,
 }
@@ -59,7 +59,7 @@ struct ContactState {
 impl ManagerDirectory {
     /// Records that this node is currently in contact with a trusted manager.
     pub fn record_contact(&self) {
-        *self.state() = ContactState {
+        *self.state() = ManagerContactState {
             last_contact: Some(Instant::now()),
             // An earlier discovery result is now outdated.
             discovered: None,
@@ -104,9 +104,10 @@ impl ManagerDirectory {
             memory.last_contact.is_some()
         };
         let known = PinnedKeys::from_list(managers.to_vec());
-        let responses = manager_discovery::query_managers(current, managers, &known, Quorum::Majority).await;
+        let responses =
+            manager_discovery::query_managers(current, managers, &known, DiscoveryQuorum::Majority).await;
         let own = current.certificate.subject().node;
-        match manager_discovery::select_trusted(own, managers, &responses, Quorum::Majority) {
+        match manager_discovery::select_trusted(own, managers, &responses, DiscoveryQuorum::Majority) {
             Ok(introduced) => {
                 self.state().discovered = Some((Instant::now(), introduced.clone()));
                 Ok(TrustedManagers::of(introduced))
@@ -116,7 +117,7 @@ impl ManagerDirectory {
         }
     }
 
-    fn state(&self) -> MutexGuard<'_, ContactState> {
+    fn state(&self) -> MutexGuard<'_, ManagerContactState> {
         lock(&self.0)
     }
 }

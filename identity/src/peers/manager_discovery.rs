@@ -28,18 +28,18 @@ const MAX_MANAGERS: usize = 64;
 
 /// The number of known managers that must respond.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Quorum {
+pub enum DiscoveryQuorum {
     /// The querying node is a manager, and needs enough responses to form a majority together with itself.
     IncludingSelf,
     /// The querying node is not a manager, and needs responses from a majority of the known managers.
     Majority,
 }
 
-impl Quorum {
+impl DiscoveryQuorum {
     fn size(self, managers: usize) -> usize {
         match self {
-            Quorum::IncludingSelf => managers / 2,
-            Quorum::Majority => managers / 2 + 1,
+            DiscoveryQuorum::IncludingSelf => managers / 2,
+            DiscoveryQuorum::Majority => managers / 2 + 1,
         }
     }
 }
@@ -100,7 +100,7 @@ pub fn select_trusted(
     own: NodeId,
     known: &[ManagerAddress],
     responses: &DiscoveryResponses,
-    quorum: Quorum,
+    quorum: DiscoveryQuorum,
 ) -> Result<Vec<ManagerAddress>, DiscoveryError> {
     let answers = &responses.lists;
     let needed = quorum.size(known.len().saturating_sub(responses.uninitialized));
@@ -197,7 +197,7 @@ pub async fn query_managers(
     current: &Credentials,
     managers: &[ManagerAddress],
     known: &PinnedKeys,
-    quorum: Quorum,
+    quorum: DiscoveryQuorum,
 ) -> DiscoveryResponses {
     let own = current.certificate.subject().node;
     let mut queries = FuturesUnordered::new();
@@ -307,7 +307,7 @@ mod tests {
             lists: answers.to_vec(),
             ..DiscoveryResponses::default()
         };
-        let managers = select_trusted(own, &list(known), &responses, Quorum::IncludingSelf)?;
+        let managers = select_trusted(own, &list(known), &responses, DiscoveryQuorum::IncludingSelf)?;
         let all = managers
             .iter()
             .flat_map(|manager| manager.keys.iter().map(|key| (manager.node_id[0], key[0])));
@@ -347,7 +347,7 @@ mod tests {
                 NodeId::from_bytes([OWN; 16]),
                 &known,
                 &responses,
-                Quorum::IncludingSelf,
+                DiscoveryQuorum::IncludingSelf,
             )
             .is_ok()
         };
@@ -419,7 +419,7 @@ mod tests {
             ..DiscoveryResponses::default()
         };
         assert_eq!(
-            select_trusted(own, &known, &responses, Quorum::IncludingSelf),
+            select_trusted(own, &known, &responses, DiscoveryQuorum::IncludingSelf),
             Err(DiscoveryError::Disputed)
         );
     }

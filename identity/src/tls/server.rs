@@ -20,7 +20,7 @@ use super::{ALPN_ENROLL, ALPN_H2, ALPN_PINNED, finish_server, presented};
 use crate::peer::Connection;
 use crate::x509::bundle::VerifyError;
 use crate::x509::key_rollover::key_lineage;
-use crate::x509::verifier::Verifier;
+use crate::x509::verifier::PeerCertVerifier;
 use crate::{Certificate, ConnectInfo, Credentials, Identity, Peer};
 use bulkhead_platform::environment::Clock;
 use bulkhead_platform::hardening;
@@ -64,7 +64,7 @@ pub(super) fn incoming_with_limits(
 ) -> Incoming {
     let mut sweep_timer = interval(SWEEP_INTERVAL);
     sweep_timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let acceptor = Acceptor {
+    let acceptor = TlsConnectionAcceptor {
         listener,
         identity,
         clock,
@@ -79,7 +79,7 @@ pub(super) fn incoming_with_limits(
     }))
 }
 
-struct Acceptor {
+struct TlsConnectionAcceptor {
     listener: Listener,
     identity: Identity,
     clock: Arc<dyn Clock>,
@@ -89,7 +89,7 @@ struct Acceptor {
     sweep_timer: Interval,
 }
 
-impl Acceptor {
+impl TlsConnectionAcceptor {
     /// Returns the next connection whose handshake succeeded.
     async fn next(&mut self) -> TlsConnection {
         loop {
@@ -207,7 +207,7 @@ async fn accept(
 /// cluster.
 pub(crate) fn server_config(credentials: &Credentials) -> ServerConfig {
     let bundle = credentials.bundle.clone();
-    let clients = Verifier(Box::new(move |leaf, intermediates, now| {
+    let clients = PeerCertVerifier(Box::new(move |leaf, intermediates, now| {
         let verified = bundle.verify_client(leaf, intermediates, now);
         verified.map(drop).map_err(as_tls)
     }));

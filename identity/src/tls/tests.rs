@@ -18,14 +18,14 @@ use bulkhead_platform::net::dial::DialError;
 
 /// A server that responds to `GetRoot`, and records its peers and every secret that it receives.
 #[derive(Clone, Default)]
-struct Recorder {
+struct RecordingServer {
     roots: Vec<Vec<u8>>,
     peers: Arc<Mutex<Vec<Peer>>>,
     secrets: Arc<Mutex<Vec<Vec<u8>>>>,
 }
 
 #[tonic::async_trait]
-impl Enrollment for Recorder {
+impl Enrollment for RecordingServer {
     async fn get_root(&self, request: Request<GetRootRequest>) -> Result<Response<GetRootResponse>, Status> {
         let info = request
             .extensions()
@@ -67,7 +67,7 @@ impl Enrollment for Recorder {
 
 struct TestServer {
     address: String,
-    recorder: Recorder,
+    recorder: RecordingServer,
     identity: Identity,
     _server: AbortOnDropHandle<()>,
 }
@@ -98,9 +98,9 @@ async fn serve_with_limits(
 ) -> TestServer {
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
     let address = listener.local_addr().expect("an address").to_string();
-    let recorder = Recorder {
+    let recorder = RecordingServer {
         roots: vec![authority.root_der().to_vec()],
-        ..Recorder::default()
+        ..RecordingServer::default()
     };
     let identity = Identity::new(credentials).expect("credentials");
     let (stream, service) = (

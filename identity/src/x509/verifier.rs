@@ -18,17 +18,17 @@ type ChainCheck =
     dyn Fn(&CertificateDer<'_>, &[CertificateDer<'_>], UnixTime) -> Result<(), Error> + Send + Sync;
 
 /// A rustls verifier. As a client verifier, it also accepts clients without a certificate.
-pub(crate) struct Verifier(pub(crate) Box<ChainCheck>);
+pub(crate) struct PeerCertVerifier(pub(crate) Box<ChainCheck>);
 
 /// Starts a client configuration that accepts the servers that `check` accepts.
 pub(crate) fn verifying_servers(check: Box<ChainCheck>) -> ConfigBuilder<ClientConfig, WantsClientCert> {
     let builder = client_builder().dangerous();
-    builder.with_custom_certificate_verifier(Arc::new(Verifier(check)))
+    builder.with_custom_certificate_verifier(Arc::new(PeerCertVerifier(check)))
 }
 
-impl fmt::Debug for Verifier {
+impl fmt::Debug for PeerCertVerifier {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Verifier(…)")
+        f.write_str("PeerCertVerifier(…)")
     }
 }
 
@@ -61,7 +61,7 @@ macro_rules! signatures {
     };
 }
 
-impl ServerCertVerifier for Verifier {
+impl ServerCertVerifier for PeerCertVerifier {
     fn verify_server_cert(
         &self,
         leaf: &CertificateDer<'_>,
@@ -76,7 +76,7 @@ impl ServerCertVerifier for Verifier {
     signatures!();
 }
 
-impl ClientCertVerifier for Verifier {
+impl ClientCertVerifier for PeerCertVerifier {
     fn client_auth_mandatory(&self) -> bool {
         false
     }

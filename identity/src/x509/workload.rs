@@ -126,7 +126,7 @@ fn parse(text: &str) -> Option<Workload> {
 }
 
 impl Workload {
-    /// Returns the identity in a certificate. [`Issuers`] verifies the signature.
+    /// Returns the identity in a certificate. [`TrustedWorkloadIssuers`] verifies the signature.
     ///
     /// # Errors
     /// Fails if the certificate has no valid workload identity.
@@ -180,9 +180,9 @@ impl Svid {
 
 /// The trusted issuers of a cluster's workload certificates.
 #[derive(Debug, Clone)]
-pub struct Issuers(Arc<dyn ClientCertVerifier>);
+pub struct TrustedWorkloadIssuers(Arc<dyn ClientCertVerifier>);
 
-impl Issuers {
+impl TrustedWorkloadIssuers {
     /// Parses the issuers' DER certificates.
     ///
     /// # Errors
@@ -215,7 +215,7 @@ impl Issuers {
 }
 
 /// Returns the TLS configuration with which `client` connects to exactly the task `upstream`.
-pub fn client_config(client: &Svid, issuers: &Issuers, upstream: TaskId) -> Arc<ClientConfig> {
+pub fn client_config(client: &Svid, issuers: &TrustedWorkloadIssuers, upstream: TaskId) -> Arc<ClientConfig> {
     let issuers = issuers.clone();
     let cluster = client.workload.cluster;
     let builder = verifying_servers(Box::new(move |leaf, intermediates, now| {
@@ -234,7 +234,7 @@ pub fn server_name(task: TaskId) -> ServerName<'static> {
 
 /// Returns the TLS server configuration for a node's tasks. Clients must have a certificate from the same
 /// issuers.
-pub fn server_config(tasks: &TaskCertResolver, issuers: &Issuers) -> Arc<ServerConfig> {
+pub fn server_config(tasks: &TaskCertResolver, issuers: &TrustedWorkloadIssuers) -> Arc<ServerConfig> {
     Arc::new(finish_server(issuers.0.clone(), Arc::new(tasks.clone()), &[ALPN]))
 }
 
@@ -260,7 +260,7 @@ impl ResolvesServerCert for TaskCertResolver {
 }
 
 #[cfg(any(test, feature = "authority"))]
-pub use authority::Issuer;
+pub use authority::WorkloadCertIssuer;
 
 /// The CA that issues workload certificates. Only managers use it.
 #[cfg(any(test, feature = "authority"))]
@@ -288,13 +288,13 @@ mod authority {
     /// The CA for workload certificates. It is derived from a secret that all managers have, so each can sign
     /// on its own, nothing extra is stored, and a new secret yields a new issuer.
     #[derive(Debug)] // rcgen prints no key
-    pub struct Issuer {
+    pub struct WorkloadCertIssuer {
         cluster: ClusterId,
         der: Vec<u8>,
         issuer: rcgen::Issuer<'static, KeyPair>,
     }
 
-    impl Issuer {
+    impl WorkloadCertIssuer {
         /// Derives the CA that signs task certificates from one version (epoch) of the cluster's encryption
         /// key.
         ///
@@ -381,7 +381,7 @@ mod tests {
         }
     }
 
-    fn svid(issuer: &Issuer, workload: Workload, at_ms: i64) -> Svid {
+    fn svid(issuer: &WorkloadCertIssuer, workload: Workload, at_ms: i64) -> Svid {
         let key = Key::generate().expect("a key");
         let public = PublicKey::from_spki(&key.public()).expect("P-256");
         Svid {
@@ -391,13 +391,18 @@ mod tests {
         }
     }
 
-    fn issuer(epoch: u32) -> Issuer {
-        Issuer::derive(CLUSTER, epoch, &[7; 32]).expect("derived")
+    fn issuer(epoch: u32) -> WorkloadCertIssuer {
+        WorkloadCertIssuer::derive(CLUSTER, epoch, &[7; 32]).expect("derived")
     }
 
     /// Returns the client identity that the server sees, if the handshake succeeds on both sides.
-    async fn handshake(client: &Svid, server: &Svid, expected: u8, trusted: &Issuer) -> Option<Workload> {
-        let issuers = Issuers::from_ders([trusted.der()]).expect("issuers");
+    async fn handshake(
+        client: &Svid,
+        server: &Svid,
+        expected: u8,
+        trusted: &WorkloadCertIssuer,
+    ) -> Option<Workload> {
+        let issuers = TrustedWorkloadIssuers::from_ders([trusted.der()]).expect("issuers");
         let expected = TaskId::from_bytes([expected; 16]);
         let tasks = TaskCertResolver::default();
         tasks.set([server].into_iter());
@@ -444,7 +449,7 @@ mod tests {
     fn workload_ca_is_derived_deterministically_from_epoch_and_secret() {
         assert_eq!(issuer(1).der(), issuer(1).der());
         assert_ne!(issuer(1).der(), issuer(2).der());
-        let other = Issuer::derive(CLUSTER, 1, &[8; 32]).expect("derived");
+        let other = WorkloadCertIssuer::derive(CLUSTER, 1, &[8; 32]).expect("derived");
         assert_ne!(issuer(1).der(), other.der());
     }
 

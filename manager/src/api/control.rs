@@ -397,7 +397,7 @@ impl Service for Control {
         let id = request_id(&request.request_id)?;
         for _ in 0..MAX_PLAN_ATTEMPTS {
             let state = self.state();
-            let stacks::Deployment { plan, changes } = stacks::deploy(&state, &request, self.now())?;
+            let stacks::StackDeploymentPlan { plan, changes } = stacks::deploy(&state, &request, self.now())?;
             let index = if request.dry_run || plan.changes.is_empty() {
                 Some(state.index())
             } else {

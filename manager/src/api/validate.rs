@@ -11,7 +11,7 @@ use std::fmt;
 use std::net::IpAddr;
 use std::ops::RangeInclusive;
 
-use bulkhead_proto::constraint::{Attribute, Constraint};
+use bulkhead_proto::constraint::{Constraint, NodeAttribute};
 use bulkhead_proto::egress::Egress;
 use bulkhead_proto::grant::{is_device, is_valid_device_target};
 use bulkhead_proto::selector::{self, NameError};
@@ -72,7 +72,7 @@ pub fn invalid_name(field: &str, error: &NameError) -> FieldError {
 
 /// Validates the labels of one object.
 pub fn validate_labels(field: &str, labels: &[wire::Label]) -> Vec<FieldError> {
-    let mut check = Validator::default();
+    let mut check = FieldValidator::default();
     check.check_labels(field, labels);
     check.0
 }
@@ -82,7 +82,7 @@ pub fn validate_labels(field: &str, labels: &[wire::Label]) -> Vec<FieldError> {
 /// # Errors
 /// Returns all validation errors, up to a fixed limit.
 pub fn validate_spec(spec: &ServiceSpec) -> Result<(), Vec<FieldError>> {
-    let mut check = Validator::default();
+    let mut check = FieldValidator::default();
     check.check_name("name", &spec.name);
     check.check_labels("labels", &spec.labels);
     check.at_most("replicas", spec.replicas, limits::MAX_REPLICAS);
@@ -116,10 +116,10 @@ pub fn validate_spec(spec: &ServiceSpec) -> Result<(), Vec<FieldError>> {
 
 /// Collects validation errors.
 #[derive(Default)]
-struct Validator(Vec<FieldError>);
+struct FieldValidator(Vec<FieldError>);
 
 /// Validation rules that apply to many fields.
-impl Validator {
+impl FieldValidator {
     fn add(&mut self, field: &str, what: impl Into<String>, hint: &'static str) {
         if self.0.len() < MAX_ERRORS {
             let field = field.to_owned();
@@ -215,7 +215,7 @@ impl Validator {
 }
 
 /// Validation rules for each part of a service spec.
-impl Validator {
+impl FieldValidator {
     fn check_labels(&mut self, field: &str, labels: &[wire::Label]) {
         let mut keys = BTreeSet::new();
         for (field, wire::Label { key, value }) in self.checked_entries(field, labels, limits::MAX_LABELS) {
@@ -546,7 +546,7 @@ impl Validator {
     fn check_constraints(&mut self, spec: &ServiceSpec) {
         for (field, constraint) in self.checked_entries("constraints", &spec.constraints, MAX_LIST_ENTRIES) {
             match Constraint::try_from(constraint) {
-                Ok(parsed) if parsed.attribute == Attribute::Hostname && !spec.secrets.is_empty() => {
+                Ok(parsed) if parsed.attribute == NodeAttribute::Hostname && !spec.secrets.is_empty() => {
                     let problem = "a node reports its own hostname, so a hostname constraint cannot place a service with secrets";
                     self.add(&field, problem, "use node.id or node.labels.<key>");
                 }

@@ -41,14 +41,14 @@ const MULTIPLE_ACTORS: &str = "several";
 
 /// A group of identical denials that is written as one audit record.
 #[derive(Debug)]
-struct AggregatedNote {
+struct AggregatedDenial {
     /// The audit event to write. Its count is the number of denials that have not been written yet.
     note: AuditNote,
     /// The earliest time at which the note may be written.
     due: Duration,
 }
 
-impl AggregatedNote {
+impl AggregatedDenial {
     fn new(note: AuditNote) -> Self {
         let due = Duration::ZERO;
         Self { note, due }
@@ -74,25 +74,25 @@ impl AggregatedNote {
 
 /// The audit notes (events that change no object) that have not been written to the audit log yet.
 #[derive(Debug)]
-struct PendingNotes {
-    anonymous: NoteTable,
-    authenticated: NoteTable,
+struct PendingAuditEvents {
+    anonymous: AuditEventTable,
+    authenticated: AuditEventTable,
 }
 
-impl Default for PendingNotes {
+impl Default for PendingAuditEvents {
     fn default() -> Self {
         Self {
-            anonymous: NoteTable::new(ANONYMOUS_ACTOR),
-            authenticated: NoteTable::new(MULTIPLE_ACTORS),
+            anonymous: AuditEventTable::new(ANONYMOUS_ACTOR),
+            authenticated: AuditEventTable::new(MULTIPLE_ACTORS),
         }
     }
 }
 
-impl PendingNotes {
+impl PendingAuditEvents {
     fn add(&mut self, note: AuditNote) {
         match (note.action(), note.actor.as_str()) {
             // Happens once per process, so it skips the queue and is never folded into the overflow counter.
-            (AuditAction::Unlock, _) => self.authenticated.kinds.push_front(AggregatedNote::new(note)),
+            (AuditAction::Unlock, _) => self.authenticated.kinds.push_front(AggregatedDenial::new(note)),
             (_, ANONYMOUS_ACTOR) => self.anonymous.add(note),
             (_, _) => self.authenticated.add(note),
         }
@@ -108,15 +108,15 @@ impl PendingNotes {
 
 /// The unwritten audit events of one class of clients: either unauthenticated or authenticated.
 #[derive(Debug)]
-struct NoteTable {
+struct AuditEventTable {
     /// The groups of identical audit events, ordered so that the group that has waited longest is first.
-    kinds: VecDeque<AggregatedNote>,
+    kinds: VecDeque<AggregatedDenial>,
     /// The counter for denials that do not fit into the table.
-    overflow: AggregatedNote,
+    overflow: AggregatedDenial,
     budget: TokenBucket,
 }
 
-impl NoteTable {
+impl AuditEventTable {
     fn new(overflow_actor: &str) -> Self {
         let others = AuditNote {
             action: AuditAction::Deny.into(),
@@ -126,7 +126,7 @@ impl NoteTable {
         };
         Self {
             kinds: VecDeque::new(),
-            overflow: AggregatedNote::new(others),
+            overflow: AggregatedDenial::new(others),
             budget: TokenBucket::new(RATE_LIMIT),
         }
     }
@@ -136,7 +136,7 @@ impl NoteTable {
         match self.kinds.iter_mut().find(|kind| kind.is_like(&note)) {
             Some(kind) => kind.note.count += 1,
             None if is_full => self.overflow.note.count += 1,
-            None => self.kinds.push_back(AggregatedNote::new(note)),
+            None => self.kinds.push_back(AggregatedDenial::new(note)),
         }
     }
 
@@ -167,7 +167,7 @@ impl NoteTable {
 /// and `ca::clone_detection::watch` must be running.
 #[derive(Debug, Clone, Default)]
 pub struct AuditBuffer {
-    pending: Arc<Mutex<PendingNotes>>,
+    pending: Arc<Mutex<PendingAuditEvents>>,
     pub(crate) clones: CloneAlarms,
 }
 
@@ -200,7 +200,7 @@ impl AuditBuffer {
         });
     }
 
-    fn lock(&self) -> std::sync::MutexGuard<'_, PendingNotes> {
+    fn lock(&self) -> std::sync::MutexGuard<'_, PendingAuditEvents> {
         lock(&self.pending)
     }
 }
@@ -246,15 +246,15 @@ mod tests {
         }
     }
 
-    fn pending(denials: &[(u32, &str)]) -> PendingNotes {
-        let mut pending = PendingNotes::default();
+    fn pending(denials: &[(u32, &str)]) -> PendingAuditEvents {
+        let mut pending = PendingAuditEvents::default();
         for (address, detail) in denials {
             pending.add(denial(ANONYMOUS_ACTOR, address, detail));
         }
         pending
     }
 
-    fn taken(pending: &mut PendingNotes, now: Duration) -> Vec<(String, u64)> {
+    fn taken(pending: &mut PendingAuditEvents, now: Duration) -> Vec<(String, u64)> {
         let notes = pending.take(now).into_iter();
         notes
             .map(|note| {

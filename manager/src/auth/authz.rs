@@ -15,7 +15,7 @@ use bulkhead_identity::{Certificate, Peer, Subject};
 use bulkhead_proto::{Caller, Code, KeyId, Role};
 use tonic::Status;
 
-pub use decide::{Decision, KeyState, ReplicaAge, decide};
+pub use decide::{AuthzDecision, CallerKeyStatus, RaftReplicaFreshness, decide};
 pub(crate) use layer::{AuthzLayer, RpcAuthorizer};
 pub use listing::KeyRegistry;
 

@@ -23,13 +23,13 @@ use tonic::{Status, Streaming};
 use super::environment::describe_host;
 use super::error::StartClusterError;
 use super::member::Member;
-use super::stage::{Stage, StageGuard};
+use super::stage::{DaemonStage, StageTransitionGuard};
 use super::{ManagerDaemon, election_timeout, voting};
 use crate::ca::bootstrap::{FirstOperator, InitOptions, InitialMembers};
 use crate::ca::{self, restore, trust};
 use crate::keys::autolock;
 use crate::queries;
-use crate::recovery::backup::{Backup, ReadBackupError, Reader};
+use crate::recovery::backup::{Backup, BackupReader, ReadBackupError};
 use crate::recovery::new_epoch;
 use crate::status_error::{invalid, malformed};
 
@@ -75,7 +75,7 @@ impl FoundingManager {
     /// Creates a new cluster with this manager as its only member.
     pub(super) async fn init(
         self,
-        entering: StageGuard,
+        entering: StageTransitionGuard,
         options: InitOptions,
         actor: &str,
     ) -> Result<InitResponse, StartClusterError> {
@@ -105,7 +105,7 @@ impl FoundingManager {
     /// Restores the cluster from a backup on this manager.
     pub(super) async fn restore(
         mut self,
-        entering: StageGuard,
+        entering: StageTransitionGuard,
         backup: Backup,
         forget: &[String],
         actor: &str,
@@ -149,7 +149,7 @@ impl FoundingManager {
     /// removes the files that it wrote.
     async fn start(
         mut self,
-        entering: StageGuard,
+        entering: StageTransitionGuard,
         state: State,
     ) -> Result<(Arc<Member>, Option<EnrollResponse>), StartClusterError> {
         let environment = &self.daemon.environment;
@@ -200,7 +200,7 @@ impl FoundingManager {
             let _ = std::fs::remove_file(environment.key_file_path());
             let _ = environment.remove_store(own.epoch);
         })?;
-        entering.done(Stage::Member(member.clone()));
+        entering.done(DaemonStage::Member(member.clone()));
         Ok((member, operator))
     }
 }
@@ -210,7 +210,7 @@ pub(super) async fn receive(
     messages: &mut Streaming<RestoreRequest>,
     key: &RecoveryKey,
 ) -> Result<Backup, Status> {
-    let mut reader = Reader::new(key);
+    let mut reader = BackupReader::new(key);
     while let Some(message) = messages.message().await? {
         let Some(Message::Data(data)) = message.message else {
             let why = "only backup data may follow the first message of a restore request";

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use bulkhead_identity::Identity;
 use bulkhead_identity::enrollment::reenroll::RenewError;
-use bulkhead_identity::enrollment::renewal::Renewal;
+use bulkhead_identity::enrollment::renewal::CertificateRenewal;
 use bulkhead_identity::key_file::{KeyFile, StoreError};
 use bulkhead_identity::peers::manager_directory::TrustedManagers;
 use bulkhead_platform::error::error_chain;
@@ -19,7 +19,7 @@ use bulkhead_proto::wire::{Availability, Node, Role as WireRole, StandbyHeartbea
 use super::client::{RENEWAL_TIMEOUT, channels, trusted_targets, try_each};
 use super::error::MaintenanceError;
 use super::member::Member;
-use super::{StopReason, standby, voting};
+use super::{ManagerStopReason, standby, voting};
 use crate::ca;
 use crate::ticker::Ticker;
 
@@ -84,10 +84,10 @@ fn decide(record: Option<&Node>, prepared: bool) -> DemotionStep {
 
 /// Obtains a standby certificate. Reuses the same request until the response is on disk, so that lost
 /// responses do not add keys to this node's record.
-async fn prepare(member: &Member, pending: &mut Option<Renewal>) -> Result<(), MaintenanceError> {
+async fn prepare(member: &Member, pending: &mut Option<CertificateRenewal>) -> Result<(), MaintenanceError> {
     let renewal = match pending {
         Some(renewal) => renewal,
-        None => pending.insert(Renewal::new(&*member.entropy)?.with_role(WireRole::Standby)),
+        None => pending.insert(CertificateRenewal::new(&*member.entropy)?.with_role(WireRole::Standby)),
     };
     let credentials = try_each(member.signers(), RENEWAL_TIMEOUT, |manager| renewal.send(manager)).await;
     let credentials = credentials.inspect_err(|error| {
@@ -133,7 +133,7 @@ async fn poll_role(member: &Member) -> Result<(), MaintenanceError> {
     let result = try_each(managers, RENEWAL_TIMEOUT, send_heartbeat).await;
     if result.is_ok_and(|response| response.get_ref().role().is_promotable()) {
         tracing::info!(target: "audit", node = %member.node, "this manager is a standby now");
-        let _ending = member.end.try_send(StopReason::Demoted); // a full queue already holds a reason to stop
+        let _ending = member.end.try_send(ManagerStopReason::Demoted); // a full queue already holds a reason to stop
     }
     Ok(())
 }

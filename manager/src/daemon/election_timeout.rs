@@ -9,13 +9,13 @@ use std::time::Duration;
 
 use bulkhead_identity::key_file::replace;
 use bulkhead_proto::timeouts::{self, ELECTION_TIMEOUTS, Timeouts};
-use bulkhead_raft::Timing;
+use bulkhead_raft::RaftTiming;
 use tokio::time::sleep;
 
 use super::environment::ManagerEnvironment;
 use super::member::Member;
-use super::stage::Stage;
-use super::{ManagerDaemon, StopReason, read_text};
+use super::stage::DaemonStage;
+use super::{ManagerDaemon, ManagerStopReason, read_text};
 use crate::ticker::Ticker;
 
 /// The file in the data directory that holds the election timeout, in milliseconds.
@@ -27,7 +27,7 @@ const RESTART_SPACING: Duration = Duration::from_secs(3);
 
 /// Returns the heartbeat and election timing for the next start of the Raft replica. If the file with the
 /// election timeout is missing or corrupt, [`follow`] writes it again.
-pub(super) fn timing(environment: &ManagerEnvironment) -> Timing {
+pub(super) fn timing(environment: &ManagerEnvironment) -> RaftTiming {
     let text = read_text(&environment.data.join(FILE_NAME)).ok();
     match text.and_then(|text| text.trim().parse().ok()) {
         Some(millis) => {
@@ -52,9 +52,11 @@ pub(super) async fn follow(daemon: Arc<ManagerDaemon>, member: Arc<Member>) {
     let mut ticks = Ticker::new(CHECK_INTERVAL, &member.stop);
     while ticks.next().await {
         let wanted = Timeouts::of(member.replica.state().cluster()).election;
-        let running = Timing::default().with_election_timeout(wanted).election_timeout();
+        let running = RaftTiming::default()
+            .with_election_timeout(wanted)
+            .election_timeout();
         // A manager that is still joining, or whose replica is stale, may see an outdated setting.
-        let is_settled = matches!(daemon.stage(), Stage::Member(_)) && member.fresh.is_fresh();
+        let is_settled = matches!(daemon.stage(), DaemonStage::Member(_)) && member.fresh.is_fresh();
         if running == member.replica.election_timeout() || !is_settled {
             continue;
         }
@@ -67,7 +69,7 @@ pub(super) async fn follow(daemon: Arc<ManagerDaemon>, member: Arc<Member>) {
         let delay = RESTART_SPACING * u32::try_from(position).unwrap_or(0);
         if member.stop.run_until_cancelled(sleep(delay)).await.is_some() {
             tracing::info!(timeout = ?wanted, "restarting the replica to apply the election timeout");
-            let _already_stopping = member.end.try_send(StopReason::Restart);
+            let _already_stopping = member.end.try_send(ManagerStopReason::Restart);
         }
     }
 }

@@ -16,7 +16,7 @@ use bulkhead_raft::file_system::{FileSystem, RealFileSystem};
 use bulkhead_raft::runtime::BlockingExecutor;
 use bulkhead_raft::state::{FEATURE_VERSION, State};
 use bulkhead_raft::store::Store;
-use bulkhead_raft::{Member, Replica, Timing, log_store};
+use bulkhead_raft::{Member, RaftTiming, Replica, log_store};
 
 use super::error::{DaemonError, StartClusterError};
 use crate::keys::key_ring::KeyRing;
@@ -48,7 +48,7 @@ pub struct ManagerEnvironment {
     /// Options of the Raft log store.
     pub log: log_store::Options,
     /// Raft's heartbeat and election timing.
-    pub timing: Timing,
+    pub timing: RaftTiming,
     /// Observer for replicas. Set only in simulations.
     pub observer: Option<ReplicaObserver>,
 }
@@ -63,7 +63,7 @@ impl ManagerEnvironment {
             fs: Arc::new(RealFileSystem),
             blocking: BlockingExecutor::Threads,
             log: log_store::Options::default(),
-            timing: Timing::default(),
+            timing: RaftTiming::default(),
             observer: None,
         }
     }

@@ -9,9 +9,9 @@ use bulkhead_identity::x509::bundle::RootError;
 use bulkhead_identity::x509::csr::CsrError;
 use bulkhead_identity::{BundleError, CredentialsError, KeyError, ProfileError};
 use bulkhead_platform::environment::EntropyError;
-use bulkhead_raft::log_store::OpenError;
+use bulkhead_raft::log_store::OpenStoreError;
 use bulkhead_raft::store::OfflineStoreError;
-use bulkhead_raft::{FatalError, StartError};
+use bulkhead_raft::{FatalReplicaError, StartError};
 use tokio::time::error::Elapsed;
 use tonic::Status;
 
@@ -72,7 +72,7 @@ pub enum DaemonError {
     },
     /// Consensus or its store failed while running.
     #[error("the Raft replica stopped")]
-    Stopped(#[from] FatalError),
+    Stopped(#[from] FatalReplicaError),
     /// A background task exited unexpectedly.
     #[error("{0} exited unexpectedly")]
     TaskExited(String),
@@ -87,9 +87,9 @@ impl DaemonError {
         const BUSY: u8 = 75; // EX_TEMPFAIL
         const CONFIGURATION: u8 = 78; // EX_CONFIG
         match self {
-            Self::InUse(_) | Self::Replica(StartError::Log(OpenError::Locked { .. })) => BUSY,
-            Self::Replica(StartError::Log(OpenError::Io { .. }) | StartError::Snapshot(_)) => IO,
-            Self::DataDirectory(..) | Self::ImageStore(..) | Self::Stopped(FatalError::Store(_)) => IO,
+            Self::InUse(_) | Self::Replica(StartError::Log(OpenStoreError::Locked { .. })) => BUSY,
+            Self::Replica(StartError::Log(OpenStoreError::Io { .. }) | StartError::Snapshot(_)) => IO,
+            Self::DataDirectory(..) | Self::ImageStore(..) | Self::Stopped(FatalReplicaError::Store(_)) => IO,
             Self::Replica(StartError::Log(_))
             | Self::Lost { .. }
             | Self::Keys(StoreError::Corrupt { .. }) => DATA,

@@ -17,7 +17,7 @@ use tonic::Status;
 use super::environment::{describe_host, disk_error};
 use super::error::DaemonError;
 use super::local::parse_addresses;
-use super::stage::{Stage, StageGuard};
+use super::stage::{DaemonStage, StageTransitionGuard};
 use super::{ManagerDaemon, election_timeout, voting};
 use crate::status_error::malformed;
 
@@ -94,7 +94,7 @@ pub(super) fn build_enrollment(daemon: &ManagerDaemon, request: JoinRequest) -> 
 pub(super) async fn join_cluster(
     daemon: &Arc<ManagerDaemon>,
     enrollment: JoinOptions,
-    entering: StageGuard,
+    entering: StageTransitionGuard,
     caller: Option<mpsc::Sender<JoinProgress>>,
 ) -> bool {
     let listen = enrollment.listen.clone();
@@ -113,7 +113,7 @@ pub(super) async fn join_cluster(
     let forward_progress = async {
         while let Some(step) = enrolling.recv().await {
             // Also show in the status what the join is waiting for.
-            *daemon.stage_mut() = Stage::Entering(match step.state() {
+            *daemon.stage_mut() = DaemonStage::Entering(match step.state() {
                 StepState::Waiting => format!("waiting {}", step.detail),
                 _ => String::new(),
             });
@@ -148,7 +148,7 @@ pub(super) async fn join_cluster(
             let detail = format!("waiting for 'bulkhead node promote {}'", keys.name);
             let standby = daemon.start_standby(keys)?;
             report(step("standby", StepState::Done, &detail, node)).await;
-            return Ok(Stage::Standby(standby));
+            return Ok(DaemonStage::Standby(standby));
         }
         let detail = "receiving the log and the key ring";
         report(step("raft", StepState::Started, detail, None)).await;
@@ -156,7 +156,7 @@ pub(super) async fn join_cluster(
         voting::become_voter(&member).await;
         member.wait_until_fresh().await;
         report(step("raft", StepState::Done, "this manager is a voter", node)).await;
-        Ok::<_, DaemonError>(Stage::Member(member))
+        Ok::<_, DaemonError>(DaemonStage::Member(member))
     };
     match started.await {
         Ok(stage) => entering.done(stage),

@@ -22,8 +22,8 @@ use super::bootstrap::{self, FoundingManager};
 use super::error::StartClusterError;
 use super::join::{self, PROGRESS_CAPACITY};
 use super::key_store::KeyStore;
-use super::stage::Stage;
-use super::{ManagerDaemon, StopReason, recover, voting};
+use super::stage::DaemonStage;
+use super::{ManagerDaemon, ManagerStopReason, recover, voting};
 use crate::ca::bootstrap::{FirstOperator, InitOptions};
 use crate::status_error::{denied, error_status, failed_precondition, internal, invalid, malformed};
 
@@ -42,9 +42,9 @@ impl local_server::Local for LocalService {
         let mut status = LocalStatus::default();
         status.set_role(self.0.role.to_wire());
         let (phase, detail) = match self.0.stage() {
-            Stage::Empty(detail) => (Phase::Uninitialized, detail),
-            Stage::Entering(detail) => (Phase::Joining, detail),
-            Stage::Standby(standby) => {
+            DaemonStage::Empty(detail) => (Phase::Uninitialized, detail),
+            DaemonStage::Entering(detail) => (Phase::Joining, detail),
+            DaemonStage::Standby(standby) => {
                 fill_identity(&mut status, &standby.key_store);
                 status.ready = standby.is_connected();
                 let detail = if status.ready {
@@ -54,7 +54,7 @@ impl local_server::Local for LocalService {
                 };
                 (Phase::Member, detail)
             }
-            Stage::Locked(locked) => {
+            DaemonStage::Locked(locked) => {
                 status.node_id = locked.subject.node.to_wire();
                 status.cluster_id = locked.subject.cluster.to_wire();
                 status.unlock_key_generation = locked.generation;
@@ -64,7 +64,7 @@ impl local_server::Local for LocalService {
                     format!("waiting for unlock key {}", locked.generation),
                 )
             }
-            Stage::Member(member) => {
+            DaemonStage::Member(member) => {
                 fill_identity(&mut status, &member.key_store);
                 let votes = member.replica.members().voters.contains(&member.replica.member());
                 status.ready = votes && member.fresh.is_fresh();
@@ -140,23 +140,23 @@ impl local_server::Local for LocalService {
             done => Ok(done.is_ok()),
         };
         let (deregistered, name) = match self.0.stage() {
-            Stage::Member(member) => {
+            DaemonStage::Member(member) => {
                 let deregistered = check_result(voting::leave(&member).await)?;
                 // The response is still sent, because the servers drain their requests in flight.
-                let _ending = member.end.try_send(StopReason::Left); // a full queue already holds a reason to stop
+                let _ending = member.end.try_send(ManagerStopReason::Left); // a full queue already holds a reason to stop
                 (deregistered, member.key_store.name())
             }
-            Stage::Standby(standby) => {
+            DaemonStage::Standby(standby) => {
                 let deregistered = check_result(standby.withdraw().await)?;
                 standby.left.cancel();
                 (deregistered, standby.key_store.name())
             }
-            Stage::Locked(locked) if force => {
+            DaemonStage::Locked(locked) if force => {
                 self.0.forget_cluster();
                 (false, locked.name)
             }
-            stage @ (Stage::Locked(_) | Stage::Entering(_)) => return Err(stage.conflict_error()),
-            Stage::Empty(_) => {
+            stage @ (DaemonStage::Locked(_) | DaemonStage::Entering(_)) => return Err(stage.conflict_error()),
+            DaemonStage::Empty(_) => {
                 let why = "this manager is not in a cluster";
                 return Err(failed_precondition(Code::NotMember, why, "no action is needed"));
             }
@@ -194,9 +194,9 @@ impl local_server::Local for LocalService {
 
     async fn recover(&self, request: Request<wire::RecoverRequest>) -> RpcResult<wire::RecoverResponse> {
         let member = match self.0.stage() {
-            Stage::Member(member) => member,
-            stage @ (Stage::Locked(_) | Stage::Entering(_)) => return Err(stage.conflict_error()),
-            Stage::Empty(_) | Stage::Standby(_) => {
+            DaemonStage::Member(member) => member,
+            stage @ (DaemonStage::Locked(_) | DaemonStage::Entering(_)) => return Err(stage.conflict_error()),
+            DaemonStage::Empty(_) | DaemonStage::Standby(_) => {
                 return Err(failed_precondition(
                     Code::NotMember,
                     "this daemon has no cluster state",
@@ -215,7 +215,7 @@ impl local_server::Local for LocalService {
         if !dry_run {
             // Set the stage before responding, so that a status request never sees the member that is
             // stopping.
-            *self.0.stage_mut() = Stage::Entering("recovering as the only manager".to_owned());
+            *self.0.stage_mut() = DaemonStage::Entering("recovering as the only manager".to_owned());
             let hint = "`bulkhead health --socket` shows when it is done";
             let busy = |_| {
                 error_status(
@@ -225,7 +225,10 @@ impl local_server::Local for LocalService {
                     hint,
                 )
             };
-            member.end.try_send(StopReason::Recover(options)).map_err(busy)?;
+            member
+                .end
+                .try_send(ManagerStopReason::Recover(options))
+                .map_err(busy)?;
         }
         Ok(Response::new(response))
     }
@@ -235,7 +238,7 @@ impl local_server::Local for LocalService {
         let key = Zeroizing::new(request.into_inner().unlock_key).parse::<UnlockKey>();
         let hint = "copy the whole key; a running manager shows it: `bulkhead cluster unlock-key show`";
         let key = key.map_err(|error| malformed(Code::WrongUnlockKey, error.to_string(), hint))?;
-        let locked @ Stage::Locked(_) = self.0.stage() else {
+        let locked @ DaemonStage::Locked(_) = self.0.stage() else {
             let why = "this manager is not locked";
             return Err(failed_precondition(Code::Invalid, why, "no action is needed"));
         };
@@ -264,7 +267,7 @@ impl local_server::Local for LocalService {
             member.notes.record_unlock(&actor, key.generation());
             let node_id = member.node.to_wire();
             let name = member.key_store.name();
-            entering.done(Stage::Member(member));
+            entering.done(DaemonStage::Member(member));
             Ok(wire::UnlockResponse { node_id, name })
         })
         .await

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bulkhead_identity::UnlockKey;
-use bulkhead_identity::enrollment::renewal::Renewal;
+use bulkhead_identity::enrollment::renewal::CertificateRenewal;
 use bulkhead_identity::key_file::ManagerKeyFileState;
 use bulkhead_identity::root_rotation::{RotationAction, next_action};
 use bulkhead_platform::error::error_chain;
@@ -66,7 +66,7 @@ async fn renew(member: &Member) -> bool {
     let key_store = &member.key_store;
     let _turn = key_store.renewal_lock.lock().await;
     let renewed = async {
-        let renewal = Renewal::new(&*member.entropy)?;
+        let renewal = CertificateRenewal::new(&*member.entropy)?;
         let new = try_each(member.signers(), RENEWAL_TIMEOUT, |manager| renewal.send(manager)).await?;
         let current = key_store.identity.current();
         // Keep the previous root, to stay connected to managers that have not rejoined yet.

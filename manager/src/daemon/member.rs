@@ -14,7 +14,7 @@ use bulkhead_platform::grpc::SingleMessageLayer;
 use bulkhead_platform::net::Listener;
 use bulkhead_proto::wire::Node;
 use bulkhead_raft::encryption::DataKeys;
-use bulkhead_raft::log_store::OpenError;
+use bulkhead_raft::log_store::OpenStoreError;
 use bulkhead_raft::store::Store;
 use bulkhead_raft::transport::{MemberIdentity, Network, RaftService, RollbackDetector, WatermarkKey};
 use bulkhead_raft::{Replica, ReplicaConfig, StartError};
@@ -35,11 +35,11 @@ use super::key_store::KeyStore;
 use super::task_group::TaskGroup;
 use super::trusted_peers::TrustedPeers;
 use super::wiring::ManagerComponents;
-use super::{BACKLOG, ManagerDaemon, StopReason, election_timeout, local};
-use crate::auth::authz::{AuthzLayer, KeyState};
+use super::{BACKLOG, ManagerDaemon, ManagerStopReason, election_timeout, local};
+use crate::auth::authz::{AuthzLayer, CallerKeyStatus};
 use crate::images::Registry;
 use crate::plan::Step;
-use crate::replication::peers::{Dialer, Peers};
+use crate::replication::peers::{ManagerDialer, Peers};
 
 /// Time to wait for the lock on the Raft log. A manager that is stopping holds the lock briefly, because
 /// readers of the log may still run after Raft has stopped.
@@ -65,7 +65,7 @@ pub(super) struct Member {
     /// Connections of the local socket, which this member serves along with its own API.
     pub(super) local: mpsc::Sender<LocalConnection>,
     /// Asks the supervising task to stop this member, with the reason.
-    pub(super) end: mpsc::Sender<StopReason>,
+    pub(super) end: mpsc::Sender<ManagerStopReason>,
     /// Canceled when the member stops.
     pub(super) stop: CancellationToken,
     /// The error from the last failed re-enrollment while this manager was isolated.
@@ -141,7 +141,7 @@ impl Member {
     pub(super) async fn start(
         daemon: &Arc<ManagerDaemon>,
         mut keys: KeyFile,
-        end: mpsc::Sender<StopReason>,
+        end: mpsc::Sender<ManagerStopReason>,
     ) -> Result<(Arc<Member>, TaskGroup), DaemonError> {
         let environment = daemon.environment.clone();
         let part = ensure_store(&environment, &mut keys).await?;
@@ -151,7 +151,7 @@ impl Member {
         let trusted_peers =
             TrustedPeers::new(identity.clone(), clock.clone(), key_store.file().managers.clone());
         let known = trusted_peers.known();
-        let dialer = Dialer::new(identity.clone(), known.clone());
+        let dialer = ManagerDialer::new(identity.clone(), known.clone());
         let marks = WatermarkKey::new(&part.envelope_key, &part.store, part.epoch, part.member.0);
         let rollback_detector =
             RollbackDetector::open(&*environment.fs, &environment.watermarks_path(), marks);
@@ -189,7 +189,8 @@ impl Member {
         let services = common.services(&identity, &mut tasks)?;
         let listing = common.listing.clone();
         let is_listed = move |presented: &Certificate| {
-            listing.lookup(&presented.subject(), presented.key_id(), clock.now_ms()) == KeyState::Listed
+            listing.lookup(&presented.subject(), presented.key_id(), clock.now_ms())
+                == CallerKeyStatus::Listed
         };
         let incoming = tls::incoming(listener, identity, environment.clock.clone(), is_listed);
         let routes = services.network.add_service(raft.into_server());
@@ -261,7 +262,7 @@ async fn serve<T>(
 async fn start_replica(
     environment: &ManagerEnvironment,
     store: &Store,
-    dialer: &Dialer,
+    dialer: &ManagerDialer,
     binding: MemberIdentity,
     rollback_detector: &RollbackDetector,
 ) -> Result<Replica, StartError> {
@@ -275,7 +276,7 @@ async fn start_replica(
             rollback_detector: rollback_detector.clone(),
         };
         match Replica::start(parts).await {
-            Err(StartError::Log(OpenError::Locked { .. })) if Instant::now() < until => {
+            Err(StartError::Log(OpenStoreError::Locked { .. })) if Instant::now() < until => {
                 sleep(LOG_LOCK_RETRY_INTERVAL).await
             }
             started => return started,

@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 use bulkhead_identity::key_file::{KeyFile, ManagerKeyFileState};
-use bulkhead_identity::peers::manager_discovery::{self, Quorum, select_trusted};
+use bulkhead_identity::peers::manager_discovery::{self, DiscoveryQuorum, select_trusted};
 use bulkhead_identity::{Identity, PinnedKeys, tls};
 use bulkhead_platform::environment::random;
 use bulkhead_platform::error::error_chain;
@@ -82,11 +82,11 @@ async fn request_member_id(
             &keys.credentials,
             &keys.managers,
             &known,
-            Quorum::IncludingSelf,
+            DiscoveryQuorum::IncludingSelf,
         )
         .await;
         let (managers, mut errors) =
-            match select_trusted(own, &keys.managers, &discovered, Quorum::IncludingSelf) {
+            match select_trusted(own, &keys.managers, &discovered, DiscoveryQuorum::IncludingSelf) {
                 Ok(managers) => (managers, Vec::new()),
                 Err(error) => (Vec::new(), vec![error.to_string()]),
             };

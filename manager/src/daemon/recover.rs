@@ -11,7 +11,7 @@ use bulkhead_identity::key_file::KeyFile;
 use bulkhead_platform::error::error_chain;
 use bulkhead_proto::Code;
 use bulkhead_proto::wire::RecoverySummary;
-use bulkhead_raft::log_store::OpenError;
+use bulkhead_raft::log_store::OpenStoreError;
 use bulkhead_raft::state::State;
 use bulkhead_raft::store::OfflineStoreError;
 use tokio::time::{Instant, sleep};
@@ -113,7 +113,7 @@ pub(super) async fn rebuild(
     let contents = loop {
         let store = environment.store(&before);
         match environment.blocking.run(move || Ok(store.read())).await? {
-            Err(OfflineStoreError::Open(OpenError::Locked { .. })) if Instant::now() < until => {
+            Err(OfflineStoreError::Open(OpenStoreError::Locked { .. })) if Instant::now() < until => {
                 sleep(LOG_LOCK_RETRY_INTERVAL).await
             }
             read => break read?,

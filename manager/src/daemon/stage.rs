@@ -11,37 +11,37 @@ use tonic::Status;
 
 use super::ManagerDaemon;
 use super::member::Member;
-use super::standby::Standby;
+use super::standby::StandbyManager;
 use crate::status_error::failed_precondition;
 
 /// The lifecycle stage of the manager daemon. The string in a variant is the detail text that the daemon's
 /// status shows.
 #[derive(Clone)]
-pub(super) enum Stage {
+pub(super) enum DaemonStage {
     Empty(String),
     Entering(String),
     Locked(Box<LockedKeyFile>),
     Member(Arc<Member>),
-    Standby(Arc<Standby>),
+    Standby(Arc<StandbyManager>),
 }
 
-impl Stage {
+impl DaemonStage {
     /// Returns the error for an operation that is not possible in this stage.
     pub(super) fn conflict_error(&self) -> Status {
         match self {
-            Stage::Locked(_) => failed_precondition(
+            DaemonStage::Locked(_) => failed_precondition(
                 Code::Locked,
                 "this manager is waiting for its unlock key",
                 "run `bulkhead cluster unlock`; if the key is lost permanently, run `bulkhead cluster \
                  leave --force` and join again",
             ),
-            Stage::Entering(_) => failed_precondition(
+            DaemonStage::Entering(_) => failed_precondition(
                 Code::NotReady,
                 "this manager is currently joining or starting a cluster",
                 "wait for it to finish; a pending approval is resolved with `bulkhead node approve` or \
                  `node reject` on the cluster",
             ),
-            Stage::Empty(_) | Stage::Member(_) | Stage::Standby(_) => failed_precondition(
+            DaemonStage::Empty(_) | DaemonStage::Member(_) | DaemonStage::Standby(_) => failed_precondition(
                 Code::AlreadyMember,
                 "this manager is already in a cluster",
                 "run `bulkhead cluster leave` first, or use another data directory",
@@ -52,48 +52,48 @@ impl Stage {
 
 impl ManagerDaemon {
     /// Returns the current stage.
-    pub(super) fn stage(&self) -> Stage {
+    pub(super) fn stage(&self) -> DaemonStage {
         self.stage_mut().clone()
     }
 
-    pub(super) fn stage_mut(&self) -> MutexGuard<'_, Stage> {
+    pub(super) fn stage_mut(&self) -> MutexGuard<'_, DaemonStage> {
         lock(&self.stage)
     }
 
     /// Marks the daemon as entering a cluster. Fails unless the daemon is outside any cluster.
-    pub(super) fn enter(self: &Arc<Self>) -> Result<StageGuard, Status> {
+    pub(super) fn enter(self: &Arc<Self>) -> Result<StageTransitionGuard, Status> {
         let failed = "the last attempt to create or join a cluster failed; see the log";
-        self.enter_from(Stage::Empty(failed.to_owned()))
+        self.enter_from(DaemonStage::Empty(failed.to_owned()))
     }
 
     /// Starts a transition to another lifecycle stage, but only if the daemon's stage is the same variant as
     /// `from`. This ensures that only one transition runs at a time. If the transition fails, the stage
     /// reverts to `from`.
-    pub(super) fn enter_from(self: &Arc<Self>, from: Stage) -> Result<StageGuard, Status> {
+    pub(super) fn enter_from(self: &Arc<Self>, from: DaemonStage) -> Result<StageTransitionGuard, Status> {
         let mut stage = self.stage_mut();
         if discriminant(&*stage) != discriminant(&from) {
             return Err(stage.conflict_error());
         }
-        *stage = Stage::Entering(String::new());
+        *stage = DaemonStage::Entering(String::new());
         let daemon = self.clone();
-        Ok(StageGuard { daemon, next: from })
+        Ok(StageTransitionGuard { daemon, next: from })
     }
 }
 
-/// Guard for a stage transition. Dropping it before [`StageGuard::done`] restores the previous stage.
-pub(super) struct StageGuard {
+/// Guard for a stage transition. Dropping it before [`StageTransitionGuard::done`] restores the previous stage.
+pub(super) struct StageTransitionGuard {
     daemon: Arc<ManagerDaemon>,
     /// The stage to set when the guard is dropped.
-    next: Stage,
+    next: DaemonStage,
 }
 
-impl StageGuard {
-    pub(super) fn done(mut self, stage: Stage) {
+impl StageTransitionGuard {
+    pub(super) fn done(mut self, stage: DaemonStage) {
         self.next = stage;
     }
 }
 
-impl Drop for StageGuard {
+impl Drop for StageTransitionGuard {
     fn drop(&mut self) {
         *self.daemon.stage_mut() = self.next.clone();
     }

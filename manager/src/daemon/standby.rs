@@ -8,7 +8,7 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use bulkhead_identity::enrollment::renewal::Renewal;
+use bulkhead_identity::enrollment::renewal::CertificateRenewal;
 use bulkhead_identity::key_file::{KeyFile, StandbyRecord};
 use bulkhead_identity::peers::manager_directory::ManagerDirectory;
 use bulkhead_identity::root_rotation::{AnnouncedRoots, RotationAction, next_action};
@@ -34,7 +34,7 @@ const RETRY_DELAY: Duration = Duration::from_secs(2);
 
 /// A running standby.
 #[derive(Debug)]
-pub(super) struct Standby {
+pub(super) struct StandbyManager {
     environment: ManagerEnvironment,
     pub(super) key_store: KeyStore,
     addresses: StandbyRecord,
@@ -44,14 +44,14 @@ pub(super) struct Standby {
     pub(super) left: CancellationToken,
 }
 
-impl Standby {
+impl StandbyManager {
     /// Creates a standby from its key file, after removing any data left from a time as manager.
     pub(super) fn new(environment: ManagerEnvironment, keys: KeyFile) -> Result<Self, DaemonError> {
         let addresses = keys.standby.clone().ok_or_else(|| environment.not_a_manager())?;
         environment
             .remove_manager_data()
             .map_err(|error| disk_error(&environment.data, error))?;
-        Ok(Standby {
+        Ok(StandbyManager {
             key_store: KeyStore::new(environment.key_file_path(), keys)?,
             addresses,
             connected: AtomicBool::new(false),
@@ -184,7 +184,7 @@ impl Standby {
             return Ok(None);
         }
         let role = if promoted { Role::Manager } else { Role::Standby };
-        let renewal = Renewal::new(&*self.environment.entropy)?.with_role(role);
+        let renewal = CertificateRenewal::new(&*self.environment.entropy)?.with_role(role);
         let send = |manager| renewal.send_with_response(manager);
         let (credentials, response) = try_each(self.managers().await, RENEWAL_TIMEOUT, send).await?;
         if !promoted {

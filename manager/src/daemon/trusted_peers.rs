@@ -9,7 +9,9 @@
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use std::time::Duration;
 
-use bulkhead_identity::peers::manager_discovery::{DiscoveryError, Quorum, query_managers, select_trusted};
+use bulkhead_identity::peers::manager_discovery::{
+    DiscoveryError, DiscoveryQuorum, query_managers, select_trusted,
+};
 use bulkhead_identity::tls::pinned_keys::has_any_key;
 use bulkhead_identity::{ConnectInfo, Identity, Peer, PinnedKeys};
 use bulkhead_platform::backoff::BackoffPolicy;
@@ -52,14 +54,14 @@ pub(super) struct TrustedPeers {
     running: OnceLock<(Replica, FreshnessMonitor)>,
     /// The managers listed in the key file, used while the state is empty.
     from_key_file: Vec<ManagerAddress>,
-    discovered: Mutex<Option<DiscoveredList>>,
+    discovered: Mutex<Option<DiscoveredManagerList>>,
     /// Signaled when an unknown manager connects.
     unknown_peer: Notify,
 }
 
 /// The manager list that the other managers reported, and when it was received.
 #[derive(Debug)]
-struct DiscoveredList {
+struct DiscoveredManagerList {
     managers: Vec<ManagerAddress>,
     at: Duration,
 }
@@ -136,16 +138,16 @@ impl TrustedPeers {
             &current,
             &listed,
             &PinnedKeys::from_list(listed.clone()),
-            Quorum::IncludingSelf,
+            DiscoveryQuorum::IncludingSelf,
         )
         .await;
         let managers = select_trusted(
             self.identity.subject().node,
             &listed,
             &responses,
-            Quorum::IncludingSelf,
+            DiscoveryQuorum::IncludingSelf,
         )?;
-        *self.lock_discovered() = Some(DiscoveredList {
+        *self.lock_discovered() = Some(DiscoveredManagerList {
             managers,
             at: self.clock.monotonic(),
         });
@@ -180,7 +182,7 @@ impl TrustedPeers {
         (since_fresh < TRUST_TTL).then(|| listed_member(&replica.state(), node, keys, opened_ms))?
     }
 
-    fn lock_discovered(&self) -> MutexGuard<'_, Option<DiscoveredList>> {
+    fn lock_discovered(&self) -> MutexGuard<'_, Option<DiscoveredManagerList>> {
         lock(&self.discovered)
     }
 }

@@ -44,7 +44,7 @@ impl Deref for ManagerComponents {
 }
 
 /// A manager's gRPC routes and the authorization layer in front of them.
-pub(crate) struct Services {
+pub(crate) struct ManagerGrpcServices {
     pub(crate) authz: AuthzLayer,
     /// Routes for managers, workers and operators on the network.
     pub(crate) network: Routes,
@@ -111,7 +111,11 @@ impl ManagerComponents {
     }
 
     /// Builds the gRPC services, which stop together with `tasks`.
-    pub(crate) fn services(&self, identity: &Identity, tasks: &mut TaskGroup) -> Result<Services, KeyError> {
+    pub(crate) fn services(
+        &self,
+        identity: &Identity,
+        tasks: &mut TaskGroup,
+    ) -> Result<ManagerGrpcServices, KeyError> {
         let (context, registry) = (self.context.clone(), self.registry.clone());
         let authz = AuthzLayer(Arc::new(RpcAuthorizer {
             cluster: identity.subject().cluster,
@@ -138,7 +142,7 @@ impl ManagerComponents {
             .add_service(control.clone().into_server())
             .add_service(control.clone().into_discovery_server())
             .add_service(health.clone());
-        Ok(Services {
+        Ok(ManagerGrpcServices {
             authz,
             network,
             local: Routes::new(control.into_server()).add_service(health),

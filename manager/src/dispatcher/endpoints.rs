@@ -17,7 +17,7 @@ use bulkhead_proto::wire::{
     UpstreamServices,
 };
 use bulkhead_proto::{ClusterId, Code, NodeId, TaskId, limits, policy};
-use bulkhead_raft::state::{Difference, Key, State, StateObject as _, current_spec};
+use bulkhead_raft::state::{Key, ObjectDifference, State, StateObject as _, current_spec};
 use tonic::Status;
 
 use super::ownership;
@@ -221,7 +221,7 @@ fn peers_with_aliases<'a>(
     let hosts = local.egress.iter().filter_map(|egress| egress.host.parse().ok());
     let hosts: Vec<Host> = hosts.filter(|host| *host != Host::Any).collect();
     let mut names = dns_names(local, local);
-    names.retain(|(rank, _)| *rank != NameRank::Alias);
+    names.retain(|(rank, _)| *rank != DnsNamePrecedence::Alias);
     let is_reserved = |name: &str| {
         let mut upstreams = local.upstreams.iter();
         let is_egress = hosts.iter().any(|host| host.matches_name(name));
@@ -229,7 +229,7 @@ fn peers_with_aliases<'a>(
             || names.iter().any(|(_, reserved)| reserved == name)
             || upstreams.any(|upstream| upstream.service == name || upstream.alias == name)
     };
-    let mut owners: BTreeMap<String, (NameRank, usize)> = BTreeMap::new();
+    let mut owners: BTreeMap<String, (DnsNamePrecedence, usize)> = BTreeMap::new();
     for (number, (_, peer)) in members.iter().enumerate() {
         for (rank, name) in dns_names(local, peer) {
             let owner = owners.entry(name).or_insert((rank, number));
@@ -238,7 +238,7 @@ fn peers_with_aliases<'a>(
     }
     let mut known = vec![Vec::new(); members.len()];
     for (name, (rank, number)) in owners {
-        if rank != NameRank::Full && !is_reserved(&name) {
+        if rank != DnsNamePrecedence::Full && !is_reserved(&name) {
             known[number].push(name);
         }
     }
@@ -254,7 +254,7 @@ fn peers_with_aliases<'a>(
 
 /// Precedence of a DNS name. If several services claim a name, the earliest variant wins.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum NameRank {
+enum DnsNamePrecedence {
     Full,
     /// The name without the stack prefix, for a client in the same stack.
     Short,
@@ -264,7 +264,7 @@ enum NameRank {
 }
 
 /// Returns the DNS names under which `client` can reach a service on a shared network.
-fn dns_names(client: &ServiceSpec, upstream: &ServiceSpec) -> Vec<(NameRank, String)> {
+fn dns_names(client: &ServiceSpec, upstream: &ServiceSpec) -> Vec<(DnsNamePrecedence, String)> {
     let is_common = |network: &&NetworkMember| {
         client
             .networks
@@ -279,13 +279,13 @@ fn dns_names(client: &ServiceSpec, upstream: &ServiceSpec) -> Vec<(NameRank, Str
     let short = unprefixed.filter(|_| client.stack == *stack).map(str::to_owned);
     let with_stack = unprefixed.map(|name| format!("{name}.{stack}"));
     let names = [
-        (NameRank::Full, Some(upstream.name.clone())),
-        (NameRank::Short, short),
-        (NameRank::WithStack, with_stack),
+        (DnsNamePrecedence::Full, Some(upstream.name.clone())),
+        (DnsNamePrecedence::Short, short),
+        (DnsNamePrecedence::WithStack, with_stack),
     ];
     let names = names.into_iter().filter_map(|(rank, name)| Some((rank, name?)));
     names
-        .chain(aliases.map(|alias| (NameRank::Alias, alias)))
+        .chain(aliases.map(|alias| (DnsNamePrecedence::Alias, alias)))
         .collect()
 }
 
@@ -380,7 +380,10 @@ pub fn check_upstreams(state: &State, spec: &ServiceSpec) -> Vec<UpstreamCheck> 
 }
 
 /// If the change is a task that started or stopped serving, returns the latest spec of its service.
-pub(super) fn serving_changed<'a>(state: &'a State, difference: &Difference<'_>) -> Option<&'a ServiceSpec> {
+pub(super) fn serving_changed<'a>(
+    state: &'a State,
+    difference: &ObjectDifference<'_>,
+) -> Option<&'a ServiceSpec> {
     let (old, new) = difference.of::<Task>()?;
     let changed = old.is_some_and(Task::is_serving) != new.is_some_and(Task::is_serving);
     queries::newest_spec_of(state, old.or(new).filter(|_| changed)?)
@@ -388,7 +391,7 @@ pub(super) fn serving_changed<'a>(state: &'a State, difference: &Difference<'_>)
 
 /// Returns the names of the services whose nodes must be notified of a change. Clients are notified when an
 /// upstream's endpoints or inbound rules change.
-pub(super) fn affected_services<'a>(state: &'a State, difference: &Difference<'a>) -> Vec<&'a str> {
+pub(super) fn affected_services<'a>(state: &'a State, difference: &ObjectDifference<'a>) -> Vec<&'a str> {
     let mut upstreams = Vec::from_iter(serving_changed(state, difference));
     if let Some((old, new)) = difference.of::<Node>() {
         if old.is_some() && old.and_then(mesh_address) != new.and_then(mesh_address) {

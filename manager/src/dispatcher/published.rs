@@ -13,7 +13,7 @@ use bulkhead_proto::limits::MAX_UPSTREAM_ENDPOINTS;
 use bulkhead_proto::wire::{
     Node, PublishMode, Published, PublishedPort, PublishedService, Service, ServiceSpec, TaskEndpoint,
 };
-use bulkhead_raft::state::{Difference, State, current_spec};
+use bulkhead_raft::state::{ObjectDifference, State, current_spec};
 use prost::Message as _;
 use tokio::time::Instant;
 
@@ -30,15 +30,15 @@ const MAX_ENDPOINTS: usize = 8_192;
 
 /// The cached list of published ports and node addresses that every worker receives, and whether the list is outdated.
 #[derive(Debug, Default)]
-pub(super) struct PublishedCache {
+pub(super) struct PublishedPortsCache {
     list: Arc<Published>,
     built_at: Option<Instant>,
     outdated: bool,
 }
 
-impl PublishedCache {
+impl PublishedPortsCache {
     /// Marks the cached list of published ports as outdated if the state change affects the list.
-    pub(super) fn observe(&mut self, state: &State, difference: &Difference<'_>) {
+    pub(super) fn observe(&mut self, state: &State, difference: &ObjectDifference<'_>) {
         self.outdated |= affects_list(state, difference);
     }
 
@@ -60,13 +60,13 @@ impl PublishedCache {
 
 /// The parts of a service's spec that the list of published ports depends on.
 #[derive(PartialEq)]
-struct ListedFields<'a> {
+struct PublishedPortSpecFields<'a> {
     name: &'a str,
     ports: &'a [PublishedPort],
     has_egress: bool,
 }
 
-impl<'a> ListedFields<'a> {
+impl<'a> PublishedPortSpecFields<'a> {
     /// Selects the fields from a spec. The pattern names every field, so a new field fails to compile until it
     /// is either added to the list or marked as ignored.
     fn from_spec(spec: &'a ServiceSpec) -> Self {
@@ -138,7 +138,7 @@ impl<'a> ListedFields<'a> {
 
 /// Returns the ports that a service publishes on every worker.
 fn ingress_ports(spec: &ServiceSpec) -> impl Iterator<Item = &PublishedPort> {
-    let ports = ListedFields::from_spec(spec).ports.iter();
+    let ports = PublishedPortSpecFields::from_spec(spec).ports.iter();
     ports.filter(|port| port.mode() == PublishMode::Unspecified)
 }
 
@@ -147,7 +147,7 @@ fn build_list(state: &State) -> Published {
     let services: Vec<&Service> = state.services().filter(publishes).collect();
     let share = (MAX_ENDPOINTS / services.len().max(1)).clamp(1, MAX_UPSTREAM_ENDPOINTS);
     let mut specs = state.services().filter_map(current_spec);
-    let has_egress = specs.any(|spec| ListedFields::from_spec(spec).has_egress);
+    let has_egress = specs.any(|spec| PublishedPortSpecFields::from_spec(spec).has_egress);
     let nodes: BTreeSet<IpAddr> = if has_egress {
         state.nodes().flat_map(hosts).collect()
     } else {
@@ -194,13 +194,13 @@ fn is_published(spec: &ServiceSpec) -> bool {
     ingress_ports(spec).next().is_some()
 }
 
-fn affects_list(state: &State, difference: &Difference<'_>) -> bool {
+fn affects_list(state: &State, difference: &ObjectDifference<'_>) -> bool {
     if let Some((old, new)) = difference.of::<Node>() {
         let at = |node: &Node| (mesh_address(node), hosts(node).collect::<Vec<_>>());
         old.map(at) != new.map(at)
     } else if let Some((old, new)) = difference.of::<Service>() {
         let [old, new] = [old, new].map(|service| service.and_then(current_spec));
-        old.map(ListedFields::from_spec) != new.map(ListedFields::from_spec)
+        old.map(PublishedPortSpecFields::from_spec) != new.map(PublishedPortSpecFields::from_spec)
     } else {
         serving_changed(state, difference).is_some_and(is_published)
     }
@@ -247,7 +247,7 @@ mod tests {
                 create(task_with_desired(23, DesiredState::Ready)),
             ],
         );
-        let mut publishing = PublishedCache::default();
+        let mut publishing = PublishedPortsCache::default();
         let mut follow = |state: &mut State, changes| {
             let before = state.clone();
             commit(state, changes);

@@ -14,7 +14,7 @@ use bulkhead_proto::wire::{
 };
 use bulkhead_proto::{KeyId, NodeId, TaskId};
 use bulkhead_raft::Replica;
-use bulkhead_raft::state::{Difference, State};
+use bulkhead_raft::state::{ObjectDifference, State};
 use futures::stream::BoxStream;
 use tokio::sync::{Notify, mpsc};
 use tokio::time::{Instant, sleep, timeout};
@@ -24,7 +24,7 @@ use tokio_util::sync::CancellationToken;
 use super::assignments::task_intent;
 use super::endpoints;
 use super::execs::{PendingExec, with_guard};
-use super::published::PublishedCache;
+use super::published::PublishedPortsCache;
 use super::rate_limit::ReportRateLimiter;
 use super::session_fencing::{ACTIVITY_TIMEOUT, IN_FLIGHT_GRACE};
 use crate::ca::{manager_addresses, trust};
@@ -42,22 +42,22 @@ const MAX_LOG_STREAMS: usize = 1_024;
 
 /// The table of this manager's sessions. Clones share the table.
 #[derive(Clone, Default)]
-pub struct Sessions(Arc<Inner>);
+pub struct Sessions(Arc<SessionTableState>);
 
 #[derive(Default)]
-struct Inner {
+struct SessionTableState {
     next: AtomicU64,
-    open: Mutex<BTreeMap<NodeId, Arc<SessionLink>>>,
+    open: Mutex<BTreeMap<NodeId, Arc<SharedSessionState>>>,
     logs: Mutex<BTreeMap<u64, LogStream>>,
     execs: Mutex<BTreeMap<u64, PendingExec>>,
     rate_limiter: Mutex<ReportRateLimiter>,
     peers: OnceLock<Peers>,
     managers: Mutex<Option<Arc<Managers>>>,
-    published_cache: Mutex<PublishedCache>,
+    published_cache: Mutex<PublishedPortsCache>,
 }
 
 /// State shared between a session and the session table.
-pub(super) struct SessionLink {
+pub(super) struct SharedSessionState {
     /// Signaled when the worker's assignments may have changed.
     pub(super) wake: Notify,
     /// Canceled when the worker opens another session.
@@ -84,7 +84,7 @@ impl fmt::Debug for Sessions {
 pub(super) struct SessionEntry {
     sessions: Sessions,
     node: NodeId,
-    pub(super) link: Arc<SessionLink>,
+    pub(super) link: Arc<SharedSessionState>,
     pub(super) requests: mpsc::Receiver<Down>,
 }
 
@@ -114,7 +114,7 @@ impl Sessions {
     /// Registers a worker's session. A worker has only one session, so the previous one is closed.
     pub(super) fn register(&self, node: NodeId) -> SessionEntry {
         let (sender, requests) = mpsc::channel(REQUEST_QUEUE_CAPACITY);
-        let link = Arc::new(SessionLink {
+        let link = Arc::new(SharedSessionState {
             wake: Notify::new(),
             replaced: CancellationToken::new(),
             requests: sender,
@@ -193,9 +193,9 @@ impl Sessions {
 
     /// Allocates an id for a stream that a worker will open, and a guard that cancels the request when
     /// dropped.
-    pub(super) fn allocate_stream(&self) -> (u64, StreamGuard) {
+    pub(super) fn allocate_stream(&self) -> (u64, StreamRegistrationGuard) {
         let stream = self.0.next.fetch_add(1, Ordering::Relaxed);
-        (stream, StreamGuard(self.clone(), stream))
+        (stream, StreamRegistrationGuard(self.clone(), stream))
     }
 
     /// Queues a request to a worker. Returns `false` if it has no session here or its queue is full.
@@ -262,7 +262,7 @@ impl Sessions {
         lock(&self.0.rate_limiter)
     }
 
-    fn open(&self) -> MutexGuard<'_, BTreeMap<NodeId, Arc<SessionLink>>> {
+    fn open(&self) -> MutexGuard<'_, BTreeMap<NodeId, Arc<SharedSessionState>>> {
         lock(&self.0.open)
     }
 }
@@ -278,7 +278,7 @@ fn managers(state: &State) -> Option<Managers> {
     })
 }
 
-fn affects_managers(difference: &Difference<'_>) -> bool {
+fn affects_managers(difference: &ObjectDifference<'_>) -> bool {
     let is_manager = |node: &Node| node.role().is_raft_member();
     let of_node = difference.of::<Node>();
     of_node.is_some_and(|(old, new)| old.is_some_and(is_manager) || new.is_some_and(is_manager))
@@ -286,7 +286,7 @@ fn affects_managers(difference: &Difference<'_>) -> bool {
 }
 
 /// Returns the workers to notify of a change. A worker's own status reports notify no worker.
-fn affected_workers<'a>(difference: &Difference<'a>) -> Vec<&'a [u8]> {
+fn affected_workers<'a>(difference: &ObjectDifference<'a>) -> Vec<&'a [u8]> {
     if let Some((old, new)) = difference.of::<Task>() {
         let moved = old.map(|task| &task.node_id) != new.map(|task| &task.node_id);
         return match (old, new) {
@@ -303,9 +303,9 @@ fn affected_workers<'a>(difference: &Difference<'a>) -> Vec<&'a [u8]> {
 }
 
 /// Guard that keeps a requested log or exec stream registered.
-pub(super) struct StreamGuard(Sessions, u64);
+pub(super) struct StreamRegistrationGuard(Sessions, u64);
 
-impl Drop for StreamGuard {
+impl Drop for StreamRegistrationGuard {
     fn drop(&mut self) {
         self.0.pending_execs().remove(&self.1);
         self.0.close_log(self.1); // the RPC handler sees that the reader is gone, and closes the worker's stream

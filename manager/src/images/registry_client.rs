@@ -47,7 +47,7 @@ const MAX_ERROR_MESSAGE_CHARS: usize = 200;
 
 /// An error from a request to an external registry.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum RemoteError {
+pub(crate) enum RemoteRegistryError {
     /// The connection could not be established.
     #[error(transparent)]
     Dial(#[from] DialError),
@@ -94,13 +94,13 @@ pub(crate) enum RemoteError {
     Image(#[from] ImageError),
 }
 
-impl From<BlobError> for RemoteError {
+impl From<BlobError> for RemoteRegistryError {
     fn from(error: BlobError) -> Self {
         Self::Image(error.into())
     }
 }
 
-impl RemoteError {
+impl RemoteRegistryError {
     /// Sleeps before the next attempt for a blob. Returns the error if it is permanent or there were too many
     /// attempts.
     async fn backoff(self, tries: u32, digest: Digest) -> Result<(), Self> {
@@ -174,8 +174,8 @@ impl RemoteRegistry {
     /// "Determining Support").
     ///
     /// # Errors
-    /// Returns [`RemoteError`] if the request fails.
-    pub(crate) async fn check(&self) -> Result<(), RemoteError> {
+    /// Returns [`RemoteRegistryError`] if the request fails.
+    pub(crate) async fn check(&self) -> Result<(), RemoteRegistryError> {
         self.send(self.url_for("/v2/".into()), "", &RequestOptions::default())
             .await
             .map(drop)
@@ -194,7 +194,7 @@ impl RemoteRegistry {
         mut url: HttpUrl,
         scope: &str,
         options: &RequestOptions<'_>,
-    ) -> Result<RegistryResponse, RemoteError> {
+    ) -> Result<RegistryResponse, RemoteRegistryError> {
         let (mut challenged, mut redirects) = (false, 0);
         loop {
             let own = self.is_own(&url);
@@ -213,7 +213,7 @@ impl RemoteRegistry {
                     url = self.location(&url, &reply, "a redirect without an address")?;
                     redirects += 1;
                     if redirects > MAX_REDIRECTS {
-                        return Err(RemoteError::Redirect(url.address));
+                        return Err(RemoteRegistryError::Redirect(url.address));
                     }
                 }
                 _ => return Err(error_from_response(&mut reply).await),
@@ -228,12 +228,16 @@ impl RemoteRegistry {
         from: &HttpUrl,
         reply: &RegistryResponse,
         missing: &'static str,
-    ) -> Result<HttpUrl, RemoteError> {
-        let url = from.resolve(reply.header(LOCATION).ok_or(RemoteError::Format(missing))?)?;
+    ) -> Result<HttpUrl, RemoteRegistryError> {
+        let url = from.resolve(
+            reply
+                .header(LOCATION)
+                .ok_or(RemoteRegistryError::Format(missing))?,
+        )?;
         if url.tls || self.is_own(&url) {
             Ok(url)
         } else {
-            Err(RemoteError::Redirect(url.address))
+            Err(RemoteRegistryError::Redirect(url.address))
         }
     }
 
@@ -252,16 +256,16 @@ impl RemoteRegistry {
 
     /// Returns the `Authorization` header for a challenge: basic credentials (RFC 7617), or a bearer token
     /// for `scope`.
-    async fn authorize(&self, challenge: &str, scope: &str) -> Result<HeaderValue, RemoteError> {
+    async fn authorize(&self, challenge: &str, scope: &str) -> Result<HeaderValue, RemoteRegistryError> {
         let (scheme, parameters) = challenge.split_once(' ').unwrap_or((challenge, ""));
         if scheme.eq_ignore_ascii_case("basic") {
-            return self.basic().ok_or(RemoteError::Login);
+            return self.basic().ok_or(RemoteRegistryError::Login);
         }
         let realm = parameter(parameters, "realm").filter(|_| scheme.eq_ignore_ascii_case("bearer"));
-        let realm = realm.ok_or(RemoteError::Format("an unknown authentication scheme"))?;
+        let realm = realm.ok_or(RemoteRegistryError::Format("an unknown authentication scheme"))?;
         let mut url = self.base_url.resolve(&realm)?;
         if !url.tls && self.base_url.tls {
-            return Err(RemoteError::Redirect(url.address));
+            return Err(RemoteRegistryError::Redirect(url.address));
         }
         let service = parameter(parameters, "service").unwrap_or_default();
         for (name, value) in [("service", service.as_str()), ("scope", scope)] {
@@ -295,18 +299,18 @@ fn sensitive_header(text: &str) -> Option<HeaderValue> {
     Some(value)
 }
 
-fn bearer(document: &[u8]) -> Result<HeaderValue, RemoteError> {
+fn bearer(document: &[u8]) -> Result<HeaderValue, RemoteRegistryError> {
     #[derive(Deserialize)]
-    struct Token {
+    struct RegistryTokenResponse {
         token: Option<String>,
         access_token: Option<String>,
     }
-    let found = serde_json::from_slice::<Token>(document).ok();
+    let found = serde_json::from_slice::<RegistryTokenResponse>(document).ok();
     let token = found
         .and_then(|body| body.token.or(body.access_token))
         .map(Zeroizing::new);
     let header = token.and_then(|token| sensitive_header(&Zeroizing::new(format!("Bearer {}", *token))));
-    header.ok_or(RemoteError::Format(
+    header.ok_or(RemoteRegistryError::Format(
         "an authentication response without a valid token",
     ))
 }
@@ -327,14 +331,14 @@ fn parameter(parameters: &str, name: &str) -> Option<String> {
     None
 }
 
-async fn error_from_response(reply: &mut RegistryResponse) -> RemoteError {
+async fn error_from_response(reply: &mut RegistryResponse) -> RemoteRegistryError {
     let status = reply.response.status();
     match status {
-        StatusCode::NOT_FOUND => return RemoteError::NotFound,
-        StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN => return RemoteError::Login,
+        StatusCode::NOT_FOUND => return RemoteRegistryError::NotFound,
+        StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN => return RemoteRegistryError::Login,
         StatusCode::TOO_MANY_REQUESTS => {
             let after = reply.header(RETRY_AFTER).and_then(|value| value.parse().ok());
-            return RemoteError::RateLimited(Duration::from_secs(after.unwrap_or(3_600)));
+            return RemoteRegistryError::RateLimited(Duration::from_secs(after.unwrap_or(3_600)));
         }
         _ => {}
     }
@@ -344,7 +348,7 @@ async fn error_from_response(reply: &mut RegistryResponse) -> RemoteError {
         .as_str()
         .filter(|text| !text.is_empty());
     let detail = printable(detail.unwrap_or("no reason given"));
-    RemoteError::HttpStatus {
+    RemoteRegistryError::HttpStatus {
         status: status.as_u16(),
         message: detail.chars().take(MAX_ERROR_MESSAGE_CHARS).collect(),
     }

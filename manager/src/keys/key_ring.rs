@@ -10,7 +10,7 @@ mod renewal;
 use std::collections::btree_map::{BTreeMap, Entry};
 use std::sync::{Arc, Mutex};
 
-use bulkhead_identity::x509::workload::Issuer;
+use bulkhead_identity::x509::workload::WorkloadCertIssuer;
 use bulkhead_platform::environment::{Entropy, EntropyError, random};
 use bulkhead_platform::locked_memory::LockedMemory;
 use bulkhead_platform::sync::lock;
@@ -227,11 +227,12 @@ impl KeyRing {
     ///
     /// # Errors
     /// Returns [`KeyRingError`] if this manager cannot open an epoch.
-    pub fn issuers(&self, cluster: &Cluster) -> Result<Vec<Issuer>, KeyRingError> {
+    pub fn issuers(&self, cluster: &Cluster) -> Result<Vec<WorkloadCertIssuer>, KeyRingError> {
         let id = ClusterId::try_from(&cluster.id[..]).map_err(|_| KeyRingError::Empty)?;
         let epochs = cluster.key_ring.iter().map(|entry| entry.epoch);
         let issuer = |epoch| {
-            let derived = self.with_epoch(cluster, epoch, |key| Issuer::derive(id, epoch, key))?;
+            let derived =
+                self.with_epoch(cluster, epoch, |key| WorkloadCertIssuer::derive(id, epoch, key))?;
             derived.map_err(|_| KeyRingError::Decrypt(epoch))
         };
         epochs.map(issuer).collect()

@@ -113,13 +113,13 @@ pub(crate) enum ReadBackupError {
 
 /// A streaming reader for a backup file.
 #[derive(Debug)]
-pub(crate) struct Reader<'k> {
+pub(crate) struct BackupReader<'k> {
     opener: BackupDecryptor<'k>,
     keys: Option<Vec<(u32, EpochKey)>>,
     decoder: Option<Decoder>,
 }
 
-impl<'k> Reader<'k> {
+impl<'k> BackupReader<'k> {
     /// Creates a reader that decrypts with `key`.
     pub(crate) fn new(key: &'k RecoveryKey) -> Self {
         Self {
@@ -218,7 +218,7 @@ mod tests {
     }
 
     fn read(file: &[u8], key: &RecoveryKey) -> Result<Backup, ReadBackupError> {
-        let mut reader = Reader::new(key);
+        let mut reader = BackupReader::new(key);
         for part in file.chunks(100_000) {
             reader.push(part)?;
         }

@@ -27,7 +27,7 @@ const MAX_PENDING_READS: usize = 8;
 /// Tracks whether this manager's Raft replica is fresh, that is, recently confirmed by the leader to be up to date. All
 /// times come from one monotonic clock.
 #[derive(Debug)]
-pub struct Freshness {
+pub struct ReplicaFreshnessTracker {
     /// Time for which the Raft replica counts as up to date after one read index request.
     window: Duration,
     applied: u64,
@@ -43,7 +43,7 @@ struct ReadIndexResponse {
     read_index: u64,
 }
 
-impl Freshness {
+impl ReplicaFreshnessTracker {
     /// Creates the tracker for a Raft replica that starts as out of date. Each applied read index makes the replica
     /// count as up to date for `window`.
     pub fn new(window: Duration) -> Self {
@@ -129,12 +129,12 @@ mod tests {
 
     #[test]
     fn new_raft_replica_counts_as_out_of_date() {
-        assert!(!Freshness::new(FRESH_FOR).is_fresh(ms(0)));
+        assert!(!ReplicaFreshnessTracker::new(FRESH_FOR).is_fresh(ms(0)));
     }
 
     #[test]
     fn period_in_which_raft_replica_counts_as_up_to_date_starts_when_read_index_is_requested() {
-        let mut freshness = Freshness::new(FRESH_FOR);
+        let mut freshness = ReplicaFreshnessTracker::new(FRESH_FOR);
         freshness.record_applied(7);
         freshness.record_read_index(ms(100), 7);
         assert!(freshness.is_fresh(ms(599)));
@@ -143,7 +143,7 @@ mod tests {
 
     #[test]
     fn raft_replica_is_up_to_date_only_after_applying_the_read_index() {
-        let mut freshness = Freshness::new(FRESH_FOR);
+        let mut freshness = ReplicaFreshnessTracker::new(FRESH_FOR);
         freshness.record_read_index(ms(100), 9);
         freshness.record_applied(8);
         assert!(!freshness.is_fresh(ms(200)));
@@ -153,7 +153,7 @@ mod tests {
 
     #[test]
     fn lagging_raft_replica_counts_as_up_to_date_under_steady_writes() {
-        let mut freshness = Freshness::new(FRESH_FOR);
+        let mut freshness = ReplicaFreshnessTracker::new(FRESH_FOR);
         freshness.record_read_index(ms(100), 10);
         freshness.record_read_index(ms(250), 20);
         freshness.record_applied(10);
@@ -162,7 +162,7 @@ mod tests {
 
     #[test]
     fn out_of_order_read_index_response_does_not_shorten_up_to_date_window() {
-        let mut freshness = Freshness::new(FRESH_FOR);
+        let mut freshness = ReplicaFreshnessTracker::new(FRESH_FOR);
         freshness.record_read_index(ms(250), 0);
         freshness.record_read_index(ms(100), 0);
         assert_eq!(freshness.fresh_until(), Some(ms(750)));
@@ -170,7 +170,7 @@ mod tests {
 
     #[test]
     fn period_in_which_raft_replica_was_out_of_date_is_remembered_briefly() {
-        let mut freshness = Freshness::new(FRESH_FOR);
+        let mut freshness = ReplicaFreshnessTracker::new(FRESH_FOR);
         assert_eq!(freshness.stale_duration(ms(10)), Duration::MAX);
         freshness.record_read_index(ms(100), 0);
         assert_eq!(
@@ -198,7 +198,7 @@ mod tests {
 
     #[test]
     fn pending_read_indexes_are_bounded() {
-        let mut freshness = Freshness::new(FRESH_FOR);
+        let mut freshness = ReplicaFreshnessTracker::new(FRESH_FOR);
         for n in 0..1000 {
             freshness.record_read_index(ms(n), 1);
         }

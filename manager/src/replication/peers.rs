@@ -16,7 +16,7 @@ use tonic::transport::Channel;
 /// credentials change. The node id is verified on connect, so another machine that takes over an address is
 /// rejected.
 #[derive(Debug, Clone)]
-pub(crate) struct Dialer {
+pub(crate) struct ManagerDialer {
     identity: Identity,
     known: PinnedKeys,
     channels: Arc<Mutex<HashMap<u64, CachedChannel>>>,
@@ -25,10 +25,10 @@ pub(crate) struct Dialer {
 /// The dialed member, the generation of the credentials used, and the channel.
 type CachedChannel = (Member, u64, Channel);
 
-impl Dialer {
+impl ManagerDialer {
     /// Creates a dialer that connects as `identity` and verifies managers against the keys in `known`.
     pub(crate) fn new(identity: Identity, known: PinnedKeys) -> Self {
-        Dialer {
+        ManagerDialer {
             identity,
             known,
             channels: Arc::default(),
@@ -36,7 +36,7 @@ impl Dialer {
     }
 }
 
-impl MemberDialer for Dialer {
+impl MemberDialer for ManagerDialer {
     /// Returns the channel to a member, creating it on first use.
     fn channel(&self, id: u64, member: &Member) -> Result<Channel, DialError> {
         let mut channels = lock(&self.channels);
@@ -58,12 +58,12 @@ impl MemberDialer for Dialer {
 #[derive(Debug, Clone)]
 pub(crate) struct Peers {
     pub(crate) replica: Replica,
-    dialer: Dialer,
+    dialer: ManagerDialer,
 }
 
 impl Peers {
     /// Creates the peer set for the members of `replica`.
-    pub(crate) fn new(replica: Replica, dialer: Dialer) -> Self {
+    pub(crate) fn new(replica: Replica, dialer: ManagerDialer) -> Self {
         Peers { replica, dialer }
     }
 

@@ -7,7 +7,7 @@ use std::path::Path;
 
 use rustix::fs::FlockOperation;
 
-use super::{File, FileSystem, Lock, OpenMode, ignore_not_found};
+use super::{DirectoryLock, File, FileSystem, OpenMode, ignore_not_found};
 
 /// The host's file system. Symlinks are not followed in the last component of a path.
 #[derive(Debug, Clone, Copy, Default)]
@@ -69,7 +69,7 @@ impl FileSystem for RealFileSystem {
         Ok(disk.f_bavail.saturating_mul(disk.f_frsize))
     }
 
-    fn lock(&self, directory: &Path) -> io::Result<Box<dyn Lock>> {
+    fn lock(&self, directory: &Path) -> io::Result<Box<dyn DirectoryLock>> {
         let file = fs::File::open(directory)?;
         rustix::fs::flock(&file, FlockOperation::NonBlockingLockExclusive)?;
         Ok(Box::new(file))
@@ -95,4 +95,4 @@ impl File for fs::File {
 }
 
 /// The kernel releases an flock when its last descriptor is closed, even if the process is killed.
-impl Lock for fs::File {}
+impl DirectoryLock for fs::File {}

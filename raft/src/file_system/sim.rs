@@ -15,7 +15,7 @@ use std::sync::{Arc, Mutex, MutexGuard, Weak};
 use bulkhead_platform::sync::lock;
 use rustix::io::Errno;
 
-use super::{File, FileSystem, Lock, OpenMode};
+use super::{DirectoryLock, File, FileSystem, OpenMode};
 
 /// The unit of atomic writes. A torn write ends at a multiple of it.
 const SECTOR_BYTES: usize = 512;
@@ -39,18 +39,18 @@ pub enum Fault {
 /// previous process.
 #[derive(Clone, Default)]
 pub struct SimFileSystem {
-    disk: Arc<Mutex<Disk>>,
+    disk: Arc<Mutex<SimDisk>>,
     /// The boot number of the simulated process that created this handle. After a kill or power loss, operations on the
     /// handle fail.
     boot: Option<u64>,
 }
 
 #[derive(Default, Clone)]
-struct Disk {
+struct SimDisk {
     inodes: Vec<Inode>,
     directories: BTreeMap<PathBuf, Directory>,
-    /// A directory is locked while its [`Handle`] lives.
-    locked: BTreeMap<PathBuf, Weak<Handle>>,
+    /// A directory is locked while its [`SimOpenMarker`] lives.
+    locked: BTreeMap<PathBuf, Weak<SimOpenMarker>>,
     fault: Fault,
     /// A fault that starts after this many more changes to the disk.
     delayed_fault: Option<(u64, Fault)>,
@@ -60,9 +60,9 @@ struct Disk {
 
 /// A reference-counted marker that exists while a simulated file is open or a directory is locked.
 #[derive(Debug)]
-struct Handle;
+struct SimOpenMarker;
 
-impl Lock for Arc<Handle> {}
+impl DirectoryLock for Arc<SimOpenMarker> {}
 
 #[derive(Default, Clone)]
 struct Inode {
@@ -71,7 +71,7 @@ struct Inode {
     /// The writes that were not synced yet.
     pending: Vec<Write>,
     /// Shared by all handles to the open file.
-    open: Weak<Handle>,
+    open: Weak<SimOpenMarker>,
 }
 
 #[derive(Clone)]
@@ -118,18 +118,18 @@ impl Write {
 struct Directory {
     durable: BTreeMap<String, usize>,
     current: BTreeMap<String, usize>,
-    pending: Vec<NameChange>,
+    pending: Vec<DirectoryEntryChange>,
 }
 
 /// A change to a directory's entries: a creation, a removal, or a rename (both in one step).
 #[derive(Clone)]
-struct NameChange {
+struct DirectoryEntryChange {
     inode: usize,
     from: Option<String>,
     to: Option<String>,
 }
 
-impl NameChange {
+impl DirectoryEntryChange {
     fn apply(&self, names: &mut BTreeMap<String, usize>) {
         if let Some(from) = &self.from {
             names.remove(from);
@@ -150,12 +150,12 @@ impl SimFileSystem {
         Self::default()
     }
 
-    fn disk(&self) -> MutexGuard<'_, Disk> {
+    fn disk(&self) -> MutexGuard<'_, SimDisk> {
         lock(&self.disk)
     }
 
     /// Returns the disk, or an error if this handle's process is dead.
-    fn alive(&self) -> io::Result<MutexGuard<'_, Disk>> {
+    fn alive(&self) -> io::Result<MutexGuard<'_, SimDisk>> {
         let disk = self.disk();
         if self.boot.is_none_or(|boot| boot == disk.boots) {
             Ok(disk)
@@ -259,7 +259,7 @@ impl Inode {
     }
 }
 
-impl Disk {
+impl SimDisk {
     fn end_process(&mut self) {
         self.locked.clear();
         self.boots += 1;
@@ -282,7 +282,7 @@ impl Disk {
         let directory = self.directory(parent(from.or(to).ok_or(io::ErrorKind::InvalidInput)?)?)?;
         let from = from.map(name).transpose()?;
         let to = to.map(name).transpose()?;
-        let change = NameChange { inode, from, to };
+        let change = DirectoryEntryChange { inode, from, to };
         change.apply(&mut directory.current);
         directory.pending.push(change);
         Ok(())
@@ -359,7 +359,7 @@ impl FileSystem for SimFileSystem {
         let handle = disk.inodes[inode]
             .open
             .upgrade()
-            .unwrap_or_else(|| Arc::new(Handle));
+            .unwrap_or_else(|| Arc::new(SimOpenMarker));
         disk.inodes[inode].open = Arc::downgrade(&handle);
         Ok(Box::new(SimFile {
             system: Self {
@@ -423,13 +423,13 @@ impl FileSystem for SimFileSystem {
         Ok(self.alive()?.free_bytes())
     }
 
-    fn lock(&self, directory: &Path) -> io::Result<Box<dyn Lock>> {
+    fn lock(&self, directory: &Path) -> io::Result<Box<dyn DirectoryLock>> {
         let mut disk = self.alive()?;
         let holder = disk.locked.entry(directory.to_owned()).or_default();
         if holder.strong_count() > 0 {
             return Err(io::ErrorKind::WouldBlock.into());
         }
-        let handle = Arc::new(Handle);
+        let handle = Arc::new(SimOpenMarker);
         *holder = Arc::downgrade(&handle);
         Ok(Box::new(handle))
     }
@@ -438,7 +438,7 @@ impl FileSystem for SimFileSystem {
 #[derive(Debug)]
 struct SimFile {
     system: SimFileSystem,
-    _handle: Arc<Handle>,
+    _handle: Arc<SimOpenMarker>,
     inode: usize,
     writable: bool,
 }

@@ -11,8 +11,8 @@ use prost::Message as _;
 use super::files::{AckMarker, BLOCK_BYTES, SpareSegments, segment_name, write_header};
 use super::view::{FrameRef, index_after_entry, state_after};
 use super::{DurableWatermark, WriteError};
-use crate::encryption::{FramePosition, HEADER_BYTES, StorePart, TAG_BYTES};
-use crate::file_system::{File, Lock};
+use crate::encryption::{FramePosition, HEADER_BYTES, RaftStoreSection, TAG_BYTES};
+use crate::file_system::{DirectoryLock, File};
 use crate::store_config::Store;
 use bulkhead_proto::mutants::{Bug, is_injected};
 
@@ -45,7 +45,7 @@ impl LogTail {
         Self {
             segments: VecDeque::new(),
             offset: 0,
-            next: FramePosition::first(StorePart::Log),
+            next: FramePosition::first(RaftStoreSection::Log),
             state: LogRecord::default(),
         }
     }
@@ -86,17 +86,17 @@ impl LogTail {
     }
 }
 
-pub(super) struct Disk {
+pub(super) struct LogDiskWriter {
     pub(super) store: Store,
     pub(super) mark: AckMarker,
     pub(super) spares: Arc<SpareSegments>,
     pub(super) tail: LogTail,
     /// The latest vote and entry id on disk, which may be reported to peers.
     pub(super) durable: DurableWatermark,
-    pub(super) _lock: Box<dyn Lock>,
+    pub(super) _lock: Box<dyn DirectoryLock>,
 }
 
-impl Disk {
+impl LogDiskWriter {
     /// Writes a batch of Raft log changes to disk, flushes it, and marks it as acknowledged. Returns the
     /// batch's location, and the segment files that now hold only purged entries.
     pub(super) fn write(&mut self, record: &LogRecord) -> Result<(FrameRef, Vec<OpenSegment>), WriteError> {

@@ -11,9 +11,9 @@
 use std::io;
 use std::sync::Mutex;
 
-use super::OpenError;
+use super::OpenStoreError;
 use super::disk::OpenSegment;
-use crate::encryption::{Frame, FramePosition, HEADER_BYTES, StorePart};
+use crate::encryption::{Frame, FramePosition, HEADER_BYTES, RaftStoreSection};
 use crate::file_system::{File, OpenMode, read_file, replace_file};
 use crate::store_config::Store;
 use bulkhead_platform::sync::lock;
@@ -70,7 +70,7 @@ fn ids(store: &Store) -> Vec<u8> {
 /// This lets an error tell another manager's store apart from a wrong key.
 pub(super) fn write_header(store: &Store) -> io::Result<()> {
     let mut frame = vec![0; HEADER_BYTES];
-    let position = FramePosition::first(StorePart::Header);
+    let position = FramePosition::first(RaftStoreSection::Header);
     store.sealing.seal(&*store.entropy, position, &mut frame)?;
     let mut content = [ids(store), frame].concat();
     content.extend(crc32c::crc32c(&content).to_le_bytes());
@@ -78,26 +78,26 @@ pub(super) fn write_header(store: &Store) -> io::Result<()> {
 }
 
 /// Returns whether the directory holds a Raft store. Fails if its header does not match `store`.
-pub(super) fn check_header(store: &Store) -> Result<bool, OpenError> {
+pub(super) fn check_header(store: &Store) -> Result<bool, OpenStoreError> {
     let file = store.directory.join(STORE);
     let content = match read_file(&*store.fs, &file, 4096) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(false),
-        read => read.map_err(OpenError::io(&file))?,
+        read => read.map_err(OpenStoreError::io(&file))?,
     };
     let ids = ids(store);
     let whole = content.split_last_chunk::<4>();
     let whole = whole.filter(|(rest, sum)| crc32c::crc32c(rest).to_le_bytes() == **sum);
     let Some((found, frame)) = whole.and_then(|(rest, _)| rest.split_at_checked(ids.len())) else {
-        return Err(OpenError::corrupt(&file, 0, "its checksum does not match"));
+        return Err(OpenStoreError::corrupt(&file, 0, "its checksum does not match"));
     };
     if !found.starts_with(MAGIC) {
-        return Err(OpenError::Format { file });
+        return Err(OpenStoreError::Format { file });
     }
     if found != ids {
-        return Err(OpenError::Foreign { file });
+        return Err(OpenStoreError::Foreign { file });
     }
-    let opened = Frame::read(StorePart::Header, frame).and_then(|frame| store.sealing.open(&frame));
-    opened.map(|_| true).map_err(|_| OpenError::Key { file })
+    let opened = Frame::read(RaftStoreSection::Header, frame).and_then(|frame| store.sealing.open(&frame));
+    opened.map(|_| true).map_err(|_| OpenStoreError::Key { file })
 }
 
 /// The sequence number of the last acknowledged frame. It is overwritten in place after each flush and not
@@ -127,13 +127,13 @@ impl AckMarker {
     }
 
     /// Opens the marker and returns it with its sequence number.
-    pub(super) fn open(store: &Store) -> Result<(Self, u64), OpenError> {
+    pub(super) fn open(store: &Store) -> Result<(Self, u64), OpenStoreError> {
         let path = store.directory.join(MARK);
         let mut bytes = [0; Self::BYTES];
         let file = store.fs.open(&path, OpenMode::Write);
         let file = file.and_then(|file| file.read_exact_at(&mut bytes, 0).map(|()| file));
         let corrupt = || {
-            OpenError::corrupt(
+            OpenStoreError::corrupt(
                 &path,
                 0,
                 "the file that records the last acknowledged Raft log write is corrupt",
@@ -141,7 +141,7 @@ impl AckMarker {
         };
         let file = file.map_err(|source| match source.kind() {
             io::ErrorKind::NotFound | io::ErrorKind::UnexpectedEof => corrupt(),
-            _ => OpenError::io(&path)(source),
+            _ => OpenStoreError::io(&path)(source),
         })?;
         let sequence = u64::from_le_bytes(bytes[4..12].try_into().expect("eight bytes"));
         let store = store.sealing.store;

@@ -20,12 +20,12 @@ use std::sync::Arc;
 use bulkhead_proto::wire::LogRecord;
 use prost::Message as _;
 
-use super::disk::{Disk, LogTail};
+use super::disk::{LogDiskWriter, LogTail};
 use super::files::{self, AckMarker, BLOCK_BYTES, MARK, STORE, SpareSegments, segment_name, segment_of};
 use super::view::{LogView, index_after, index_after_entry};
-use super::{DurableWatermark, OpenError};
-use crate::encoding::{MalformedError, to_id};
-use crate::encryption::{Frame, FrameError, FramePosition, HEADER_BYTES, StorePart};
+use super::{DurableWatermark, OpenStoreError};
+use crate::encoding::{MalformedRaftMessageError, to_id};
+use crate::encryption::{Frame, FrameError, FramePosition, HEADER_BYTES, RaftStoreSection};
 use crate::file_system::{File, FileSystem, OpenMode};
 use crate::store_config::Store;
 use bulkhead_proto::mutants::{Bug, is_injected};
@@ -34,26 +34,27 @@ use bulkhead_proto::mutants::{Bug, is_injected};
 const MAX_SEGMENT_BYTES: u64 = 64 << 20;
 
 /// Opens the Raft store in a directory, or creates it if there is none.
-pub(super) fn open(store: &Store) -> Result<(Disk, LogView), OpenError> {
+pub(super) fn open(store: &Store) -> Result<(LogDiskWriter, LogView), OpenStoreError> {
     let (fs, directory) = (&*store.fs, &*store.directory);
-    fs.create_directory(directory).map_err(OpenError::io(directory))?;
+    fs.create_directory(directory)
+        .map_err(OpenStoreError::io(directory))?;
     let lock = fs.lock(directory).map_err(|source| match source.kind() {
-        io::ErrorKind::WouldBlock => OpenError::Locked {
+        io::ErrorKind::WouldBlock => OpenStoreError::Locked {
             directory: directory.to_owned(),
         },
-        _ => OpenError::io(directory)(source),
+        _ => OpenStoreError::io(directory)(source),
     })?;
     if !files::check_header(store)? {
         ensure_nothing_acknowledged(store)?;
         if store.log.must_exist {
-            return Err(OpenError::Missing {
+            return Err(OpenStoreError::Missing {
                 directory: directory.to_owned(),
             });
         }
-        create(store).map_err(OpenError::io(directory))?;
+        create(store).map_err(OpenStoreError::io(directory))?;
     }
     let (mark, acknowledged) = AckMarker::open(store)?;
-    let names = fs.list(directory).map_err(OpenError::io(directory))?;
+    let names = fs.list(directory).map_err(OpenStoreError::io(directory))?;
     let mut scan = LogScanner::new(store);
     let mut contents = Vec::new(); // data after the log's end, searched for later frames
     for segment in names.iter().filter_map(|name| segment_of(name)) {
@@ -69,13 +70,13 @@ pub(super) fn open(store: &Store) -> Result<(Disk, LogView), OpenError> {
 
     for name in &scan.stale {
         let path = directory.join(segment_name(*name));
-        fs.unlink(&path).map_err(OpenError::io(&path))?;
+        fs.unlink(&path).map_err(OpenStoreError::io(&path))?;
     }
     let spares = SpareSegments::new(store);
-    spares.discard().map_err(OpenError::io(directory))?;
+    spares.discard().map_err(OpenStoreError::io(directory))?;
     let durable = DurableWatermark::default();
     durable.set(&scan.tail.state);
-    let mut disk = Disk {
+    let mut disk = LogDiskWriter {
         store: store.clone(),
         mark,
         spares: Arc::new(spares),
@@ -83,17 +84,19 @@ pub(super) fn open(store: &Store) -> Result<(Disk, LogView), OpenError> {
         durable,
         _lock: lock,
     };
-    make_tail_durable(&disk, scan.last).map_err(OpenError::io(directory))?;
+    make_tail_durable(&disk, scan.last).map_err(OpenStoreError::io(directory))?;
     let retired = disk.take_retired();
     if !retired.is_empty() {
-        disk.spares.retire(&retired).map_err(OpenError::io(directory))?;
+        disk.spares
+            .retire(&retired)
+            .map_err(OpenStoreError::io(directory))?;
     }
     Ok((disk, scan.view))
 }
 
 /// Rewrites and flushes the last write in the Raft log. After a kill or a failed flush, that write may exist
 /// only in the page cache, but recovery treats it as acknowledged.
-fn make_tail_durable(disk: &Disk, (offset, bytes): (u64, usize)) -> io::Result<()> {
+fn make_tail_durable(disk: &LogDiskWriter, (offset, bytes): (u64, usize)) -> io::Result<()> {
     let segment = disk.tail.segment();
     let mut frame = vec![0; bytes];
     segment.file.read_exact_at(&mut frame, offset)?;
@@ -104,9 +107,9 @@ fn make_tail_durable(disk: &Disk, (offset, bytes): (u64, usize)) -> io::Result<(
 }
 
 /// Checks that a directory without a header, left by an interrupted creation, holds no acknowledged data.
-fn ensure_nothing_acknowledged(store: &Store) -> Result<(), OpenError> {
+fn ensure_nothing_acknowledged(store: &Store) -> Result<(), OpenStoreError> {
     let (fs, directory) = (&*store.fs, &store.directory);
-    let names = fs.list(directory).map_err(OpenError::io(directory))?;
+    let names = fs.list(directory).map_err(OpenStoreError::io(directory))?;
     if !names.iter().any(|name| name == MARK) {
         return Ok(());
     }
@@ -114,9 +117,9 @@ fn ensure_nothing_acknowledged(store: &Store) -> Result<(), OpenError> {
     match AckMarker::open(store) {
         // A crash can keep the marker's name but lose its initial content. A marker that was used is not all
         // zeros.
-        Err(OpenError::Corrupt { .. }) if is_all_zeros(fs, &directory.join(MARK)) => Ok(()),
+        Err(OpenStoreError::Corrupt { .. }) if is_all_zeros(fs, &directory.join(MARK)) => Ok(()),
         Ok((_, 0)) => Ok(()),
-        Ok(_) => Err(OpenError::corrupt(
+        Ok(_) => Err(OpenStoreError::corrupt(
             &header,
             0,
             "the Raft store's header file is missing, but its log is not empty",
@@ -137,7 +140,7 @@ fn create(store: &Store) -> io::Result<()> {
         fs.unlink(&directory.join(name))?;
     }
     AckMarker::create(store)?;
-    let first = FramePosition::first(StorePart::Log);
+    let first = FramePosition::first(RaftStoreSection::Log);
     let file = files::preallocate(store, &segment_name(first.number))?;
     let mut empty = vec![0; HEADER_BYTES];
     store.sealing.seal(&*store.entropy, first, &mut empty)?;
@@ -147,33 +150,34 @@ fn create(store: &Store) -> io::Result<()> {
     files::write_header(store)
 }
 
-fn read_segment(fs: &dyn FileSystem, path: &Path) -> Result<(Box<dyn File>, Vec<u8>), OpenError> {
-    let file = fs.open(path, OpenMode::Write).map_err(OpenError::io(path))?;
-    let bytes = file.len().map_err(OpenError::io(path))?;
+fn read_segment(fs: &dyn FileSystem, path: &Path) -> Result<(Box<dyn File>, Vec<u8>), OpenStoreError> {
+    let file = fs.open(path, OpenMode::Write).map_err(OpenStoreError::io(path))?;
+    let bytes = file.len().map_err(OpenStoreError::io(path))?;
     if bytes > MAX_SEGMENT_BYTES {
         let what = "the Raft log segment file is too large";
-        return Err(OpenError::corrupt(path, MAX_SEGMENT_BYTES, what));
+        return Err(OpenStoreError::corrupt(path, MAX_SEGMENT_BYTES, what));
     }
     let mut content = vec![0; usize::try_from(bytes).unwrap_or(0)];
-    file.read_exact_at(&mut content, 0).map_err(OpenError::io(path))?;
+    file.read_exact_at(&mut content, 0)
+        .map_err(OpenStoreError::io(path))?;
     Ok((file, content))
 }
 
 /// The reason why recovery does not accept a frame as the next part of the Raft log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-enum StopReason {
+enum FrameRejectionReason {
     #[error(transparent)]
     Frame(#[from] FrameError),
     #[error("an encrypted block of the Raft log does not follow the previous block")]
     Chain,
     #[error(transparent)]
-    Record(#[from] MalformedError),
+    Record(#[from] MalformedRaftMessageError),
     #[error("a segment file of the Raft log is missing, or the segment before it is corrupt")]
     Missing,
 }
 
 /// The segment and offset at which reading stopped, and the reason.
-type StopPoint = (u64, u64, StopReason);
+type StopPoint = (u64, u64, FrameRejectionReason);
 
 /// Scans the Raft log's segments in order during recovery. The scanner works on bytes that were already read and does
 /// no I/O.
@@ -196,7 +200,7 @@ struct LogScanner<'a> {
 impl<'a> LogScanner<'a> {
     fn new(store: &'a Store) -> Self {
         let tail = LogTail::new();
-        let missing = (tail.next.number, 0, StopReason::Missing);
+        let missing = (tail.next.number, 0, FrameRejectionReason::Missing);
         Self {
             store,
             view: LogView::default(),
@@ -211,7 +215,7 @@ impl<'a> LogScanner<'a> {
 
     /// Reads one segment. Returns `false` if it is not part of the log.
     fn read(&mut self, segment: u64, file: Box<dyn File>, bytes: &[u8]) -> bool {
-        let started = Frame::read(StorePart::Log, bytes).map_err(StopReason::from);
+        let started = Frame::read(RaftStoreSection::Log, bytes).map_err(FrameRejectionReason::from);
         if let Err(stop) = started.and_then(|frame| self.begin(segment, &frame)) {
             if segment == self.tail.next.number || self.tail.segments.is_empty() {
                 self.stop = (segment, 0, stop);
@@ -230,9 +234,9 @@ impl<'a> LogScanner<'a> {
     }
 
     /// Checks a segment's first frame, which either continues the log or starts a new sequence of segments after a gap.
-    fn begin(&mut self, segment: u64, first: &Frame<'_>) -> Result<(), StopReason> {
+    fn begin(&mut self, segment: u64, first: &Frame<'_>) -> Result<(), FrameRejectionReason> {
         if first.position.number != segment || segment < self.tail.next.number {
-            return Err(StopReason::Chain);
+            return Err(FrameRejectionReason::Chain);
         }
         let record = self.open(first)?;
         if segment > self.tail.next.number {
@@ -242,7 +246,9 @@ impl<'a> LogScanner<'a> {
             self.view = LogView::following(record.previous.map(to_id));
             self.before = index_after_entry(record.previous);
             self.gap = match self.stop.2 {
-                StopReason::Frame(FrameError::Blank) | StopReason::Chain => (segment, 0, StopReason::Missing),
+                FrameRejectionReason::Frame(FrameError::Blank) | FrameRejectionReason::Chain => {
+                    (segment, 0, FrameRejectionReason::Missing)
+                }
                 _ => self.stop,
             };
             self.tail.next = first.position;
@@ -250,15 +256,15 @@ impl<'a> LogScanner<'a> {
         if first.position == self.tail.next {
             Ok(())
         } else {
-            Err(StopReason::Chain)
+            Err(FrameRejectionReason::Chain)
         }
     }
 
     /// Reads the next frame of the last segment.
-    fn frame(&mut self, bytes: &[u8]) -> Result<(), StopReason> {
-        let frame = Frame::read(StorePart::Log, bytes)?;
+    fn frame(&mut self, bytes: &[u8]) -> Result<(), FrameRejectionReason> {
+        let frame = Frame::read(RaftStoreSection::Log, bytes)?;
         if frame.position != self.tail.next {
-            return Err(StopReason::Chain);
+            return Err(FrameRejectionReason::Chain);
         }
         let record = self.open(&frame)?;
         self.view.replay(&record)?;
@@ -269,17 +275,17 @@ impl<'a> LogScanner<'a> {
         Ok(())
     }
 
-    fn open(&self, frame: &Frame<'_>) -> Result<LogRecord, StopReason> {
+    fn open(&self, frame: &Frame<'_>) -> Result<LogRecord, FrameRejectionReason> {
         let content = self.store.sealing.open(frame)?;
-        Ok(LogRecord::decode(&**content).map_err(MalformedError::from)?)
+        Ok(LogRecord::decode(&**content).map_err(MalformedRaftMessageError::from)?)
     }
 
     /// Checks that the data after the log's end can be discarded. `trailing_segments` holds the last segment and the
     /// stale ones after it.
-    fn check(&self, acknowledged: u64, trailing_segments: &[Vec<u8>]) -> Result<(), OpenError> {
+    fn check(&self, acknowledged: u64, trailing_segments: &[Vec<u8>]) -> Result<(), OpenStoreError> {
         let corrupt = |(segment, offset, stop): StopPoint| {
             let path = self.store.directory.join(segment_name(segment));
-            Err(OpenError::corrupt(&path, offset, stop.to_string()))
+            Err(OpenStoreError::corrupt(&path, offset, stop.to_string()))
         };
         if self.tail.segments.is_empty() {
             return corrupt(self.stop);
@@ -287,10 +293,10 @@ impl<'a> LogScanner<'a> {
         if self.before > index_after(self.view.now.purged) {
             return corrupt(self.gap);
         }
-        let whole = matches!(self.stop.2, StopReason::Record(_));
+        let whole = matches!(self.stop.2, FrameRejectionReason::Record(_));
         let torn = !matches!(
             self.stop.2,
-            StopReason::Frame(FrameError::Blank) | StopReason::Chain
+            FrameRejectionReason::Frame(FrameError::Blank) | FrameRejectionReason::Chain
         );
         if acknowledged >= self.tail.next.number
             || whole
@@ -305,7 +311,7 @@ impl<'a> LogScanner<'a> {
     /// Returns whether a valid frame that is not older than the log's end exists anywhere after it.
     fn has_later_frame(&self, trailing_segments: &[Vec<u8>]) -> bool {
         let is_later = |bytes: &[u8]| {
-            let frame = Frame::read(StorePart::Log, bytes).ok();
+            let frame = Frame::read(RaftStoreSection::Log, bytes).ok();
             let frame = frame.filter(|frame| frame.position.number >= self.tail.next.number);
             frame.is_some_and(|frame| self.store.sealing.open(&frame).is_ok())
         };

@@ -66,7 +66,7 @@ pub(crate) fn store(fs: &SimFileSystem, sealing: FrameCipher) -> Store {
     }
 }
 
-pub(super) fn open_with(fs: &SimFileSystem, sealing: FrameCipher) -> Result<LogStore, OpenError> {
+pub(super) fn open_with(fs: &SimFileSystem, sealing: FrameCipher) -> Result<LogStore, OpenStoreError> {
     LogStore::open(&store(fs, sealing))
 }
 
@@ -122,14 +122,14 @@ async fn missing_raft_store_is_not_recreated() {
         store.create()
     };
     let missing = again().expect_err("the store does not exist");
-    assert!(matches!(missing, OpenError::Missing { .. }), "{missing}");
+    assert!(matches!(missing, OpenStoreError::Missing { .. }), "{missing}");
     drop(open(&fs));
     again().expect("it is there");
     for name in names(&fs) {
         fs.unlink(&directory().join(name)).expect("removed");
     }
     let missing = again().expect_err("the store was wiped");
-    assert!(matches!(missing, OpenError::Missing { .. }), "{missing}");
+    assert!(matches!(missing, OpenStoreError::Missing { .. }), "{missing}");
     assert!(names(&fs).is_empty(), "no new store is created");
 }
 
@@ -209,7 +209,10 @@ async fn recycled_raft_log_segment_files_do_not_expose_old_data() {
 async fn raft_store_that_is_locked_or_belongs_to_another_member_is_rejected() {
     let fs = SimFileSystem::new();
     let store = open(&fs);
-    assert!(matches!(open_with(&fs, sealing()), Err(OpenError::Locked { .. })));
+    assert!(matches!(
+        open_with(&fs, sealing()),
+        Err(OpenStoreError::Locked { .. })
+    ));
     drop(store);
     let others = [
         FrameCipher {
@@ -227,11 +230,11 @@ async fn raft_store_that_is_locked_or_belongs_to_another_member_is_rejected() {
     ];
     for other in others {
         let rejected = open_with(&fs, other).expect_err("the store is foreign");
-        assert!(matches!(rejected, OpenError::Foreign { .. }), "{rejected}");
+        assert!(matches!(rejected, OpenStoreError::Foreign { .. }), "{rejected}");
     }
     let keys = Arc::new(DataKeys::new(&[9; 32], None));
     let rejected = open_with(&fs, FrameCipher { keys, ..sealing() }).expect_err("another key");
-    assert!(matches!(rejected, OpenError::Key { .. }), "{rejected}");
+    assert!(matches!(rejected, OpenStoreError::Key { .. }), "{rejected}");
     open(&fs);
 }
 

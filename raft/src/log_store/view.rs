@@ -10,7 +10,7 @@ use bulkhead_proto::wire::{EntryId, LogRecord};
 use openraft::EntryPayload;
 
 use super::files::segment_name;
-use crate::encoding::{MalformedError, to_entry, to_id, to_vote};
+use crate::encoding::{MalformedRaftMessageError, to_entry, to_id, to_vote};
 use crate::file_system::File;
 use crate::type_config::{Entry, LogId, Vote};
 use bulkhead_proto::mutants::{Bug, is_injected};
@@ -169,18 +169,18 @@ impl LogView {
     }
 
     /// Applies a record that was read from disk.
-    pub(super) fn replay(&mut self, record: &LogRecord) -> Result<(), MalformedError> {
+    pub(super) fn replay(&mut self, record: &LogRecord) -> Result<(), MalformedRaftMessageError> {
         if let Some(purged) = record.purged {
             self.purge(to_id(purged));
         }
         self.truncate_after(record.previous.map(to_id))
-            .map_err(|_| MalformedError)?;
+            .map_err(|_| MalformedRaftMessageError)?;
         if index_after(self.now.last) != index_after_entry(record.previous) {
-            return Err(MalformedError);
+            return Err(MalformedRaftMessageError);
         }
         for entry in &record.entries {
             self.append(to_entry(entry.clone())?)
-                .map_err(|_| MalformedError)?;
+                .map_err(|_| MalformedRaftMessageError)?;
         }
         self.now.committed = record.committed.map(to_id);
         self.now.vote = record.vote.map(|vote| to_vote(Some(vote)));

@@ -19,12 +19,12 @@ use openraft::type_config::TypeConfigExt as _;
 use prost::Message as _;
 use tokio::sync::Notify;
 
-use super::disk::Disk;
+use super::disk::LogDiskWriter;
 use super::files::SpareSegments;
 use super::view::{Checkpoint, FrameRef, LogView, ReadBudget, entry_size, index_after};
 use super::{Delay, DurableWatermark, FlushMode, LogStore, WriteError};
-use crate::encoding::{MalformedError, from_entry, from_id, from_vote, to_entry};
-use crate::encryption::{Frame, StorePart};
+use crate::encoding::{MalformedRaftMessageError, from_entry, from_id, from_vote, to_entry};
+use crate::encryption::{Frame, RaftStoreSection};
 use crate::type_config::{Entry, LogId, TypeConfig};
 use bulkhead_proto::mutants::{Bug, is_injected};
 
@@ -39,7 +39,7 @@ const MAX_QUEUED_BYTES: usize = 8 << 20;
 const MAX_QUEUED_JOBS: usize = 16;
 
 /// The in-memory view of the log, and the changes that have not been written to a frame yet.
-pub(super) struct Queue {
+pub(super) struct LogWriteQueue {
     pub(super) view: LogView,
     /// The last entry that has been written to a frame and is still part of the log.
     written: Option<LogId>,
@@ -53,7 +53,7 @@ pub(super) struct Queue {
     cache_bytes: usize,
 }
 
-impl Queue {
+impl LogWriteQueue {
     pub(super) fn truncate_after(&mut self, last: Option<LogId>) -> io::Result<()> {
         self.view.truncate_after(last)?;
         let kept = if is_injected(Bug::TruncatesOneTooFew) {
@@ -152,8 +152,8 @@ impl Queue {
 
 /// State shared by the log store's handles and its writer.
 pub(super) struct SharedLogState {
-    queue: Mutex<Queue>,
-    disk: Mutex<Disk>,
+    queue: Mutex<LogWriteQueue>,
+    disk: Mutex<LogDiskWriter>,
     spares: Arc<SpareSegments>,
     /// Wakes the writer.
     work: Arc<Notify>,
@@ -301,9 +301,9 @@ impl LogStore {
         let mut bytes = vec![0; at.bytes];
         at.file.read_exact_at(&mut bytes, at.offset)?;
         let sealing = &self.shared().spares.store.sealing;
-        let opened = Frame::read(StorePart::Log, &bytes).and_then(|frame| sealing.open(&frame));
+        let opened = Frame::read(RaftStoreSection::Log, &bytes).and_then(|frame| sealing.open(&frame));
         let content = opened.map_err(|error| corruption_error(format_args!("{at}: {error}")))?;
-        let read = LogRecord::decode(&**content).map_err(MalformedError::from);
+        let read = LogRecord::decode(&**content).map_err(MalformedRaftMessageError::from);
         let read = read.and_then(|record| record.entries.into_iter().map(to_entry).collect());
         read.map_err(|error| corruption_error(format_args!("{at}: {error}")))
     }
@@ -311,7 +311,7 @@ impl LogStore {
 
 impl SharedLogState {
     /// Locks the queue, or returns the error of an earlier failed write.
-    pub(super) fn queue(&self) -> io::Result<MutexGuard<'_, Queue>> {
+    pub(super) fn queue(&self) -> io::Result<MutexGuard<'_, LogWriteQueue>> {
         let queue = lock(&self.queue);
         match &queue.failed {
             None => Ok(queue),
@@ -399,7 +399,7 @@ impl WriterGuard {
     ///
     /// # Errors
     /// Fails if a thread cannot be spawned.
-    pub(super) fn start(disk: Disk, view: LogView) -> io::Result<Self> {
+    pub(super) fn start(disk: LogDiskWriter, view: LogView) -> io::Result<Self> {
         let (spares, options) = (disk.spares.clone(), disk.store.log.clone());
         let mut threads = Vec::new();
         let mut helper = None;
@@ -412,7 +412,7 @@ impl WriterGuard {
         }
         let shared = Arc::new(SharedLogState {
             disk: Mutex::new(disk),
-            queue: Mutex::new(Queue {
+            queue: Mutex::new(LogWriteQueue {
                 written: view.now.last,
                 view,
                 changed: false,

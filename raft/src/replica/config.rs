@@ -7,14 +7,14 @@ use openraft::errors::Fatal as RaftFatal;
 use openraft::{Config, SnapshotPolicy};
 
 use crate::TypeConfig;
-use crate::log_store::OpenError;
+use crate::log_store::OpenStoreError;
 use crate::runtime::BlockingExecutor;
 use crate::store_config::Store;
-use crate::timing::Timing;
+use crate::timing::RaftTiming;
 use crate::transport::{Network, RollbackDetector};
 use bulkhead_platform::environment::EntropyError;
 
-impl Timing {
+impl RaftTiming {
     pub(super) fn config(&self) -> Result<Config, StartError> {
         let config = Config {
             cluster_name: "bulkhead".to_owned(),
@@ -51,7 +51,7 @@ pub struct ReplicaConfig {
     /// The transport to the other members.
     pub network: Network,
     /// Raft timeouts and snapshot thresholds.
-    pub timing: Timing,
+    pub timing: RaftTiming,
     /// The executor for blocking I/O, such as writing snapshots.
     pub blocking: BlockingExecutor,
     /// Tracks each member's latest durable vote and log entry, to detect a Raft store that was restored from an old
@@ -64,7 +64,7 @@ pub struct ReplicaConfig {
 pub enum StartError {
     /// The log cannot be opened.
     #[error(transparent)]
-    Log(#[from] OpenError),
+    Log(#[from] OpenStoreError),
     /// The entropy source failed.
     #[error(transparent)]
     Entropy(#[from] EntropyError),
@@ -96,15 +96,15 @@ impl StartError {
     /// must not vote or acknowledge entries again.
     pub fn is_data_loss(&self) -> bool {
         match self {
-            StartError::Log(OpenError::Corrupt { .. } | OpenError::Missing { .. })
+            StartError::Log(OpenStoreError::Corrupt { .. } | OpenStoreError::Missing { .. })
             | StartError::NoSnapshot { .. } => true,
             StartError::Snapshot(error) => error.kind() == io::ErrorKind::InvalidData,
             StartError::Log(
-                OpenError::Locked { .. }
-                | OpenError::Foreign { .. }
-                | OpenError::Key { .. }
-                | OpenError::Format { .. }
-                | OpenError::Io { .. },
+                OpenStoreError::Locked { .. }
+                | OpenStoreError::Foreign { .. }
+                | OpenStoreError::Key { .. }
+                | OpenStoreError::Format { .. }
+                | OpenStoreError::Io { .. },
             )
             | StartError::Entropy(_)
             | StartError::Thread(_)

@@ -22,7 +22,7 @@ const MIN_TRANSFER_INTERVAL: Duration = Duration::from_secs(30);
 
 /// This Raft replica's view of the leader.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct Leadership {
+pub struct LeadershipStatus {
     /// The latest term that this Raft replica has seen.
     pub term: u64,
     /// The leader of that term, if known.
@@ -32,7 +32,7 @@ pub struct Leadership {
     pub leading: Option<u64>,
 }
 
-/// The inputs from which [`Leadership`] is computed.
+/// The inputs from which [`LeadershipStatus`] is computed.
 #[derive(Clone, Copy, Debug)]
 struct LeadershipInputs {
     term: u64,
@@ -44,10 +44,10 @@ struct LeadershipInputs {
     quorum: bool,
 }
 
-fn compute_leadership(inputs: LeadershipInputs) -> Leadership {
+fn compute_leadership(inputs: LeadershipInputs) -> LeadershipStatus {
     let applied = inputs.applied_term == Some(inputs.term) || is_injected(Bug::LeadsBeforeApplied);
     let leading = inputs.is_leader && inputs.quorum && applied;
-    Leadership {
+    LeadershipStatus {
         term: inputs.term,
         leader: inputs.leader,
         leading: leading.then_some(inputs.term),
@@ -56,7 +56,7 @@ fn compute_leadership(inputs: LeadershipInputs) -> Leadership {
 
 impl Replica {
     /// Tracks leadership and free disk space, and compacts the log by size. Returns when Raft stops.
-    pub(super) async fn watch(self, published: Sender<Leadership>, tick: Duration) {
+    pub(super) async fn watch(self, published: Sender<LeadershipStatus>, tick: Duration) {
         let mut metrics = self.0.raft.metrics();
         let mut applied = self.applied();
         // Losing quorum produces no event, so the tick has to detect it.
@@ -70,7 +70,7 @@ impl Replica {
                 biased;
                 changed = metrics.changed() => {
                     if changed.is_err() {
-                        published.send_replace(Leadership::default());
+                        published.send_replace(LeadershipStatus::default());
                         return;
                     }
                 }

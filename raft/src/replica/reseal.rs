@@ -10,7 +10,7 @@ use bulkhead_platform::sync::lock;
 use openraft::async_runtime::WatchReceiver as _;
 use tokio::time::sleep;
 
-use super::{FatalError, Replica};
+use super::{FatalReplicaError, Replica};
 use crate::log_store::LogStore;
 
 /// Interval between repeated snapshot and purge triggers, which openraft handles asynchronously.
@@ -61,6 +61,6 @@ impl Replica {
 
     fn log(&self) -> io::Result<LogStore> {
         let log = lock(&self.0.log).clone();
-        log.ok_or_else(|| io::Error::other(FatalError::Stopped))
+        log.ok_or_else(|| io::Error::other(FatalReplicaError::Stopped))
     }
 }

@@ -3,7 +3,7 @@ use std::time::Duration;
 
 use futures::FutureExt as _;
 
-use crate::Timing;
+use crate::RaftTiming;
 use crate::file_system::SimFileSystem;
 use crate::log_store::FlushMode;
 use crate::store::tests::{me, secret, start, start_with, store, wait_until_leading};
@@ -39,9 +39,9 @@ async fn drain_proposals_waits_for_pending_proposals() {
 
 #[tokio::test(start_paused = true)]
 async fn large_entries_trigger_snapshot_and_purge_by_size() {
-    let timing = Timing {
+    let timing = RaftTiming {
         snapshot_bytes: 2_000,
-        ..Timing::default()
+        ..RaftTiming::default()
     };
     let store = store(&SimFileSystem::new(), "/raft", 1, 1);
     let replica = start_with(&store, timing).await.expect("the replica starts");

@@ -15,17 +15,17 @@ tokio::task_local! {
 
 /// A switch that pauses a group of async tasks while it is closed. It starts open. Clones share the same state.
 #[derive(Clone, Debug, Default)]
-pub struct PauseGate(Arc<Mutex<Inner>>);
+pub struct PauseGate(Arc<Mutex<PauseGateState>>);
 
 #[derive(Debug, Default)]
-struct Inner {
+struct PauseGateState {
     closed: bool,
     /// Wakers of the tasks that were polled while the gate was closed, in order.
     waiting: Vec<Waker>,
 }
 
 impl PauseGate {
-    fn inner(&self) -> MutexGuard<'_, Inner> {
+    fn inner(&self) -> MutexGuard<'_, PauseGateState> {
         lock(&self.0)
     }
 

@@ -10,7 +10,7 @@ mod tests;
 
 use std::sync::Arc;
 
-use bulkhead_proto::audit::{AuditChainError, Head};
+use bulkhead_proto::audit::{AuditChainError, AuditChainHead};
 use bulkhead_proto::limits;
 use bulkhead_proto::wire::{AuditAction, AuditRecord};
 use imbl::{OrdMap, Vector};
@@ -28,8 +28,8 @@ type RequestKey = (u128, Option<Key>);
 pub struct AuditLog {
     /// The sequence number and hash of the newest evicted audit record. The hash chain of the retained
     /// records starts from it.
-    anchor: Head,
-    head: Head,
+    anchor: AuditChainHead,
+    head: AuditChainHead,
     records: Vector<Arc<AuditRecord>>,
     /// Time and sequence number of the newest retained access record for each (secret, node).
     accesses: OrdMap<(Key, Key), (i64, u64)>,
@@ -39,7 +39,7 @@ pub struct AuditLog {
 
 impl AuditLog {
     /// Creates a log whose records up to `anchor` have been evicted.
-    pub(super) fn after(anchor: Head) -> Self {
+    pub(super) fn after(anchor: AuditChainHead) -> Self {
         Self {
             anchor,
             head: anchor,
@@ -49,12 +49,12 @@ impl AuditLog {
 
     /// Returns the sequence number and hash of the newest evicted audit record. The hash chain of the
     /// retained records starts from it.
-    pub fn anchor(&self) -> Head {
+    pub fn anchor(&self) -> AuditChainHead {
         self.anchor
     }
 
     /// Returns the head of the audit log's hash chain.
-    pub fn head(&self) -> Head {
+    pub fn head(&self) -> AuditChainHead {
         self.head
     }
 
@@ -123,7 +123,7 @@ impl AuditLog {
     }
 
     fn evict(&mut self, oldest: &AuditRecord) {
-        self.anchor = Head {
+        self.anchor = AuditChainHead {
             sequence: oldest.sequence,
             hash: oldest.hash[..]
                 .try_into()

@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use bulkhead_proto::audit::Head;
+use bulkhead_proto::audit::AuditChainHead;
 use bulkhead_proto::limits;
 use bulkhead_proto::wire::{AuditRecord, Object, StateHeader};
 use prost::Message;
@@ -67,7 +67,7 @@ impl Decoder {
     /// Creates a decoder from the header chunk.
     pub fn new(header: &[u8]) -> Result<Self, SnapshotError> {
         let header = StateHeader::decode(header).map_err(|_| SnapshotError::Header)?;
-        let anchor = header.audit.as_ref().and_then(Head::from_wire);
+        let anchor = header.audit.as_ref().and_then(AuditChainHead::from_wire);
         let digest = header.digest.try_into();
         Ok(Self {
             state: State {

@@ -19,7 +19,7 @@ use crate::log_store::Options;
 use crate::log_store::tests::CountingEntropy;
 use crate::runtime::BlockingExecutor;
 use crate::transport::{DialError, MemberDialer, MemberIdentity, Network};
-use crate::{Replica, ReplicaConfig, StartError, Timing, Vote};
+use crate::{RaftTiming, Replica, ReplicaConfig, StartError, Vote};
 use std::sync::Arc;
 
 const TEST_TIMEOUT: Duration = Duration::from_secs(20);
@@ -64,10 +64,10 @@ pub(crate) async fn start(store: &Store) -> Replica {
 }
 
 async fn try_start(store: &Store) -> Result<Replica, StartError> {
-    start_with(store, Timing::default()).await
+    start_with(store, RaftTiming::default()).await
 }
 
-pub(crate) async fn start_with(store: &Store, timing: Timing) -> Result<Replica, StartError> {
+pub(crate) async fn start_with(store: &Store, timing: RaftTiming) -> Result<Replica, StartError> {
     let binding = MemberIdentity {
         cluster: ClusterId::from_bytes([7; 16]),
         epoch: store.sealing.cluster_epoch,
@@ -120,7 +120,7 @@ async fn write(replica: &Replica, n: u8) -> u64 {
 async fn read(store: &Store) -> StoreContents {
     for _ in 0..1_000 {
         match store.read() {
-            Err(OfflineStoreError::Open(OpenError::Locked { .. })) => tokio::task::yield_now().await,
+            Err(OfflineStoreError::Open(OpenStoreError::Locked { .. })) => tokio::task::yield_now().await,
             read => return read.expect("readable"),
         }
     }
@@ -234,7 +234,7 @@ async fn offline_access_rejects_foreign_raft_store_and_occupied_directory() {
     for foreign in [store(&fs, "/raft", 1, 5), store(&fs, "/raft", 2, 6)] {
         assert!(matches!(
             foreign.read(),
-            Err(OfflineStoreError::Open(OpenError::Foreign { .. }))
+            Err(OfflineStoreError::Open(OpenStoreError::Foreign { .. }))
         ));
     }
     let replica = start(&recovered).await;

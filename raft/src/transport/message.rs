@@ -5,7 +5,7 @@ use openraft::raft::{
     AppendEntriesRequest, StreamAppendError, TransferLeaderRequest, VoteRequest, VoteResponse,
 };
 
-use crate::encoding::{MalformedError, from_entry, from_id, from_vote, to_entry, to_id, to_vote};
+use crate::encoding::{MalformedRaftMessageError, from_entry, from_id, from_vote, to_entry, to_id, to_vote};
 use crate::{LogId, TypeConfig};
 
 /// The result of an append: the last matching entry, or the reason for the rejection.
@@ -20,7 +20,9 @@ pub(super) fn from_append(request: &AppendEntriesRequest<TypeConfig>) -> AppendE
     }
 }
 
-pub(super) fn to_append(wire: AppendEntries) -> Result<AppendEntriesRequest<TypeConfig>, MalformedError> {
+pub(super) fn to_append(
+    wire: AppendEntries,
+) -> Result<AppendEntriesRequest<TypeConfig>, MalformedRaftMessageError> {
     Ok(AppendEntriesRequest {
         vote: to_vote(wire.vote),
         prev_log_id: wire.previous.map(to_id),
@@ -39,12 +41,12 @@ pub(super) fn from_append_result(result: &AppendResult) -> AppendEntriesResult {
     wire
 }
 
-pub(super) fn to_append_result(wire: AppendEntriesResult) -> Result<AppendResult, MalformedError> {
+pub(super) fn to_append_result(wire: AppendEntriesResult) -> Result<AppendResult, MalformedRaftMessageError> {
     match (wire.matched, wire.conflict, wire.higher) {
         (matched, None, None) => Ok(Ok(matched.map(to_id))),
         (None, Some(id), None) => Ok(Err(StreamAppendError::Conflict(to_id(id)))),
         (None, None, Some(vote)) => Ok(Err(StreamAppendError::HigherVote(to_vote(Some(vote))))),
-        _ => Err(MalformedError),
+        _ => Err(MalformedRaftMessageError),
     }
 }
 

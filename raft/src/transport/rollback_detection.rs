@@ -86,10 +86,10 @@ impl WatermarkKey {
 /// A detector for rollbacks of this Raft member's store. It tracks each member's watermark (its latest durable vote and
 /// log entry). Clones share the same state.
 #[derive(Debug, Clone, Default)]
-pub struct RollbackDetector(Arc<Inner>);
+pub struct RollbackDetector(Arc<RollbackDetectorState>);
 
 #[derive(Debug, Default)]
-struct Inner {
+struct RollbackDetectorState {
     memory: Mutex<WatermarkTable>,
     rolled_back: watch::Sender<Option<RolledBackError>>,
     file: Option<Box<dyn File>>,
@@ -213,7 +213,7 @@ impl RollbackDetector {
             }
             Err(error) => return Err(error),
         };
-        Ok(Self(Arc::new(Inner {
+        Ok(Self(Arc::new(RollbackDetectorState {
             memory: Mutex::new(WatermarkTable {
                 reported,
                 ..WatermarkTable::default()

@@ -20,7 +20,7 @@ use super::{
     CHUNK_TIMEOUT, LocalPeer, MAX_SNAPSHOT_BYTES, MemberIdentity, Messages, PendingCall, RollbackDetector,
     votes,
 };
-use crate::encoding::{MalformedError, from_vote, to_head};
+use crate::encoding::{MalformedRaftMessageError, from_vote, to_head};
 use crate::state::Decoder;
 use crate::state_machine::Snapshot;
 use crate::{Raft, TypeConfig};
@@ -253,7 +253,7 @@ fn read<M: Message + Default>(payload: Bytes) -> Result<M, Status> {
     M::decode(payload).map_err(|error| malformed(error.into()))
 }
 
-fn malformed(error: MalformedError) -> Status {
+fn malformed(error: MalformedRaftMessageError) -> Status {
     Status::invalid_argument(error.to_string())
 }
 

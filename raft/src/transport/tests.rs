@@ -35,7 +35,7 @@ use crate::log_store::tests::log_state_with;
 use crate::runtime::BlockingExecutor;
 use crate::store::tests::{me, start_with, store};
 use crate::type_config::SnapshotMeta;
-use crate::{Entry, Member, ReconcileProgress, Replica, ReplicaConfig, Timing, TypeConfig, Vote, log_id};
+use crate::{Entry, Member, RaftTiming, ReconcileProgress, Replica, ReplicaConfig, TypeConfig, Vote, log_id};
 
 const CLUSTER: ClusterId = ClusterId::from_bytes([7; 16]);
 
@@ -66,11 +66,11 @@ struct Manager {
 }
 
 impl Manager {
-    async fn start(id: u64, timing: Timing) -> Self {
+    async fn start(id: u64, timing: RaftTiming) -> Self {
         Self::start_with(id, timing, RollbackDetector::default()).await
     }
 
-    async fn start_with(id: u64, timing: Timing, detector: RollbackDetector) -> Self {
+    async fn start_with(id: u64, timing: RaftTiming, detector: RollbackDetector) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
         let address = listener.local_addr().expect("bound").to_string();
         let binding = binding(id);
@@ -120,11 +120,11 @@ fn binding(member: u64) -> MemberIdentity {
 }
 
 /// Returns generous timeouts for busy machines; these tests do not measure election speed.
-fn timing() -> Timing {
-    Timing {
+fn timing() -> RaftTiming {
+    RaftTiming {
         election_ms: 1_000..2_000,
         heartbeat: Duration::from_millis(100),
-        ..Timing::default()
+        ..RaftTiming::default()
     }
 }
 
@@ -171,7 +171,7 @@ fn message_from(member: u64, payload: &impl prost::Message) -> RaftMessage {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn learner_catches_up_by_snapshot_becomes_voter_and_takes_leadership() {
-    let timing = Timing {
+    let timing = RaftTiming {
         snapshot_every: 50,
         retained_entries: 5,
         ..timing()
@@ -507,7 +507,7 @@ async fn full_disk_rejects_proposals_until_space_is_freed() {
     let rejected = replica.propose(too_large.into()).await;
     assert!(matches!(rejected, Err(crate::ProposeError::TooLarge { .. })));
     replica.shutdown().await;
-    assert_eq!(replica.stopped().await, crate::FatalError::Stopped);
+    assert_eq!(replica.stopped().await, crate::FatalReplicaError::Stopped);
     assert_eq!(
         replica.propose(transaction(4)).await,
         Err(crate::ProposeError::Stopped)
@@ -526,7 +526,7 @@ async fn entry_with_newer_feature_version_stops_replica() {
     assert!(rejected.is_err(), "{rejected:?}");
     let fatal = within("stopping", replica.stopped()).await;
     assert!(
-        matches!(&fatal, crate::FatalError::Store(why) if why.contains("feature version 99")),
+        matches!(&fatal, crate::FatalReplicaError::Store(why) if why.contains("feature version 99")),
         "{fatal:?}"
     );
 }

@@ -338,7 +338,7 @@ pub(crate) fn task_logs() -> Vec<Vec<u8>> {
     let directory = tempfile::tempdir().expect("a directory");
     let opened = std::fs::File::open(directory.path()).expect("there");
     let mut writer = log_file::LogWriter::create(opened.into(), 1 << 16).expect("a log");
-    writer.append(log_file::Stream::Output, 7, b"one line");
+    writer.append(log_file::LogRecordKind::Output, 7, b"one line");
     drop(writer);
     let files = std::fs::read_dir(directory.path()).expect("there").flatten();
     files.filter_map(|file| std::fs::read(file.path()).ok()).collect()

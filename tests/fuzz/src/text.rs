@@ -8,11 +8,11 @@ use bulkhead_identity::UnlockKey;
 use bulkhead_identity::enrollment::join_token::{JoinToken, JoinTokenSecret};
 use bulkhead_identity::keys::recovery_key::RecoveryKey;
 use bulkhead_identity::x509::pem as pem_file;
-use bulkhead_launcher_protocol::message::{Envelope, FromLauncher};
+use bulkhead_launcher_protocol::message::{LauncherMessage, RequestEnvelope};
 use bulkhead_manager::images::{blobs, describe};
 use bulkhead_platform::environment::SystemEntropy;
 use bulkhead_platform::external_tls::Url;
-use bulkhead_proto::audit::Head;
+use bulkhead_proto::audit::AuditChainHead;
 use bulkhead_proto::constraint::Constraint;
 use bulkhead_proto::{ClusterId, Digest, KeyId, Method, NodeId, Role, TaskId};
 
@@ -94,13 +94,13 @@ pub(crate) fn all_ids() -> Vec<Vec<u8>> {
 }
 
 pub(crate) fn audit_head(bytes: &[u8]) {
-    if let Some(head) = text(bytes).and_then(|input| input.parse::<Head>().ok()) {
-        assert_eq!(head.to_string().parse::<Head>().ok(), Some(head));
+    if let Some(head) = text(bytes).and_then(|input| input.parse::<AuditChainHead>().ok()) {
+        assert_eq!(head.to_string().parse::<AuditChainHead>().ok(), Some(head));
     }
 }
 
 pub(crate) fn audit_heads() -> Vec<Vec<u8>> {
-    let head = Head {
+    let head = AuditChainHead {
         sequence: 17,
         hash: [3; 32],
     };
@@ -203,11 +203,14 @@ pub(crate) fn manifests() -> Vec<Vec<u8>> {
 }
 
 pub(crate) fn launcher_request(bytes: &[u8]) {
-    if let Ok(request) = serde_json::from_slice::<Envelope>(bytes) {
+    if let Ok(request) = serde_json::from_slice::<RequestEnvelope>(bytes) {
         let again = serde_json::to_vec(&request).expect("the request was decoded");
-        assert_eq!(serde_json::from_slice::<Envelope>(&again).ok(), Some(request));
+        assert_eq!(
+            serde_json::from_slice::<RequestEnvelope>(&again).ok(),
+            Some(request)
+        );
     }
-    let _result = serde_json::from_slice::<FromLauncher>(bytes);
+    let _result = serde_json::from_slice::<LauncherMessage>(bytes);
 }
 
 pub(crate) fn launcher_requests() -> Vec<Vec<u8>> {

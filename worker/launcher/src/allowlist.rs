@@ -42,14 +42,14 @@ pub enum AllowlistError {
     #[error("{0} is larger than {MAX_FILE_BYTES} bytes")]
     TooLarge(PathBuf),
     #[error("could not parse {0}")]
-    Parse(PathBuf, #[source] ParseError),
+    Parse(PathBuf, #[source] AllowlistParseError),
     #[error("{0} has overlapping paths")]
-    Overlap(PathBuf, #[source] OverlapError),
+    Overlap(PathBuf, #[source] PathOverlapError),
 }
 
 /// An error in the allowlist's text.
 #[derive(Debug, thiserror::Error)]
-pub enum ParseError {
+pub enum AllowlistParseError {
     #[error("line {line}: {name} is listed twice; remove the duplicate")]
     DuplicateResource { line: usize, name: String },
     #[error(
@@ -70,7 +70,7 @@ pub enum ParseError {
     "{inner} is inside the writable path {outer}, or is the same path: list only one of them, or make \
      the outer one {READ_ONLY}"
 )]
-pub struct OverlapError {
+pub struct PathOverlapError {
     inner: String,
     outer: String,
 }
@@ -98,7 +98,7 @@ pub(crate) fn read(path: &Path) -> Result<Allowlist, AllowlistError> {
     Ok(allowlist)
 }
 
-fn parse(text: &str) -> Result<Allowlist, ParseError> {
+fn parse(text: &str) -> Result<Allowlist, AllowlistParseError> {
     let mut allowlist = Allowlist::default();
     for (number, line) in (1..).zip(text.lines()) {
         let line = line.trim();
@@ -115,7 +115,7 @@ fn parse(text: &str) -> Result<Allowlist, ParseError> {
                 .iter()
                 .any(|existing| existing.name == resource.name)
             {
-                return Err(ParseError::DuplicateResource {
+                return Err(AllowlistParseError::DuplicateResource {
                     line: number,
                     name: resource.name,
                 });
@@ -128,7 +128,7 @@ fn parse(text: &str) -> Result<Allowlist, ParseError> {
             .filter(|rest| rest.ends_with([' ', '\t']));
         let path = short.unwrap_or(line).trim_end();
         if !is_clean_path(path) {
-            return Err(ParseError::InvalidPath {
+            return Err(AllowlistParseError::InvalidPath {
                 line: number,
                 path: path.to_owned(),
             });
@@ -143,7 +143,7 @@ fn parse(text: &str) -> Result<Allowlist, ParseError> {
         .iter()
         .any(|entry| entry.path.len() > MAX_ALLOWLIST_PATH_BYTES);
     if allowlist.paths.len().max(allowlist.resources.len()) > MAX_ALLOWLIST_ENTRIES || is_long {
-        return Err(ParseError::TooManyEntries);
+        return Err(AllowlistParseError::TooManyEntries);
     }
     Ok(allowlist)
 }
@@ -161,7 +161,7 @@ fn parse_resource(line: &str) -> Option<Resource> {
 
 /// Rejects duplicate paths and paths inside a writable path. A task that can write to the parent could
 /// replace the inner directory with a symlink to anywhere.
-fn check_no_overlap(allowed_paths: &[AllowedPath]) -> Result<(), OverlapError> {
+fn check_no_overlap(allowed_paths: &[AllowedPath]) -> Result<(), PathOverlapError> {
     let real =
         |entry: &AllowedPath| fs::canonicalize(&entry.path).unwrap_or_else(|_| entry.path.clone().into());
     let real: Vec<(PathBuf, &AllowedPath)> = allowed_paths.iter().map(|entry| (real(entry), entry)).collect();
@@ -171,7 +171,7 @@ fn check_no_overlap(allowed_paths: &[AllowedPath]) -> Result<(), OverlapError> {
         if let Some((_, outer)) =
             others.find(|(outer, entry)| path == outer || !entry.read_only && path.starts_with(outer))
         {
-            return Err(OverlapError {
+            return Err(PathOverlapError {
                 inner: allowed_path.path.clone(),
                 outer: outer.path.clone(),
             });

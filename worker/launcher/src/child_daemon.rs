@@ -10,7 +10,7 @@ use crate::role::{self, HelperSpawner};
 use crate::sandbox::capabilities;
 use crate::sandbox::process::Process;
 use bulkhead_launcher_protocol::connection::Connection;
-use bulkhead_launcher_protocol::message::{Envelope, FromLauncher, Request};
+use bulkhead_launcher_protocol::message::{LauncherMessage, Request, RequestEnvelope};
 use detached_proxy::DetachedProxy;
 use rustix::event::{PollFd, PollFlags};
 use rustix::fs::{Access, CWD, Mode, OFlags, access, openat};
@@ -69,7 +69,7 @@ impl ChildKind {
 
 /// The origin of a request, to which its reply is sent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Requester {
+pub(crate) struct RequestOrigin {
     pub kind: ChildKind,
     /// Identifies the run of the worker or proxy process that sent the request. If that process has restarted
     /// since then, the launcher drops the reply.
@@ -138,13 +138,13 @@ pub(crate) struct Child {
     restart_delay: Duration,
     start_at: Duration,
     connection: Option<Connection>,
-    outgoing: VecDeque<(FromLauncher, Vec<OwnedFd>)>,
+    outgoing: VecDeque<(LauncherMessage, Vec<OwnedFd>)>,
     /// This child's pending `ConnectWorkerAndProxy` request. The launcher replies once both the worker and
     /// the proxy have sent that request.
-    pub peer_request: Option<Requester>,
+    pub peer_request: Option<RequestOrigin>,
     /// A proxy's pending request for a connection to another proxy process during an upgrade. The new proxy
     /// asks for the old one, and the old proxy asks for the new one.
-    pub handover: Option<Requester>,
+    pub handover: Option<RequestOrigin>,
 }
 
 impl Child {
@@ -285,10 +285,10 @@ impl Child {
     }
 
     /// Returns the child's next request, if there is one.
-    pub(crate) fn receive(&mut self) -> Option<(Requester, Request, Vec<OwnedFd>)> {
+    pub(crate) fn receive(&mut self) -> Option<(RequestOrigin, Request, Vec<OwnedFd>)> {
         match self.connection.as_ref()?.receive() {
-            Ok(Some((Envelope { id, request }, descriptors))) => {
-                let requester = Requester {
+            Ok(Some((RequestEnvelope { id, request }, descriptors))) => {
+                let requester = RequestOrigin {
                     kind: self.kind,
                     run: self.runs,
                     request: id,
@@ -306,7 +306,7 @@ impl Child {
     }
 
     /// Queues a message, if the child is connected.
-    pub(crate) fn enqueue(&mut self, message: FromLauncher, descriptors: Vec<OwnedFd>) {
+    pub(crate) fn enqueue(&mut self, message: LauncherMessage, descriptors: Vec<OwnedFd>) {
         if self.connection.is_some() {
             self.outgoing.push_back((message, descriptors));
         }

@@ -3,10 +3,10 @@
 //! Each job runs in a confined process; nothing else touches files that come from images or tasks. Each layer
 //! or volume has at most one running job, and a few jobs run concurrently.
 
-use crate::child_daemon::Requester;
+use crate::child_daemon::RequestOrigin;
 use crate::clock;
 use crate::sandbox::process::Process;
-use crate::unpack::{Job, JobResult};
+use crate::unpack::{JobResult, LayerJob};
 use bulkhead_launcher_protocol::connection::Connection;
 use bulkhead_launcher_protocol::message::{DiffId, LauncherError, LauncherErrorCode};
 use rustix::process::Signal;
@@ -46,10 +46,10 @@ impl JobTarget {
 #[derive(Debug)]
 pub(crate) struct JobRequest {
     pub target: JobTarget,
-    pub job: Job,
+    pub job: LayerJob,
     /// The blob to unpack.
     pub blob: Option<OwnedFd>,
-    pub requesters: Vec<Requester>,
+    pub requesters: Vec<RequestOrigin>,
 }
 
 #[derive(Debug)]
@@ -82,7 +82,7 @@ impl JobQueue {
         // Removals are always accepted: a task's anonymous volumes are removed when it exits, and nothing
         // would retry that.
         let layers = self.waiting.iter().filter(|queued| queued.target.is_layer());
-        if layers.count() >= MAX_QUEUED_LAYER_JOBS && job_request.job != Job::Remove {
+        if layers.count() >= MAX_QUEUED_LAYER_JOBS && job_request.job != LayerJob::Remove {
             return Err(LauncherError::busy(
                 "too many image layers are waiting to be unpacked; try again later",
             ));
@@ -176,7 +176,7 @@ mod tests {
     fn removal(name: &str) -> JobRequest {
         JobRequest {
             target: JobTarget::Volume(name.to_owned()),
-            job: Job::Remove,
+            job: LayerJob::Remove,
             blob: None,
             requesters: Vec::new(),
         }

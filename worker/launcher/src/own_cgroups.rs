@@ -3,7 +3,7 @@
 use crate::DaemonError;
 use crate::error::Context;
 use crate::rootless::IdMapMode;
-use crate::sandbox::cgroup::{Hierarchy, discover};
+use crate::sandbox::cgroup::{CgroupHierarchy, discover};
 use crate::sandbox::mounts::unshare_mounts;
 use rustix::fs::{Access, access};
 use rustix::io::Errno;
@@ -21,7 +21,7 @@ pub(crate) const OWN_CGROUPS: &str = "/proc/self/cgroup";
 pub(crate) fn find_cgroups(
     cgroup_file: &Path,
     id_map_mode: IdMapMode,
-) -> Result<Vec<Hierarchy>, DaemonError> {
+) -> Result<Vec<CgroupHierarchy>, DaemonError> {
     let controllers =
         |own_cgroup: &Path| fs::read_to_string(own_cgroup.join("cgroup.controllers")).unwrap_or_default();
     let mountinfo = fs::read_to_string("/proc/self/mountinfo")?;
@@ -39,7 +39,7 @@ pub(crate) fn find_cgroups(
         return Err(DaemonError::NoCgroups);
     }
     let read_only =
-        |hierarchy: &&Hierarchy| access(&hierarchy.own_cgroup, Access::WRITE_OK) == Err(Errno::ROFS);
+        |hierarchy: &&CgroupHierarchy| access(&hierarchy.own_cgroup, Access::WRITE_OK) == Err(Errno::ROFS);
     if found.iter().any(|hierarchy| read_only(&hierarchy)) {
         unshare_mounts()
             .map_err(io::Error::other)
@@ -53,7 +53,7 @@ pub(crate) fn find_cgroups(
 }
 
 /// Returns the memory limit of the launcher's own cgroup, if it has one.
-pub(crate) fn own_memory_limit(hierarchies: &[Hierarchy]) -> Option<u64> {
+pub(crate) fn own_memory_limit(hierarchies: &[CgroupHierarchy]) -> Option<u64> {
     let memory_hierarchy = hierarchies
         .iter()
         .find(|hierarchy| hierarchy.controllers.iter().any(|c| c == "memory"))?;

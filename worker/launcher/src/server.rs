@@ -5,7 +5,7 @@
 //! new supervisor and continues, and replies once the supervisor reports.
 
 use crate::DaemonError;
-use crate::child_daemon::{Child, ChildKind, Requester};
+use crate::child_daemon::{Child, ChildKind, RequestOrigin};
 use crate::clock;
 use crate::error::Context;
 use crate::error::StepContext;
@@ -18,11 +18,12 @@ use crate::storage::layers::LayerStore;
 use crate::storage::volumes::{self, VolumeStore};
 use crate::supervisor::protocol::{Assignment, SupervisorMessage};
 use crate::tasks::{ProcessId, TaskRecord, TaskStore};
-use crate::unpack::{Job, JobResult};
+use crate::unpack::{JobResult, LayerJob};
 use bulkhead_launcher_protocol::connection::Connection;
 use bulkhead_launcher_protocol::message::{
-    DiffId, Event, ExecSpec, ExitCause, ExitRecord, FromLauncher, HostInfo, LIST_PAGE_SIZE, LauncherError,
-    LauncherErrorCode, Reply, Request, TaskId, TaskSpec, TaskState, TaskStatus, UnpackLayer, VolumeId,
+    DiffId, Event, ExecSpec, ExitCause, ExitRecord, HostInfo, LIST_PAGE_SIZE, LauncherError,
+    LauncherErrorCode, LauncherMessage, Reply, Request, TaskId, TaskSpec, TaskState, TaskStatus, UnpackLayer,
+    VolumeId,
 };
 use nix::sys::signalfd::SignalFd;
 use nix::sys::wait::{WaitPidFlag, WaitStatus, waitpid};
@@ -65,10 +66,10 @@ pub(crate) struct Task {
     state: TaskState,
     control: Option<Connection>,
     /// The requests that wait for the supervisor's responses, in order. The first is the start request.
-    requesters: VecDeque<Requester>,
+    requesters: VecDeque<RequestOrigin>,
     /// The launcher's replies that are held back until the task is fully removed. A non-empty list means that
     /// the removal is in progress.
-    replies_after_removal: Vec<(Requester, Result<Reply, LauncherError>)>,
+    replies_after_removal: Vec<(RequestOrigin, Result<Reply, LauncherError>)>,
     /// Whether the launcher has sent SIGTERM to the supervisor.
     sigterm_sent: bool,
 }
@@ -225,7 +226,12 @@ impl Server {
         }
     }
 
-    fn handle(&mut self, requester: Requester, request: Request, descriptors: Vec<OwnedFd>) -> HandlerResult {
+    fn handle(
+        &mut self,
+        requester: RequestOrigin,
+        request: Request,
+        descriptors: Vec<OwnedFd>,
+    ) -> HandlerResult {
         if !is_permitted(requester.kind, &request) {
             return Err(LauncherError::invalid("only the worker may send this request"));
         }
@@ -312,14 +318,14 @@ impl Server {
 
     fn send_reply(
         &mut self,
-        requester: Requester,
+        requester: RequestOrigin,
         result: Result<Reply, LauncherError>,
         descriptors: Vec<OwnedFd>,
     ) {
         let child = self.child(requester.kind);
         let id = requester.request;
         if child.runs == requester.run {
-            child.enqueue(FromLauncher::Reply { id, result }, descriptors);
+            child.enqueue(LauncherMessage::Reply { id, result }, descriptors);
         }
     }
 }

@@ -44,7 +44,7 @@ const MAX_MEMORY_BYTES: u64 = 1 << 30;
 
 /// An operation on a layer's directory, performed by a confined helper process.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Job {
+pub enum LayerJob {
     /// Extracts an archive into the directory.
     Unpack(UnpackLayer),
     /// Computes the directory's tree digest.
@@ -55,7 +55,7 @@ pub enum Job {
 
 /// The result of successfully unpacking, verifying or removing a layer.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct JobSummary {
+pub struct LayerJobSummary {
     /// The tree digest; empty after a removal.
     pub tree_digest: String,
     /// The number of entries that were written.
@@ -67,13 +67,13 @@ pub struct JobSummary {
 }
 
 /// The result of unpacking, verifying or removing a layer: a summary or an error.
-pub type JobResult = Result<JobSummary, LauncherError>;
+pub type JobResult = Result<LayerJobSummary, LauncherError>;
 
 /// Receives and runs one job. The attached descriptors are the layer's directory, the seccomp filters and,
 /// for unpacking, the blob.
 pub(crate) fn run(channel: Connection) -> io::Result<()> {
     rustix::process::set_parent_process_death_signal(Some(Signal::KILL))?;
-    match channel.wait::<Job>()? {
+    match channel.wait::<LayerJob>()? {
         Some((job, descriptors)) => run_isolated(&channel, &job, descriptors)
             .or_else(|error| channel.send(&JobResult::Err(error), &[])),
         None => Ok(()),
@@ -81,7 +81,11 @@ pub(crate) fn run(channel: Connection) -> io::Result<()> {
 }
 
 /// Forks the confined process that runs the job, maps its ids, and waits for it.
-fn run_isolated(channel: &Connection, job: &Job, descriptors: Vec<OwnedFd>) -> Result<(), LauncherError> {
+fn run_isolated(
+    channel: &Connection,
+    job: &LayerJob,
+    descriptors: Vec<OwnedFd>,
+) -> Result<(), LauncherError> {
     let mut descriptors = descriptors.into_iter();
     let directory = next_descriptor(&mut descriptors)?;
     let filters = SeccompFilters::read(next_descriptor(&mut descriptors)?)?;
@@ -124,9 +128,9 @@ pub(crate) fn confine(filters: &SeccompFilters, limits: Option<&Limits>) -> Resu
     filters.load().step("load the seccomp filters")
 }
 
-fn run_job(job: &Job, blob: Option<File>, limits: &Limits) -> JobResult {
+fn run_job(job: &LayerJob, blob: Option<File>, limits: &Limits) -> JobResult {
     let open = |name| open_directory(CWD, name);
-    if *job == Job::Remove {
+    if *job == LayerJob::Remove {
         for name in ["root", "mask"] {
             match open(name) {
                 Err(Errno::NOENT) => {} // a volume has no mask
@@ -136,12 +140,12 @@ fn run_job(job: &Job, blob: Option<File>, limits: &Limits) -> JobResult {
                 }
             }
         }
-        return Ok(JobSummary::default());
+        return Ok(LayerJobSummary::default());
     }
     let root = open("root").step("open the layer")?;
     let mask = open("mask").step("open the layer")?;
-    let mut totals = JobSummary::default();
-    if let Job::Unpack(request) = job {
+    let mut totals = LayerJobSummary::default();
+    if let LayerJob::Unpack(request) = job {
         let blob =
             blob.ok_or_else(|| LauncherError::invalid("the unpack request has no layer blob attached"))?;
         let unpacked = unpack(blob, request, [root.as_fd(), mask.as_fd()], limits);
@@ -179,7 +183,7 @@ fn unpack(
         let message = format!("the layer's digest is sha256:{found}, but the image expects {diff_id}");
         return Err(LauncherError::new(LauncherErrorCode::DigestMismatch, message));
     }
-    Ok(JobSummary {
+    Ok(LayerJobSummary {
         tree_digest: String::new(), // computed later from the files on disk
         entries: summary.entries,
         bytes: summary.bytes,

@@ -15,15 +15,15 @@ use support::{Layer, Node, is_root};
 const NOTIFY_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The main process of `bulkhead-tasks.service`, in a new cgroup of the hierarchy that has the `pids` controller.
-struct TasksUnit {
+struct TasksSystemdUnit {
     directory: tempfile::TempDir,
     cgroup: PathBuf,
     process: Child,
 }
 
-impl TasksUnit {
-    /// Starts the unit. Its data directory is a symlink that [`TasksUnit::start_node`] creates.
-    fn start() -> TasksUnit {
+impl TasksSystemdUnit {
+    /// Starts the unit. Its data directory is a symlink that [`TasksSystemdUnit::start_node`] creates.
+    fn start() -> TasksSystemdUnit {
         let directory = tempfile::tempdir().unwrap();
         let v1 = Path::new("/sys/fs/cgroup/pids");
         let root = if v1.exists() {
@@ -48,7 +48,7 @@ impl TasksUnit {
             .env("NOTIFY_SOCKET", notify_path)
             .spawn()
             .unwrap();
-        let unit = TasksUnit {
+        let unit = TasksSystemdUnit {
             directory,
             cgroup,
             process,
@@ -80,7 +80,7 @@ impl TasksUnit {
     }
 }
 
-impl Drop for TasksUnit {
+impl Drop for TasksSystemdUnit {
     fn drop(&mut self) {
         let _ = self.process.kill();
         let _ = self.process.wait();
@@ -135,7 +135,7 @@ fn task_and_supervisor_run_outside_the_cgroup_of_the_launcher() {
     if !is_root() {
         return;
     }
-    let mut unit = TasksUnit::start();
+    let mut unit = TasksSystemdUnit::start();
     let mut node = unit.start_node();
     let spec = node.spec("separate", vec![Layer::scratch()], &["sleep"]);
     let task = node.start_task(&spec).unwrap();
@@ -196,7 +196,7 @@ fn stopping_the_systemd_unit_for_tasks_waits_for_each_task_up_to_its_grace_perio
     if !is_root() {
         return;
     }
-    let mut unit = TasksUnit::start();
+    let mut unit = TasksSystemdUnit::start();
     let mut node = unit.start_node();
     let server = start_server(&mut node, "server");
     let spec = node.spec("stubborn", vec![Layer::scratch()], &["ignore-term"]);

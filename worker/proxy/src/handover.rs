@@ -44,7 +44,7 @@ const MAX_INHERITED_SOCKETS: usize = 2 << 16;
 
 /// The proxy's listening sockets on the host, and the connections that it accepted from any listener.
 #[derive(Default)]
-pub(crate) struct Listeners {
+pub(crate) struct HostListeners {
     /// The listening sockets inherited from the replaced proxy that are not in use yet, by address and by whether they
     /// are UDP sockets.
     inherited: Mutex<BTreeMap<(SocketAddr, bool), OwnedFd>>,
@@ -57,7 +57,7 @@ pub(crate) struct Listeners {
 /// A shared handle that keeps a listening socket open, so that it can be handed to a new proxy during an upgrade.
 pub(crate) type ListenerHandle = Arc<OwnedFd>;
 
-impl Listeners {
+impl HostListeners {
     /// Returns the inherited TCP listener for `address`, or binds a new one.
     pub(crate) async fn bind_tcp(&self, address: SocketAddr) -> io::Result<(TcpListener, ListenerHandle)> {
         let listener = match self.claim(address, false) {

@@ -4,10 +4,10 @@
 //! lifetime, so a request can never end up in another client's connection. A request is authorized as the
 //! application will interpret it, and ambiguous requests are rejected.
 
-use crate::inbound::authorize::Authorizer;
-use crate::stats::{self, Edge};
+use crate::inbound::authorize::InboundAuthorizer;
+use crate::stats::{self, ServiceGraphEdge};
 use bulkhead_platform::environment::{SystemEntropy, random};
-use bulkhead_platform::net::Duplex;
+use bulkhead_platform::net::DuplexIo;
 use bulkhead_platform::sync::lock;
 use bulkhead_proto::policy::{self, Access};
 use bulkhead_proto::text;
@@ -56,7 +56,7 @@ enum ForwardError {
 }
 
 /// The side of a connection that sent data first.
-enum FirstSender {
+enum FirstSendingSide {
     Client(Vec<u8>),
     Server,
     /// One side closed the connection without sending data, as a TCP probe does.
@@ -74,11 +74,11 @@ fn is_settings(greeting: &[u8]) -> bool {
 /// If the policy is `enforced`, reads enough of the client's data to determine the HTTP version. In audit
 /// mode it does not wait for more data, because a non-HTTP client may send one byte and then wait for a
 /// response. The returned connection replays the bytes that were read.
-async fn detect_protocol<C: Duplex>(
+async fn detect_protocol<C: DuplexIo>(
     mut client: C,
     server: &TcpStream,
     enforced: bool,
-) -> (impl Duplex + use<C>, FirstSender) {
+) -> (impl DuplexIo + use<C>, FirstSendingSide) {
     let (mut prefix, mut greeting) = ([0; DETECT_BYTES], [0; 9]);
     let server_data = async {
         let read = server.peek(&mut greeting).await?;
@@ -101,17 +101,17 @@ async fn detect_protocol<C: Duplex>(
     };
     let first = tokio::select! {
         data = client_data => match data {
-            Ok(data) if !data.is_empty() => FirstSender::Client(data),
-            Ok(_) | Err(_) => FirstSender::Neither,
+            Ok(data) if !data.is_empty() => FirstSendingSide::Client(data),
+            Ok(_) | Err(_) => FirstSendingSide::Neither,
         },
         data = server_data => match data {
-            Ok(0) | Err(_) => FirstSender::Neither,
-            Ok(_) => FirstSender::Server,
+            Ok(0) | Err(_) => FirstSendingSide::Neither,
+            Ok(_) => FirstSendingSide::Server,
         },
     };
     let data = match &first {
-        FirstSender::Client(data) => data.clone(),
-        FirstSender::Server | FirstSender::Neither => Vec::new(),
+        FirstSendingSide::Client(data) => data.clone(),
+        FirstSendingSide::Server | FirstSendingSide::Neither => Vec::new(),
     };
     let (rest, write) = tokio::io::split(client);
     let client = tokio::io::join(io::Cursor::new(data).chain(rest), write);
@@ -119,13 +119,13 @@ async fn detect_protocol<C: Duplex>(
 }
 
 /// Proxies a connection and authorizes each request, until the connection closes.
-pub(crate) async fn proxy_enforced(client: impl Duplex, server: TcpStream, authorizer: Authorizer) {
-    if let (client, FirstSender::Client(prefix)) = detect_protocol(client, &server, true).await {
+pub(crate) async fn proxy_enforced(client: impl DuplexIo, server: TcpStream, authorizer: InboundAuthorizer) {
+    if let (client, FirstSendingSide::Client(prefix)) = detect_protocol(client, &server, true).await {
         serve(client, &prefix, server, authorizer).await; // otherwise both are closed: in HTTP the client sends first
     }
 }
 
-async fn serve(client: impl Duplex, prefix: &[u8], server: TcpStream, authorizer: Authorizer) {
+async fn serve(client: impl DuplexIo, prefix: &[u8], server: TcpStream, authorizer: InboundAuthorizer) {
     let application = match UpstreamConnection::handshake(server, prefix.starts_with(HTTP2_PREFIX)).await {
         Ok(application) => application,
         Err(error) => return tracing::debug!(%error, "HTTP handshake with the application failed"),
@@ -171,13 +171,17 @@ async fn serve(client: impl Duplex, prefix: &[u8], server: TcpStream, authorizer
 }
 
 /// Proxies a connection in audit mode: denies nothing, and counts requests if the protocol is HTTP.
-pub(crate) async fn proxy_audited(client: impl Duplex, mut server: TcpStream, authorizer: Authorizer) {
+pub(crate) async fn proxy_audited(
+    client: impl DuplexIo,
+    mut server: TcpStream,
+    authorizer: InboundAuthorizer,
+) {
     let (mut client, first) = detect_protocol(client, &server, false).await;
     let _open = match first {
-        FirstSender::Client(prefix) if is_http(&prefix) => {
+        FirstSendingSide::Client(prefix) if is_http(&prefix) => {
             return serve(client, &prefix, server, authorizer).await;
         }
-        FirstSender::Client(_) | FirstSender::Server => {
+        FirstSendingSide::Client(_) | FirstSendingSide::Server => {
             let edge =
                 authorizer
                     .edge
@@ -186,7 +190,7 @@ pub(crate) async fn proxy_audited(client: impl Duplex, mut server: TcpStream, au
                 .stats
                 .record_allowed(edge, authorizer.would_allow_all())
         }
-        FirstSender::Neither => authorizer.stats.record_allowed(authorizer.edge.clone(), true),
+        FirstSendingSide::Neither => authorizer.stats.record_allowed(authorizer.edge.clone(), true),
     };
     tokio::select! {
         biased;
@@ -205,7 +209,7 @@ fn is_http(prefix: &[u8]) -> bool {
 
 /// The state of one client connection, including its connection to the application.
 struct HttpProxy {
-    authorizer: Authorizer,
+    authorizer: InboundAuthorizer,
     upstream: UpstreamConnection,
     /// Proxies the connection after a protocol upgrade.
     upgraded: Mutex<Option<BoxFuture<'static, ()>>>,
@@ -257,11 +261,11 @@ impl HttpProxy {
     }
 
     /// Logs a denial and returns a 403 response, with a reference that an operator can find in the audit log.
-    fn deny(&self, edge: &Edge, method: &str, resource: &[u8]) -> ProxyResponse {
+    fn deny(&self, edge: &ServiceGraphEdge, method: &str, resource: &[u8]) -> ProxyResponse {
         let reference = random(&SystemEntropy).unwrap_or_default(); // without entropy the log entry is only harder to find
         let reference = format!("{:08x}", u32::from_ne_bytes(reference));
         let path = text::printable(&String::from_utf8_lossy(resource)).to_string();
-        let Authorizer {
+        let InboundAuthorizer {
             source: caller,
             destination: destination_task,
             ..

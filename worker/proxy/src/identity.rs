@@ -3,7 +3,7 @@
 
 use crate::ipc::WorkerClient;
 use bulkhead_identity::x509::workload::{
-    Issuers, Svid, TaskCertResolver, Workload, WorkloadError, WorkloadPath,
+    Svid, TaskCertResolver, TrustedWorkloadIssuers, Workload, WorkloadError, WorkloadPath,
 };
 use bulkhead_identity::{Key, KeyError};
 use bulkhead_platform::sync::lock;
@@ -23,7 +23,7 @@ const PREVIOUS_ISSUER_GRACE: Duration = Duration::from_secs(60);
 
 /// The reason why the proxy could not obtain certificates.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum CertifyError {
+pub(crate) enum CertificateRequestError {
     #[error("could not generate a private key for a task certificate")]
     GenerateKey(#[source] KeyError),
     #[error("could not obtain certificates from a manager: {0}")]
@@ -57,12 +57,12 @@ struct IdentityState {
     /// The certificates (DER) of the trusted issuing CAs. A CA that the managers no longer list has a
     /// deadline, and stays trusted until then.
     issuers: Vec<(Vec<u8>, Option<Instant>)>,
-    verifier: Option<Issuers>,
+    verifier: Option<TrustedWorkloadIssuers>,
 }
 
 /// The store of all workload identities on this node, shared by inbound and outbound connections.
 #[derive(Debug)]
-pub(crate) struct Identities {
+pub(crate) struct WorkloadIdentityStore {
     /// The trust domain.
     pub(crate) cluster: ClusterId,
     /// The certificates that are presented to other nodes.
@@ -75,7 +75,7 @@ pub(crate) struct Identities {
     inner: Mutex<IdentityState>,
 }
 
-impl Identities {
+impl WorkloadIdentityStore {
     pub(crate) fn new(cluster: ClusterId, worker: WorkerClient) -> Self {
         Self {
             cluster,
@@ -94,7 +94,7 @@ impl Identities {
             .map(|cached| cached.svid.clone())
     }
 
-    pub(crate) fn issuers(&self) -> Option<Issuers> {
+    pub(crate) fn issuers(&self) -> Option<TrustedWorkloadIssuers> {
         lock(&self.inner).verifier.clone()
     }
 
@@ -121,7 +121,7 @@ impl Identities {
     pub(crate) async fn reconcile(
         &self,
         wanted: BTreeMap<SourceTask, WorkloadPath>,
-    ) -> Result<bool, CertifyError> {
+    ) -> Result<bool, CertificateRequestError> {
         let now = Instant::now();
         let wanted_count = wanted.len();
         let missing: Vec<(SourceTask, WorkloadPath)> = {
@@ -156,9 +156,9 @@ impl Identities {
         &self,
         identities: &[(SourceTask, WorkloadPath)],
         request_lock: &RequestLock,
-    ) -> Result<Vec<Option<Svid>>, CertifyError> {
+    ) -> Result<Vec<Option<Svid>>, CertificateRequestError> {
         let keys: Result<Vec<Key>, _> = identities.iter().map(|_| Key::generate()).collect();
-        let keys = keys.map_err(CertifyError::GenerateKey)?;
+        let keys = keys.map_err(CertificateRequestError::GenerateKey)?;
         let pending = identities
             .iter()
             .zip(&keys)
@@ -175,9 +175,9 @@ impl Identities {
             let _guard = request_lock;
             worker.request(request).await
         });
-        let response = pending.await?.map_err(CertifyError::Manager)?;
+        let response = pending.await?.map_err(CertificateRequestError::Manager)?;
         let ToProxy::Certified(response) = response else {
-            return Err(CertifyError::UnexpectedResponse);
+            return Err(CertificateRequestError::UnexpectedResponse);
         };
         self.trust(response.issuers)?;
         let issued = identities.iter().zip(keys).zip(response.certificates);
@@ -200,14 +200,14 @@ impl Identities {
         &self,
         service: String,
         task: TaskId,
-    ) -> Result<Svid, CertifyError> {
+    ) -> Result<Svid, CertificateRequestError> {
         let workload_path = (Some(task), WorkloadPath::Application { service });
         let issued = self
             .certify(&[workload_path], &self.workload_api_requests)
             .await?
             .pop()
             .flatten();
-        issued.ok_or(CertifyError::Denied)
+        issued.ok_or(CertificateRequestError::Denied)
     }
 
     /// Returns the trusted issuer certificates (DER).
@@ -232,7 +232,9 @@ impl Identities {
             .map(|der| (der, None))
             .chain(previous)
             .collect();
-        inner.verifier = Some(Issuers::from_ders(inner.issuers.iter().map(|(der, _)| &der[..]))?);
+        inner.verifier = Some(TrustedWorkloadIssuers::from_ders(
+            inner.issuers.iter().map(|(der, _)| &der[..]),
+        )?);
         Ok(())
     }
 }

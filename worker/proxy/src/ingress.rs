@@ -9,7 +9,7 @@ use crate::handover::ListenerHandle;
 use crate::inbound::connect::ExternalClient;
 use crate::ipc::PortErrors;
 use crate::mesh::{Mesh, accept_loop};
-use crate::outbound::route::Origin;
+use crate::outbound::route::ConnectionOrigin;
 use crate::routing_table;
 use crate::udp;
 use bulkhead_platform::sync::lock;
@@ -219,7 +219,7 @@ async fn serve(
     let serve = |client, from: SocketAddr, permit| {
         let (balancer, mesh) = (balancer.clone(), mesh.clone());
         async move {
-            let from = Origin::External(ExternalClient::new(from.ip(), at));
+            let from = ConnectionOrigin::External(ExternalClient::new(from.ip(), at));
             let _ = mesh.proxy_tcp(client, from, &balancer).await; // on failure the client's connection was reset
             drop(permit);
         }

@@ -8,13 +8,13 @@
 
 use crate::balancer::Balancer;
 use crate::discovery_api::DiscoveryCache;
-use crate::handover::Listeners;
-use crate::identity::{Identities, SourceTask};
+use crate::handover::HostListeners;
+use crate::identity::{SourceTask, WorkloadIdentityStore};
 use crate::inbound::socket_pool::SocketPool;
 use crate::ipc::WorkerClient;
 use crate::outbound::LocalTask;
 use crate::outbound::forward_proxy::ForwardProxy;
-use crate::routing_table::{RoutingTable, Target};
+use crate::routing_table::{RoutingTable, VirtualAddressTarget};
 use crate::stats::TrafficCounters;
 use crate::tunnel;
 use bulkhead_identity::x509::workload;
@@ -50,9 +50,9 @@ const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// The shared state of one node's service mesh.
 pub(crate) struct Mesh {
     pub(crate) runtime: LauncherClient,
-    pub(crate) listeners: Listeners,
+    pub(crate) listeners: HostListeners,
     pub(crate) sockets: SocketPool,
-    pub(crate) identities: Identities,
+    pub(crate) identities: WorkloadIdentityStore,
     /// The current routing table.
     pub(crate) table: watch::Sender<Arc<RoutingTable>>,
     pub(crate) discovery: DiscoveryCache,
@@ -75,9 +75,9 @@ impl Mesh {
     ) -> Arc<Self> {
         Arc::new(Self {
             runtime,
-            listeners: Listeners::default(),
+            listeners: HostListeners::default(),
             sockets: SocketPool::default(),
-            identities: Identities::new(cluster, worker.clone()),
+            identities: WorkloadIdentityStore::new(cluster, worker.clone()),
             table: watch::Sender::default(),
             discovery: DiscoveryCache::new(worker),
             key_ring: watch::Sender::default(),
@@ -123,7 +123,7 @@ impl Mesh {
 
     /// Returns the load balancer for a destination. For a service address, the balancer chooses among all
     /// replicas. For a task address, that task is its only backend.
-    pub(crate) fn balancer(&self, target: &Target<'_>) -> Arc<Mutex<Balancer>> {
+    pub(crate) fn balancer(&self, target: &VirtualAddressTarget<'_>) -> Arc<Mutex<Balancer>> {
         let Some(only) = target.backend else {
             return self.service_balancer(target.service);
         };
@@ -299,7 +299,7 @@ async fn apply_table(
 /// concurrently; further ones wait in the listen backlog and use no proxy memory. When a successor takes
 /// over, the listener is dropped and the open connections continue.
 pub(crate) async fn accept_loop<L: Listener, F: Future<Output = ()> + Send + 'static>(
-    listeners: &Listeners,
+    listeners: &HostListeners,
     mut listener: L,
     what: &'static str,
     max_connections: usize,

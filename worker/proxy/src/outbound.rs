@@ -12,13 +12,13 @@ use crate::dns;
 use crate::inbound::authorize::wait_for_table;
 use crate::inbound::connect::{self, StreamEndpoint as _};
 use crate::mesh::{Mesh, accept_loop};
-use crate::stats::Edge;
+use crate::stats::ServiceGraphEdge;
 use crate::udp::{self, FlowTable, ReplySockets, SharedSocketClient};
 use crate::workload_api;
 use bulkhead_launcher_client::register;
 use bulkhead_proto::TaskId;
 use egress::EgressResolver;
-use route::Origin;
+use route::ConnectionOrigin;
 use rustix::net::AddressFamily;
 use rustix::net::sockopt::socket_domain;
 use std::io;
@@ -95,9 +95,9 @@ impl LocalTask {
                 () = wait_for_table(mesh.table.subscribe(), |table| !table.is_discovery_api(task, to)) => {}
             };
         }
-        let edge = |destination: &str| Edge::new(&routes.service, destination, to.port());
+        let edge = |destination: &str| ServiceGraphEdge::new(&routes.service, destination, to.port());
         if let Some(target) = table.resolve_target(task, to) {
-            let from = Origin::Task { task, to };
+            let from = ConnectionOrigin::Task { task, to };
             let replicas = mesh.balancer(&target);
             if mesh.proxy_tcp(client, from, &replicas).await == Err(io::ErrorKind::PermissionDenied) {
                 mesh.stats.record_denied(&edge(target.service), 1, "");
@@ -192,14 +192,16 @@ impl LocalTask {
         let table = self.mesh.table();
         if let Some(target) = table.resolve_target(task, to) {
             let replicas = mesh.balancer(&target);
-            return mesh.proxy_udp(client, Origin::Task { task, to }, &replicas).await;
+            return mesh
+                .proxy_udp(client, ConnectionOrigin::Task { task, to }, &replicas)
+                .await;
         }
         let task_routes = table.task_routes(task)?;
         let host = self
             .egress
             .allowed_host(task_routes, to)
             .ok_or(io::ErrorKind::PermissionDenied)?;
-        let edge = Edge::new(&task_routes.service, &host, to.port()).with_request("UDP".into());
+        let edge = ServiceGraphEdge::new(&task_routes.service, &host, to.port()).with_request("UDP".into());
         let mut server = egress::connect_udp(&host, to.port(), &table.nodes).await?;
         let _open = mesh.stats.record_allowed(edge, true);
         udp::relay(&mut client, &mut server, std::future::pending()).await

@@ -270,7 +270,7 @@ fn names_of(upstream: &Upstream) -> impl Iterator<Item = &str> {
 
 /// The destination that a virtual address stands for.
 #[derive(Debug, PartialEq)]
-pub(crate) struct Target<'a> {
+pub(crate) struct VirtualAddressTarget<'a> {
     /// The destination service.
     pub(crate) service: &'a str,
     /// The destination task if the virtual address belongs to one task, or `None` if it belongs to the whole
@@ -352,14 +352,18 @@ impl RoutingTable {
     }
 
     /// Returns the target that an address and port stand for, if the source task may connect to it.
-    pub(crate) fn resolve_target(&self, source: TaskId, to: SocketAddrV4) -> Option<Target<'_>> {
+    pub(crate) fn resolve_target(
+        &self,
+        source: TaskId,
+        to: SocketAddrV4,
+    ) -> Option<VirtualAddressTarget<'_>> {
         let routes = self.local_tasks.get(&source)?;
         let on_port = |upstream: &&Upstream| upstream.port == 0 || upstream.port == u32::from(to.port());
         routes.upstreams.iter().filter(on_port).find_map(|upstream| {
             let service = &upstream.service;
             let peer = routes.allowed_upstream(upstream, &self.services)?;
             if names_of(upstream).any(|name| routes.names[name] == *to.ip()) {
-                return Some(Target {
+                return Some(VirtualAddressTarget {
                     service,
                     backend: None,
                 });
@@ -367,7 +371,7 @@ impl RoutingTable {
             let mut tasks = peer.tasks.iter();
             let (task, at) = tasks.find(|(task, _)| address::of_task(**task) == *to.ip())?;
             let only = Some(self.backend(*task, *at));
-            Some(Target {
+            Some(VirtualAddressTarget {
                 service,
                 backend: only,
             })

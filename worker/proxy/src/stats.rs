@@ -20,7 +20,7 @@ const OVERFLOW_PATTERN: &str = "…";
 
 /// An edge in the service graph: the key under which traffic is counted.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Edge {
+pub(crate) struct ServiceGraphEdge {
     /// The source service. Empty for external clients.
     pub(crate) source: String,
     /// The destination service or egress host.
@@ -30,7 +30,7 @@ pub(crate) struct Edge {
     pub(crate) request: String,
 }
 
-impl Edge {
+impl ServiceGraphEdge {
     /// Creates the edge for connections from a service (empty for external clients) to a destination port.
     pub(crate) fn new(caller: &str, destination_name: &str, port: u16) -> Self {
         Self {
@@ -64,7 +64,7 @@ type KernelDenials = BTreeMap<(Destination, bool), u64>;
 /// The traffic counters of this node. Clones share them.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct TrafficCounters {
-    edges: Arc<Mutex<BTreeMap<Edge, EdgeCounters>>>,
+    edges: Arc<Mutex<BTreeMap<ServiceGraphEdge, EdgeCounters>>>,
     denied_by_kernel: Arc<Mutex<BTreeMap<TaskId, KernelDenials>>>,
 }
 
@@ -72,7 +72,7 @@ pub(crate) struct TrafficCounters {
 #[derive(Debug)]
 pub(crate) struct OpenConnectionGuard {
     counters: TrafficCounters,
-    edge: Edge,
+    edge: ServiceGraphEdge,
     since: Instant,
 }
 
@@ -87,14 +87,14 @@ impl Drop for OpenConnectionGuard {
 }
 
 impl TrafficCounters {
-    fn update(&self, edge: &Edge, change: impl FnOnce(&mut EdgeCounters)) {
+    fn update(&self, edge: &ServiceGraphEdge, change: impl FnOnce(&mut EdgeCounters)) {
         let mut edges = lock(&self.edges);
         if let Some(count) = edges.get_mut(edge) {
             return change(count);
         }
         let mut edge = edge.clone();
         let first = edge.with_request(String::new());
-        let is_alike = |other: &Edge| {
+        let is_alike = |other: &ServiceGraphEdge| {
             (&other.source, &other.destination, other.port) == (&edge.source, &edge.destination, edge.port)
         };
         let alike = edges.range(first..).take_while(|(known, _)| is_alike(known));
@@ -117,7 +117,7 @@ impl TrafficCounters {
 
     /// Counts an allowed connection or request. `listed` is false if the policy has no rule for it, and it
     /// was allowed only because the service is in audit mode.
-    pub(crate) fn record_allowed(&self, edge: Edge, listed: bool) -> OpenConnectionGuard {
+    pub(crate) fn record_allowed(&self, edge: ServiceGraphEdge, listed: bool) -> OpenConnectionGuard {
         self.update(&edge, |count| {
             count.stats.allowed += 1;
             count.stats.unlisted += u64::from(!listed);
@@ -140,7 +140,7 @@ impl TrafficCounters {
     }
 
     /// Records denied connections or requests. `reference` is the identifier that was returned to the client.
-    pub(crate) fn record_denied(&self, edge: &Edge, denied: u64, reference: &str) {
+    pub(crate) fn record_denied(&self, edge: &ServiceGraphEdge, denied: u64, reference: &str) {
         self.update(edge, |count| {
             count.stats.denied += denied;
             count.last_seen = Some(Instant::now());
@@ -164,7 +164,7 @@ impl TrafficCounters {
             let new = denial.count.checked_sub(known).unwrap_or(denial.count);
             if new > 0 {
                 let name = routes.name_at(denial.destination.address).cloned();
-                let edge = Edge {
+                let edge = ServiceGraphEdge {
                     source: routes.service.clone(),
                     destination: name.unwrap_or_else(|| display_address(denial.destination.address)),
                     port: denial.destination.port,
@@ -187,7 +187,7 @@ impl TrafficCounters {
     /// Returns a snapshot of all counters for the managers.
     pub(crate) fn snapshot(&self) -> Vec<TrafficStats> {
         let millis = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
-        let one = |(edge, count): (&Edge, &EdgeCounters)| TrafficStats {
+        let one = |(edge, count): (&ServiceGraphEdge, &EdgeCounters)| TrafficStats {
             source: edge.source.clone(),
             destination: edge.destination.clone(),
             port: edge.port.into(),
@@ -221,8 +221,8 @@ mod tests {
     use super::*;
     use bulkhead_proto::wire::ServiceSpec;
 
-    fn edge(request: &str) -> Edge {
-        Edge {
+    fn edge(request: &str) -> ServiceGraphEdge {
+        ServiceGraphEdge {
             source: "web".into(),
             destination: "api".into(),
             port: 80,

@@ -10,7 +10,7 @@ use crate::identity::SourceTask;
 use crate::inbound::authorize::{InboundConnection, wait_for_table};
 use crate::inbound::connect::{ClientKind, ExternalClient, StreamEndpoint};
 use crate::mesh::{Mesh, accept_loop};
-use crate::outbound::route::{CONNECT_TIMEOUT, LAUNCHER_RESTARTING, Origin};
+use crate::outbound::route::{CONNECT_TIMEOUT, ConnectionOrigin, LAUNCHER_RESTARTING};
 use crate::udp;
 use bulkhead_identity::x509::workload::{self, Workload, WorkloadPath};
 use bulkhead_platform::sync::lock;
@@ -107,7 +107,7 @@ impl Mesh {
     /// Opens a TCP or UDP stream to a port of a task on another node, whose mesh listener is at `at`.
     pub(crate) async fn open_tunnel_stream(
         &self,
-        from: Origin,
+        from: ConnectionOrigin,
         destination: TaskId,
         at: SocketAddr,
         port: HostPort,
@@ -115,8 +115,8 @@ impl Mesh {
         let mut request = Request::connect(format!("task:{}", port.port()));
         let mut source = None;
         match from {
-            Origin::Task { task, .. } => source = Some(task),
-            Origin::External(ExternalClient { address, port }) => {
+            ConnectionOrigin::Task { task, .. } => source = Some(task),
+            ConnectionOrigin::External(ExternalClient { address, port }) => {
                 request = request
                     .header(CLIENT_HEADER, address.to_string())
                     .header(ENTRY_PORT_HEADER, port);

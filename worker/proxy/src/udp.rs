@@ -4,7 +4,7 @@
 use crate::balancer::Balancer;
 use crate::inbound::connect::ExternalClient;
 use crate::mesh::Mesh;
-use crate::outbound::route::Origin;
+use crate::outbound::route::ConnectionOrigin;
 use crate::tunnel::TunnelStream;
 use bytes::Bytes;
 use futures::{FutureExt as _, SinkExt, StreamExt};
@@ -227,7 +227,7 @@ pub(crate) async fn serve_published_port(
                 let send_reply = move |datagram: &[u8]| {
                     let _ = socket.try_send_to(datagram, from); // dropped if the send buffer is full
                 };
-                let origin = Origin::External(ExternalClient::new(from.ip(), at));
+                let origin = ConnectionOrigin::External(ExternalClient::new(from.ip(), at));
                 mesh.proxy_udp(
                     SharedSocketClient {
                         incoming: received_datagrams,

@@ -164,7 +164,7 @@ mod tests {
     use crate::outbound::forward_proxy::ForwardProxy;
     use crate::routing_table::{RoutingTable, TaskRoutes};
     use bulkhead_identity::x509::csr::PublicKey;
-    use bulkhead_identity::x509::workload::{self, Issuer, Issuers, Workload};
+    use bulkhead_identity::x509::workload::{self, TrustedWorkloadIssuers, Workload, WorkloadCertIssuer};
     use bulkhead_launcher_client::Launcher;
     use bulkhead_launcher_protocol::connection::Connection;
     use bulkhead_platform::environment::{Clock as _, SystemClock};
@@ -193,7 +193,7 @@ mod tests {
         let mesh = Mesh::new(runtime, CLUSTER, worker, ForwardProxy::default());
         mesh.table.send_replace(table);
         tokio::spawn(async move {
-            let issuer = Issuer::derive(CLUSTER, 1, &[7; 32]).expect("an issuer");
+            let issuer = WorkloadCertIssuer::derive(CLUSTER, 1, &[7; 32]).expect("an issuer");
             while let Some((proxy_request, respond)) = proxy_requests.recv().await {
                 let FromProxy::Certify(request) = proxy_request else {
                     panic!("{proxy_request:?}")
@@ -252,7 +252,7 @@ mod tests {
                 .as_ref(),
             Ok(&svid.spiffe_id)
         );
-        assert!(Issuers::from_ders([&svid.bundle[..]]).is_ok());
+        assert!(TrustedWorkloadIssuers::from_ders([&svid.bundle[..]]).is_ok());
         bulkhead_identity::Key::from_pkcs8(&svid.x509_svid_key).expect("its key");
         let bundles = client
             .fetch_x509_bundles(with_header(X509BundlesRequest {}))

@@ -16,7 +16,7 @@ const INITIAL_RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// The test that a health check performs.
 #[derive(Debug, Clone, PartialEq)]
-pub enum Probe {
+pub enum HealthProbe {
     /// A command in the task's sandbox, which must exit with code 0.
     Command(Vec<String>),
     /// An HTTP request, which must get a status from 200 to 399.
@@ -29,7 +29,7 @@ pub enum Probe {
 #[derive(Debug, Clone, PartialEq)]
 pub struct HealthCheckConfig {
     /// The test to perform.
-    pub probe: Probe,
+    pub probe: HealthProbe,
     /// The time limit for one check.
     pub timeout: Duration,
     interval: Duration,
@@ -65,7 +65,7 @@ impl HealthCheckConfig {
 
     /// Returns the delay before the next check. A starting task is checked with exponential backoff, because
     /// most start quickly.
-    pub fn next_delay(&self, health: &Health) -> Duration {
+    pub fn next_delay(&self, health: &TaskHealthState) -> Duration {
         match (health.passed, health.failures) {
             (true, _) => self.interval,
             (false, 0) => Duration::ZERO,
@@ -80,30 +80,30 @@ impl HealthCheckConfig {
     }
 }
 
-fn probe(check: &HealthCheck) -> Option<Probe> {
+fn probe(check: &HealthCheck) -> Option<HealthProbe> {
     match check {
-        HealthCheck { http: Some(http), .. } => Some(Probe::Http(http.clone())),
-        HealthCheck { tcp_port: 1.., .. } => Some(Probe::Tcp(check.tcp_port)),
-        _ if !check.command.is_empty() => Some(Probe::Command(check.command.clone())),
+        HealthCheck { http: Some(http), .. } => Some(HealthProbe::Http(http.clone())),
+        HealthCheck { tcp_port: 1.., .. } => Some(HealthProbe::Tcp(check.tcp_port)),
+        _ if !check.command.is_empty() => Some(HealthProbe::Command(check.command.clone())),
         _ => None,
     }
 }
 
 /// The results of a task's health checks so far.
 #[derive(Debug, Clone, Default, PartialEq)]
-pub struct Health {
+pub struct TaskHealthState {
     passed: bool,
     /// The number of consecutive failures.
     failures: u32,
     reason: String,
 }
 
-impl Health {
+impl TaskHealthState {
     /// Returns the health state of a task that had passed a health check before the worker restarted.
-    pub fn passed_before() -> Health {
-        Health {
+    pub fn passed_before() -> TaskHealthState {
+        TaskHealthState {
             passed: true,
-            ..Health::default()
+            ..TaskHealthState::default()
         }
     }
 
@@ -115,7 +115,7 @@ impl Health {
     /// Records the outcome of a check.
     pub fn record(&mut self, outcome: Result<(), String>) {
         match outcome {
-            Ok(()) => *self = Health::passed_before(),
+            Ok(()) => *self = TaskHealthState::passed_before(),
             Err(reason) => {
                 self.failures = self.failures.saturating_add(1);
                 self.reason = reason;
@@ -177,11 +177,11 @@ mod tests {
             None
         );
         let check = resolve(health_check(|health| health.retries = 2), image.clone()).expect("the image's");
-        assert_eq!(check.probe, Probe::Command(vec!["/ok".into()]));
+        assert_eq!(check.probe, HealthProbe::Command(vec!["/ok".into()]));
         assert_eq!((check.interval, check.retries), (Duration::from_secs(5), 2));
         assert_eq!(check.timeout, limits::HEALTH_TIMEOUT);
         let check = resolve(health_check(|health| health.tcp_port = 80), image).expect("the service's");
-        assert_eq!(check.probe, Probe::Tcp(80));
+        assert_eq!(check.probe, HealthProbe::Tcp(80));
         assert_eq!(
             resolve(health_check(|health| health.interval_ms = 5), None),
             None,
@@ -201,7 +201,7 @@ mod tests {
         );
         let check = check.expect("a probe");
         let (soon, late) = (Duration::from_secs(89), Duration::from_secs(90));
-        let mut health = Health::default();
+        let mut health = TaskHealthState::default();
         assert_eq!(
             health.unhealthy_reason(&check, late),
             None,

@@ -7,7 +7,7 @@
 
 use super::assignment::{Assignment, Layer};
 use super::assignments::Assignments;
-use super::health::{Health, HealthCheckConfig};
+use super::health::{HealthCheckConfig, TaskHealthState};
 use crate::agent::task_state::{self, Event, Observed, State};
 use bulkhead_launcher_protocol::message::{TaskId as LaunchId, TaskState, TaskStatus};
 use bulkhead_proto::wire::DesiredState;
@@ -51,7 +51,7 @@ pub struct AgentState {
     /// Blobs in the local store.
     pub blobs: BTreeSet<Digest>,
     /// Health check results by task.
-    pub health: BTreeMap<TaskId, Health>,
+    pub health: BTreeMap<TaskId, TaskHealthState>,
     /// Layers that are unpacked, by the digest of their archive.
     pub layers: BTreeSet<Digest>,
     /// Actions that are still running or waiting to be retried.
@@ -77,11 +77,11 @@ impl AgentState {
 
     /// Returns the health of a task. A task that was running before the worker restarted has already passed
     /// its check.
-    pub(super) fn health_of(&self, task: TaskId) -> Health {
+    pub(super) fn health_of(&self, task: TaskId) -> TaskHealthState {
         match self.health.get(&task) {
             Some(known) => known.clone(),
-            None if self.state_of(task) == State::Running => Health::passed_before(),
-            None => Health::default(),
+            None if self.state_of(task) == State::Running => TaskHealthState::passed_before(),
+            None => TaskHealthState::default(),
         }
     }
 }

@@ -15,13 +15,13 @@ const MAX_UNACKED_BATCHES: usize = 2;
 
 /// Queue of task statuses to report. Does no I/O.
 #[derive(Debug, Default)]
-pub struct Reporter {
+pub struct TaskStatusReporter {
     pending: BTreeMap<TaskId, Observed>,
     sent: BTreeMap<u64, Vec<(TaskId, Observed)>>,
     sequence: u64,
 }
 
-impl Reporter {
+impl TaskStatusReporter {
     /// Queues a task's status, replacing an older one that has not been sent.
     pub fn enqueue(&mut self, task: TaskId, status: Observed) {
         let newer = self
@@ -102,7 +102,7 @@ mod tests {
 
     #[test]
     fn burst_of_task_status_changes_is_coalesced_into_one_report() {
-        let mut reporter = Reporter::default();
+        let mut reporter = TaskStatusReporter::default();
         for state in STATES {
             reporter.enqueue(task(1), observed(state));
         }
@@ -119,7 +119,7 @@ mod tests {
 
     #[test]
     fn new_manager_session_resends_only_the_latest_task_status() {
-        let mut reporter = Reporter::default();
+        let mut reporter = TaskStatusReporter::default();
         reporter.enqueue(task(1), observed(State::Starting));
         reporter.enqueue(task(2), observed(State::Starting));
         reporter.next_batch().expect("a batch");
@@ -136,7 +136,7 @@ mod tests {
 
     #[test]
     fn number_of_unacknowledged_status_batches_is_limited() {
-        let mut reporter = Reporter::default();
+        let mut reporter = TaskStatusReporter::default();
         for n in 0..4 {
             reporter.enqueue(task(n), observed(State::Running));
             let sent = reporter.next_batch().is_some();
@@ -174,7 +174,7 @@ mod tests {
         /// The manager eventually has the highest state of each task, regardless of which batches are lost.
         #[test]
         fn manager_gets_latest_task_state_despite_lost_batches(steps in prop::collection::vec(any_step(), 0..60)) {
-            let mut reporter = Reporter::default();
+            let mut reporter = TaskStatusReporter::default();
             let mut truth: BTreeMap<u8, i32> = BTreeMap::new();
             let mut manager: BTreeMap<Vec<u8>, i32> = BTreeMap::new();
             let mut wire = std::collections::VecDeque::new();

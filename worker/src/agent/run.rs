@@ -9,7 +9,7 @@ use super::assignment::{diff_id, volume};
 use super::assignments::{AssignmentError, Assignments, ClusterPosition};
 use super::health::probe::run_probe;
 use super::plan::{Action, AgentState, plan};
-use super::reporter::Reporter;
+use super::reporter::TaskStatusReporter;
 use super::start::{expand_template, has_network, task_spec};
 use super::{Assignment, Layer};
 use crate::agent::records::TaskRecords;
@@ -29,7 +29,7 @@ use bulkhead_proto::{SecretId, TaskId, VolumeId, limits, wire};
 use bulkhead_proxy::PortErrors;
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
-use operations::{ActionError, ActionOutcome, fetch_blob, send_request, start_task, unpack};
+use operations::{AgentActionError, AgentActionOutcome, fetch_blob, send_request, start_task, unpack};
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
@@ -109,8 +109,8 @@ pub struct Agent<F, N> {
     port_errors: watch::Receiver<PortErrors>,
     now_ms: N,
     world: AgentState,
-    reporter: Reporter,
-    operations: JoinSet<(Action, Result<ActionOutcome, ActionError>)>,
+    reporter: TaskStatusReporter,
+    operations: JoinSet<(Action, Result<AgentActionOutcome, AgentActionError>)>,
     unused_blobs: ImageIndex,
     unused_layers: ImageIndex,
     /// State for the first message of a session.
@@ -153,7 +153,7 @@ impl<F: BlobFetcher, N: Fn() -> i64> Agent<F, N> {
             fetch: Arc::new(fetch),
             port_errors,
             now_ms,
-            reporter: Reporter::default(),
+            reporter: TaskStatusReporter::default(),
             operations: JoinSet::new(),
             unused_blobs,
             unused_layers,
@@ -542,7 +542,7 @@ impl<F: BlobFetcher, N: Fn() -> i64> Agent<F, N> {
     fn next_health_check(
         &self,
         task: TaskId,
-    ) -> Option<BoxFuture<'static, Result<ActionOutcome, ActionError>>> {
+    ) -> Option<BoxFuture<'static, Result<AgentActionOutcome, AgentActionError>>> {
         let runtime = self.runtime.clone();
         let check = self.world.check_of(task)?;
         let assignment = self.world.assignments.task(task)?.clone();
@@ -550,7 +550,7 @@ impl<F: BlobFetcher, N: Fn() -> i64> Agent<F, N> {
         let wait = check.next_delay(&self.world.health_of(task));
         Some(Box::pin(async move {
             sleep(wait).await;
-            Ok(ActionOutcome::Checked(
+            Ok(AgentActionOutcome::Checked(
                 run_probe(&runtime, check, &assignment, &image).await,
             ))
         }))
@@ -577,7 +577,7 @@ impl<F: BlobFetcher, N: Fn() -> i64> Agent<F, N> {
         let action = action.clone();
         self.operations.spawn(async move {
             sleep(RETRY_DELAY).await;
-            (action, Ok(ActionOutcome::RetryDue))
+            (action, Ok(AgentActionOutcome::RetryDue))
         });
         Ok(())
     }
@@ -603,21 +603,21 @@ impl<F: BlobFetcher, N: Fn() -> i64> Agent<F, N> {
     fn handle_action_result(
         &mut self,
         action: &Action,
-        result: Result<ActionOutcome, ActionError>,
+        result: Result<AgentActionOutcome, AgentActionError>,
     ) -> io::Result<()> {
         match (result, action) {
-            (Err(ActionError::Transient(reason)), _) => return self.schedule_retry(action, &reason),
-            (Ok(ActionOutcome::Done), Action::Stop(_) | Action::Kill(_)) => return Ok(()), // in flight until the task exits
-            (Err(ActionError::Permanent(reason)), _) => {
+            (Err(AgentActionError::Transient(reason)), _) => return self.schedule_retry(action, &reason),
+            (Ok(AgentActionOutcome::Done), Action::Stop(_) | Action::Kill(_)) => return Ok(()), // in flight until the task exits
+            (Err(AgentActionError::Permanent(reason)), _) => {
                 for task in self.waiting_for(action) {
                     let reason = reason.clone();
                     self.observe(task, &Event::Rejected { reason })?;
                 }
             }
-            (Ok(ActionOutcome::Started { pid, profile }), Action::Start(task)) => {
+            (Ok(AgentActionOutcome::Started { pid, profile }), Action::Start(task)) => {
                 self.record_started(*task, pid, profile)?
             }
-            (Ok(ActionOutcome::Checked(outcome)), Action::Check(task)) => {
+            (Ok(AgentActionOutcome::Checked(outcome)), Action::Check(task)) => {
                 if let Err(reason) = &outcome {
                     tracing::debug!(task.id = %task, reason, "health check failed");
                 }
@@ -625,16 +625,16 @@ impl<F: BlobFetcher, N: Fn() -> i64> Agent<F, N> {
                 health.record(outcome);
                 self.world.health.insert(*task, health);
             }
-            (Ok(ActionOutcome::Done), Action::DropVolume(volume)) => {
+            (Ok(AgentActionOutcome::Done), Action::DropVolume(volume)) => {
                 self.world.assignments.dropped.remove(volume);
                 self.removed_volumes.push(*volume);
             }
             (
                 Ok(
-                    ActionOutcome::Done
-                    | ActionOutcome::RetryDue
-                    | ActionOutcome::Started { .. }
-                    | ActionOutcome::Checked(_),
+                    AgentActionOutcome::Done
+                    | AgentActionOutcome::RetryDue
+                    | AgentActionOutcome::Started { .. }
+                    | AgentActionOutcome::Checked(_),
                 ),
                 _,
             ) => {}

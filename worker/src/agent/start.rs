@@ -6,7 +6,7 @@ use bulkhead_launcher_protocol::message::{
     BindMount, Limits, MAX_DESTINATIONS, Network, Options, Sandbox, TaskSpec, Tmpfs, Ulimit, Volume,
     WORKLOAD_API_PATH,
 };
-use bulkhead_proto::template::{self, Placeholder};
+use bulkhead_proto::template::{self, TemplatePlaceholder};
 use bulkhead_proto::{limits, wire};
 use bulkhead_proxy::{DISCOVERY_API, DNS_SERVER, Services, TaskRoutes, task_address};
 use std::path::Path;
@@ -218,14 +218,14 @@ pub(super) fn expand_template(text: &str, assignment: &Assignment) -> String {
     };
     template::expand(text, |placeholder| {
         Some(match placeholder {
-            Placeholder::Name("Service.ID") => assignment.service.to_string(),
-            Placeholder::Name("Service.Name") => service.clone(),
-            Placeholder::Name("Node.Hostname") => crate::host::host_name(),
-            Placeholder::Name("Task.ID") => assignment.task.to_string(),
-            Placeholder::Name("Task.Name") => format!("{service}.{slot}"),
-            Placeholder::Name("Task.Slot") => slot.to_string(),
-            Placeholder::Name(_) => return None,
-            Placeholder::Variable(name) => variable(name),
+            TemplatePlaceholder::Name("Service.ID") => assignment.service.to_string(),
+            TemplatePlaceholder::Name("Service.Name") => service.clone(),
+            TemplatePlaceholder::Name("Node.Hostname") => crate::host::host_name(),
+            TemplatePlaceholder::Name("Task.ID") => assignment.task.to_string(),
+            TemplatePlaceholder::Name("Task.Name") => format!("{service}.{slot}"),
+            TemplatePlaceholder::Name("Task.Slot") => slot.to_string(),
+            TemplatePlaceholder::Name(_) => return None,
+            TemplatePlaceholder::Variable(name) => variable(name),
         })
     })
 }

@@ -8,7 +8,7 @@ use crate::session::ManagerConnection;
 use bulkhead_identity::Identity;
 use bulkhead_identity::enrollment::reenroll::{RenewError, reenroll};
 use bulkhead_identity::enrollment::renewal;
-use bulkhead_identity::enrollment::renewal::Renewal;
+use bulkhead_identity::enrollment::renewal::CertificateRenewal;
 use bulkhead_identity::peers::manager_directory::{ManagerDirectory, TrustedManagers};
 use bulkhead_identity::root_rotation::{self, AnnouncedRoots, RotationAction};
 use bulkhead_platform::environment::random;
@@ -111,10 +111,13 @@ enum RenewalAttemptError {
 }
 
 /// Makes one certificate renewal attempt. All attempts reuse the same new key.
-async fn try_renew(renewal: &mut Option<Renewal>, member: &Member) -> Result<(), RenewalAttemptError> {
+async fn try_renew(
+    renewal: &mut Option<CertificateRenewal>,
+    member: &Member,
+) -> Result<(), RenewalAttemptError> {
     let renewal = match renewal {
         Some(in_progress) => in_progress,
-        None => renewal.insert(Renewal::new(&*member.node.entropy)?),
+        None => renewal.insert(CertificateRenewal::new(&*member.node.entropy)?),
     };
     let request = async {
         let session = ManagerConnection::wait(member.connected.subscribe()).await;

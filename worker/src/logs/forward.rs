@@ -12,7 +12,7 @@ mod tailer;
 use bulkhead_launcher_client::LauncherClient;
 use bulkhead_platform::backoff::BackoffPolicy;
 use bulkhead_proto::TaskId;
-use checkpoint::Checkpoints;
+use checkpoint::LogForwardCheckpoints;
 use format::LogEntry;
 pub use sink::LogSink;
 pub(crate) use sink::{LoadTrustAnchorsError, SinkClient, load_trust_anchors};
@@ -56,7 +56,7 @@ pub(crate) async fn run(
     mut sources: watch::Receiver<Arc<Vec<LogSource>>>,
 ) {
     let (runtime, node) = (&runtime, &node_name);
-    let mut checkpoints = Checkpoints::open(checkpoints_path);
+    let mut checkpoints = LogForwardCheckpoints::open(checkpoints_path);
     let mut logs = LogTailer::default();
     // Wait for the agent's first list; the initial empty one is only a placeholder.
     if sources.changed().await.is_err() {

@@ -58,9 +58,9 @@ async fn read_log_with(directory: &Path, request: LogRequest, meanwhile: impl Fn
 async fn log_lines_are_assembled_separately_for_stdout_and_stderr() {
     let directory = tempfile::tempdir().expect("directory");
     let mut log = writer(directory.path());
-    log.append(Stream::Output, 1_000_000, b"one\ntw");
-    log.append(Stream::Error, 2_000_000, b"oh\n");
-    log.append(Stream::Output, 3_000_000, b"o\nrest");
+    log.append(LogRecordKind::Output, 1_000_000, b"one\ntw");
+    log.append(LogRecordKind::Error, 2_000_000, b"oh\n");
+    log.append(LogRecordKind::Output, 3_000_000, b"o\nrest");
     let lines = read_log(directory.path(), LogRequest::default()).await;
     let summary: Vec<_> = lines
         .iter()
@@ -82,7 +82,7 @@ async fn tail_and_since_options_filter_log_lines() {
     let directory = tempfile::tempdir().expect("directory");
     let mut log = writer(directory.path());
     for n in 1..=9u64 {
-        log.append(Stream::Output, n * 1_000_000, format!("{n}\n").as_bytes());
+        log.append(LogRecordKind::Output, n * 1_000_000, format!("{n}\n").as_bytes());
     }
     log.finish(9_000_000);
     let cases: [(Option<u64>, i64, &[&str]); 4] = [
@@ -109,7 +109,7 @@ async fn tail_and_since_options_filter_log_lines() {
 async fn following_a_log_continues_across_rotation_and_stops_at_task_exit() {
     let directory = tempfile::tempdir().expect("directory");
     let mut log = writer(directory.path());
-    log.append(Stream::Output, 1, b"first\n");
+    log.append(LogRecordKind::Output, 1, b"first\n");
     let request = LogRequest {
         follow: true,
         ..LogRequest::default()
@@ -117,9 +117,13 @@ async fn following_a_log_continues_across_rotation_and_stops_at_task_exit() {
     let meanwhile = || {
         // Write slightly more than one file, so that the reader must request the next.
         for _ in 0..5 {
-            log.append(Stream::Output, 2, &[vec![b'x'; 30_000], b"\n".to_vec()].concat());
+            log.append(
+                LogRecordKind::Output,
+                2,
+                &[vec![b'x'; 30_000], b"\n".to_vec()].concat(),
+            );
         }
-        log.append(Stream::Output, 3, b"last");
+        log.append(LogRecordKind::Output, 3, b"last");
         log.finish(4);
     };
     let lines = read_log_with(directory.path(), request, meanwhile).await;
@@ -135,13 +139,17 @@ async fn following_a_log_continues_across_rotation_and_stops_at_task_exit() {
 fn log_files_overwritten_before_reading_are_reported_as_a_gap() {
     let directory = tempfile::tempdir().expect("directory");
     let mut log = writer(directory.path());
-    log.append(Stream::Output, 1, b"first\n");
+    log.append(LogRecordKind::Output, 1, b"first\n");
     let mut reader = LogReader::default();
     reader.open(open(directory.path())).expect("open");
     assert_eq!(text(&reader.read().expect("read").1), ["first"]);
     let round = |log: &mut LogWriter| {
         for _ in 0..5 {
-            log.append(Stream::Output, 2, &[vec![b'x'; 30_000], b"\n".to_vec()].concat());
+            log.append(
+                LogRecordKind::Output,
+                2,
+                &[vec![b'x'; 30_000], b"\n".to_vec()].concat(),
+            );
         }
     };
     round(&mut log);

@@ -30,13 +30,13 @@ fn request_once(port: u16) -> std::io::Result<()> {
 }
 
 /// A client that sends requests without a pause, until one fails.
-struct RequestLoop {
+struct ContinuousRequestClient {
     stop: Arc<AtomicBool>,
     completed: Arc<AtomicUsize>,
     client: std::thread::JoinHandle<std::io::Result<()>>,
 }
 
-impl RequestLoop {
+impl ContinuousRequestClient {
     fn start(port: u16) -> Self {
         let (stop, completed) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicUsize::new(0)));
         let client = std::thread::spawn({
@@ -78,7 +78,7 @@ async fn requests_to_a_published_port_keep_succeeding_during_a_launcher_restart(
     let proxy = proxies(&node);
     assert_eq!(proxy.len(), 1);
 
-    let requests = RequestLoop::start(node.port);
+    let requests = ContinuousRequestClient::start(node.port);
     let mut sessions = Vec::new();
     // The first gap is longer than the proxy's usual attempts take. The second restart follows a crash.
     for (stop_signal, gap) in [
@@ -120,7 +120,7 @@ async fn requests_keep_succeeding_during_a_proxy_upgrade_and_proxy_exits_when_un
     let old_proxy = proxies(&node);
     let mut slow_client = TcpStream::connect(("127.0.0.1", node.port)).unwrap();
     slow_client.write_all(b"GET /health HTTP/1.0\r\n").unwrap();
-    let requests = RequestLoop::start(node.port);
+    let requests = ContinuousRequestClient::start(node.port);
     requests.wait_for_more(10).await;
 
     assert!(node.terminate());

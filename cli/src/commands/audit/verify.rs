@@ -2,7 +2,7 @@
 //! manager's head and with a previously saved head. All verification happens in the CLI; no manager is
 //! trusted to do it.
 
-use bulkhead_proto::audit::Head;
+use bulkhead_proto::audit::AuditChainHead;
 use bulkhead_proto::wire::{AuditRecord, ListAuditRequest};
 use serde_json::{Value, json};
 
@@ -23,13 +23,13 @@ const MAX_HEAD_FILE_BYTES: u64 = 4 << 10;
 #[derive(Debug, Default)]
 pub(super) struct AuditLog {
     /// The head of the audit log's hash chain just before the oldest retained record. Verification starts here.
-    anchor: Head,
+    anchor: AuditChainHead,
     pub(super) records: Vec<AuditRecord>,
 }
 
 /// Parses `--head`: a saved head of the audit log's hash chain, or the path of a file that contains one.
-pub(super) fn parse_head(value: &str) -> Result<Head, String> {
-    let from_file = || -> anyhow::Result<Head> {
+pub(super) fn parse_head(value: &str) -> Result<AuditChainHead, String> {
+    let from_file = || -> anyhow::Result<AuditChainHead> {
         let size = std::fs::metadata(value)?.len();
         anyhow::ensure!(
             size <= MAX_HEAD_FILE_BYTES,
@@ -63,8 +63,8 @@ async fn try_fetch(connection: &mut Connection) -> Result<Option<AuditLog>, CliE
         let response = connection
             .query(ERROR_SUBJECT, request, Control::list_audit)
             .await?;
-        let head = response.head.as_ref().and_then(Head::from_wire);
-        let anchor = response.anchor.as_ref().and_then(Head::from_wire);
+        let head = response.head.as_ref().and_then(AuditChainHead::from_wire);
+        let anchor = response.anchor.as_ref().and_then(AuditChainHead::from_wire);
         let (Some(head), Some(anchor)) = (head, anchor) else {
             return Err(integrity_error(
                 ERROR_SUBJECT,
@@ -98,7 +98,7 @@ async fn try_fetch(connection: &mut Connection) -> Result<Option<AuditLog>, CliE
 struct ReportedHead {
     who: String,
     /// The head of the manager's audit hash chain, or the reason why the manager reported none.
-    head: Result<Head, String>,
+    head: Result<AuditChainHead, String>,
 }
 
 /// The result of comparing the head of a manager's audit hash chain with the audit log that the CLI has read.
@@ -116,10 +116,10 @@ enum HeadComparison {
 /// The result of successfully verifying the audit log's hash chain.
 #[derive(Debug, PartialEq, Eq)]
 struct Verification {
-    anchor: Head,
-    head: Head,
+    anchor: AuditChainHead,
+    head: AuditChainHead,
     managers: Vec<(String, HeadComparison)>,
-    earlier: Option<Head>,
+    earlier: Option<AuditChainHead>,
 }
 
 impl Verification {
@@ -132,7 +132,7 @@ impl Verification {
 
 pub(super) async fn run(
     connection: &mut Connection,
-    earlier: Option<Head>,
+    earlier: Option<AuditChainHead>,
     app: &mut App<'_>,
 ) -> Result<(), CliError> {
     let mut round = 0;
@@ -162,7 +162,7 @@ pub(super) async fn run(
 
 fn reported_head(ManagerStatusResult { who, status }: ManagerStatusResult) -> ReportedHead {
     let head = status.and_then(|status| {
-        let head = status.audit.as_ref().and_then(Head::from_wire);
+        let head = status.audit.as_ref().and_then(AuditChainHead::from_wire);
         head.ok_or_else(|| "the manager runs an older version that reports no audit log head".to_owned())
     });
     ReportedHead { who, head }
@@ -173,7 +173,7 @@ fn reported_head(ManagerStatusResult { who, status }: ManagerStatusResult) -> Re
 fn verify_chain(
     log: &AuditLog,
     reported: &[ReportedHead],
-    earlier: Option<Head>,
+    earlier: Option<AuditChainHead>,
 ) -> Result<Verification, CliError> {
     let mut head = log.anchor;
     for record in &log.records {
@@ -196,7 +196,7 @@ fn verify_chain(
             Ok(theirs) if hash_at(theirs.sequence) == Some(theirs.hash) => {
                 HeadComparison::Agrees(theirs.sequence)
             }
-            Ok(Head { sequence, .. }) => {
+            Ok(AuditChainHead { sequence, .. }) => {
                 let reason = format!(
                     "audit record {sequence} on {who} differs from the same record on the manager that \
                      served the log"
@@ -219,9 +219,9 @@ fn verify_chain(
 
 /// Checks that a chain head that the user saved earlier is part of this audit log's hash chain.
 fn check_saved_head(
-    anchor: &Head,
-    head: &Head,
-    earlier: Head,
+    anchor: &AuditChainHead,
+    head: &AuditChainHead,
+    earlier: AuditChainHead,
     hash: Option<[u8; 32]>,
 ) -> Result<(), CliError> {
     let kept = earlier.sequence;
@@ -273,7 +273,7 @@ fn format_text(verdict: &Verification) -> String {
         };
         out.push(format!("manager       {who} {comparison}"));
     }
-    if let Some(Head { sequence, .. }) = verdict.earlier {
+    if let Some(AuditChainHead { sequence, .. }) = verdict.earlier {
         out.push(format!(
             "saved head    nothing up to record {sequence} was rewritten"
         ));
@@ -308,8 +308,12 @@ mod tests {
 
     /// Builds a log of `length` records that retains the last `kept`. Also returns the head after each
     /// record.
-    fn log(length: u64, kept: usize) -> (AuditLog, Vec<Head>) {
-        let (mut head, mut heads, mut records) = (Head::default(), vec![Head::default()], Vec::new());
+    fn log(length: u64, kept: usize) -> (AuditLog, Vec<AuditChainHead>) {
+        let (mut head, mut heads, mut records) = (
+            AuditChainHead::default(),
+            vec![AuditChainHead::default()],
+            Vec::new(),
+        );
         for n in 0..length {
             let record = AuditRecord {
                 index: n,
@@ -327,14 +331,14 @@ mod tests {
         (log, heads)
     }
 
-    fn manager(head: Head) -> ReportedHead {
+    fn manager(head: AuditChainHead) -> ReportedHead {
         ReportedHead {
             who: "manager-1".into(),
             head: Ok(head),
         }
     }
 
-    fn code(log: &AuditLog, reported: &[ReportedHead], earlier: Option<Head>) -> Result<(), Code> {
+    fn code(log: &AuditLog, reported: &[ReportedHead], earlier: Option<AuditChainHead>) -> Result<(), Code> {
         verify_chain(log, reported, earlier)
             .map(|_| ())
             .map_err(|error| error.code())
@@ -354,8 +358,8 @@ mod tests {
             text.contains("4 records, 3 to 6") && text.contains("nothing up to record 3"),
             "{text}"
         );
-        let nothing =
-            verify_chain(&AuditLog::default(), &[manager(Head::default())], None).expect("the log verifies");
+        let nothing = verify_chain(&AuditLog::default(), &[manager(AuditChainHead::default())], None)
+            .expect("the log verifies");
         assert!(format_text(&nothing).contains("the log is empty"));
         // This head is the anchor, just before the retained records, and can still be verified.
         assert_eq!(code(&whole, &[manager(heads[2])], Some(heads[2])), Ok(()));

@@ -22,14 +22,14 @@ use bulkhead_platform::environment::{SystemEntropy, random};
 /// other time makes the next attempt a different node.
 #[derive(Debug, Default)]
 pub struct JoinAttempts {
-    last: Mutex<Option<Attempt>>,
+    last: Mutex<Option<JoinAttempt>>,
     file: Option<PathBuf>,
     pending: Option<JoinRequest>,
 }
 
 /// The key and request id with which a node tries to join.
 #[derive(Debug, Clone)]
-pub(super) struct Attempt {
+pub(super) struct JoinAttempt {
     /// The digest of the join parameters.
     request_digest: [u8; 32],
     pub(super) key: Key,
@@ -60,14 +60,14 @@ impl JoinAttempts {
 
     /// Returns the last join attempt if it had the same parameters, otherwise a new one. Returns `None` if the random
     /// number generator fails.
-    pub(super) fn attempt_for(&self, request: &JoinOptions) -> Option<Attempt> {
+    pub(super) fn attempt_for(&self, request: &JoinOptions) -> Option<JoinAttempt> {
         let digest = digest_request(request.role, &to_join_request(request));
         let mut last = self.last();
         if last
             .as_ref()
             .is_none_or(|attempt| attempt.request_digest != digest)
         {
-            *last = Attempt::new(digest);
+            *last = JoinAttempt::new(digest);
         }
         last.clone()
     }
@@ -103,12 +103,12 @@ impl JoinAttempts {
         }
     }
 
-    fn last(&self) -> MutexGuard<'_, Option<Attempt>> {
+    fn last(&self) -> MutexGuard<'_, Option<JoinAttempt>> {
         lock(&self.last)
     }
 }
 
-impl Attempt {
+impl JoinAttempt {
     fn new(wish: [u8; 32]) -> Option<Self> {
         Some(Self {
             request_digest: wish,
@@ -158,7 +158,7 @@ struct PersistedAttempt {
     request_id: Vec<u8>,
 }
 
-fn read(file: &Path, role: Role) -> Result<Option<(JoinRequest, Attempt)>, &'static str> {
+fn read(file: &Path, role: Role) -> Result<Option<(JoinRequest, JoinAttempt)>, &'static str> {
     let bytes = match key_file::read(file) {
         Ok(bytes) => bytes,
         Err(key_file::StoreError::Missing(_)) => return Ok(None),
@@ -169,7 +169,7 @@ fn read(file: &Path, role: Role) -> Result<Option<(JoinRequest, Attempt)>, &'sta
         .join_request
         .take()
         .ok_or("the file holds no join request")?;
-    let attempt = Attempt {
+    let attempt = JoinAttempt {
         request_digest: digest_request(role, &join_request),
         key: Key::from_pkcs8(&stored.key).map_err(|_| "its private key is not valid")?,
         request_id: stored.request_id[..]

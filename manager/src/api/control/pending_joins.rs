@@ -24,8 +24,8 @@ pub(super) async fn approve(
 ) -> Result<Plan, Status> {
     let cluster = cluster(state)?;
     let (join_token, pending) = match find(state, &request.selector)? {
-        JoinMatch::Pending(join_token, pending) => (join_token, pending),
-        JoinMatch::Node(node) => return Ok(Plan::done(node)),
+        JoinRequestMatch::Pending(join_token, pending) => (join_token, pending),
+        JoinRequestMatch::Node(node) => return Ok(Plan::done(node)),
     };
     let new = admission::approve(state, join_token, pending, now_ms);
     let new = new.map_err(|error| failed_precondition(error.code(), error.to_string(), error.hint()))?;
@@ -48,8 +48,8 @@ pub(super) async fn approve(
 /// token again.
 pub(super) fn reject(state: &State, request: &NodeRequest) -> Result<Plan, Status> {
     let (join_token, pending) = match find(state, &request.selector)? {
-        JoinMatch::Pending(join_token, pending) => (join_token, pending),
-        JoinMatch::Node(node) => {
+        JoinRequestMatch::Pending(join_token, pending) => (join_token, pending),
+        JoinRequestMatch::Node(node) => {
             return Err(failed_precondition(
                 Code::Invalid,
                 format!("{} has already joined the cluster", node.name),
@@ -66,7 +66,7 @@ pub(super) fn reject(state: &State, request: &NodeRequest) -> Result<Plan, Statu
 }
 
 #[derive(Clone, Copy)]
-enum JoinMatch<'a> {
+enum JoinRequestMatch<'a> {
     Pending(&'a JoinToken, &'a PendingJoin),
     /// An already approved node.
     Node(&'a Node),
@@ -74,7 +74,7 @@ enum JoinMatch<'a> {
 
 /// Finds a pending join by name, id or key fingerprint prefix. Existing nodes match too, so that repeating an
 /// approval cannot admit a different machine with the same name.
-fn find<'a>(state: &'a State, selector: &str) -> Result<JoinMatch<'a>, Status> {
+fn find<'a>(state: &'a State, selector: &str) -> Result<JoinRequestMatch<'a>, Status> {
     let parsed = Selector::parse(selector);
     let is_match = |pending: &PendingJoin| {
         parsed.matches(&pending.node_id, Some(&pending.name))
@@ -86,10 +86,10 @@ fn find<'a>(state: &'a State, selector: &str) -> Result<JoinMatch<'a>, Status> {
             .pending_joins
             .iter()
             .filter(|pending| is_match(pending));
-        found.extend(waiting.map(|pending| JoinMatch::Pending(join_token, pending)));
+        found.extend(waiting.map(|pending| JoinRequestMatch::Pending(join_token, pending)));
     }
     let nodes = machines(state).filter(|node| parsed.matches(&node.id, Some(&node.name)));
-    found.extend(nodes.map(JoinMatch::Node));
+    found.extend(nodes.map(JoinRequestMatch::Node));
     match found[..] {
         [found] => Ok(found),
         [] => Err(Code::NotFound.to_status(
@@ -98,8 +98,8 @@ fn find<'a>(state: &'a State, selector: &str) -> Result<JoinMatch<'a>, Status> {
         )),
         [..] => {
             let each = found.iter().map(|found| match found {
-                JoinMatch::Pending(_, pending) => labelled(&pending.node_id, Some(&pending.name)),
-                JoinMatch::Node(node) => labelled(&node.id, Some(&node.name)),
+                JoinRequestMatch::Pending(_, pending) => labelled(&pending.node_id, Some(&pending.name)),
+                JoinRequestMatch::Node(node) => labelled(&node.id, Some(&node.name)),
             });
             Err(ambiguous("node", selector, each))
         }
@@ -135,8 +135,8 @@ mod tests {
 
     fn find_id(state: &State, selector: &str) -> Result<Vec<u8>, Status> {
         find(state, selector).map(|found| match found {
-            JoinMatch::Pending(_, pending) => pending.node_id.clone(),
-            JoinMatch::Node(node) => node.id.clone(),
+            JoinRequestMatch::Pending(_, pending) => pending.node_id.clone(),
+            JoinRequestMatch::Node(node) => node.id.clone(),
         })
     }
 

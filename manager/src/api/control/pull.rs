@@ -15,7 +15,7 @@ use super::change::request_id;
 use super::object::find;
 use super::{Control, check, cluster, images, registries};
 use crate::images::parse_digest;
-use crate::images::registry_client::{ImageTransfer, RemoteError, TransferProgress};
+use crate::images::registry_client::{ImageTransfer, RemoteRegistryError, TransferProgress};
 
 /// Interval between progress reports.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(200);
@@ -88,9 +88,9 @@ fn exchange(control: &Control, reference: &str) -> Result<ImageTransfer, Status>
     })
 }
 
-fn transfer_error(exchange: &ImageTransfer, name: &str, error: RemoteError) -> Status {
+fn transfer_error(exchange: &ImageTransfer, name: &str, error: RemoteRegistryError) -> Status {
     match error {
-        RemoteError::Image(error) => images::image_error_status(name, error),
+        RemoteRegistryError::Image(error) => images::image_error_status(name, error),
         error => registries::registry_error_status(&exchange.reference.registry, &error),
     }
 }

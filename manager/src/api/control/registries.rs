@@ -11,7 +11,7 @@ use zeroize::Zeroizing;
 use super::change::{Plan, new_id};
 use super::object::StateObject;
 use super::{check, secrets};
-use crate::images::registry_client::{RegistryCredentials, RemoteError, RemoteRegistry};
+use crate::images::registry_client::{RegistryCredentials, RemoteRegistry, RemoteRegistryError};
 use crate::keys::key_ring::KeyRing;
 use crate::status_error::{error_status, internal};
 
@@ -112,24 +112,24 @@ pub(super) fn remote(
 }
 
 /// Converts a registry error to a gRPC status for the operator.
-pub(super) fn registry_error_status(registry: &str, error: &RemoteError) -> Status {
+pub(super) fn registry_error_status(registry: &str, error: &RemoteRegistryError) -> Status {
     // Include only the first cause; deeper ones repeat it.
     let cause = std::error::Error::source(error).map_or_else(String::new, |source| format!(": {source}"));
     let message = format!("registry {registry}: {error}{cause}");
     let login = format!("bulkhead registry login {registry}");
     let hint = match error {
-        RemoteError::Login => format!("run `{login} -u USER`; if the credentials are correct, check the image's name"),
-        RemoteError::NotFound => format!("check the name and the tag; a private image needs `{login} -u USER`"),
-        RemoteError::Dial(bulkhead_platform::net::dial::DialError::Tls { .. }) => {
+        RemoteRegistryError::Login => format!("run `{login} -u USER`; if the credentials are correct, check the image's name"),
+        RemoteRegistryError::NotFound => format!("check the name and the tag; a private image needs `{login} -u USER`"),
+        RemoteRegistryError::Dial(bulkhead_platform::net::dial::DialError::Tls { .. }) => {
             format!("for a registry with a private CA, run `{login} --ca FILE`; for one without TLS, use --plain-http")
         }
-        RemoteError::RateLimited(_) => "wait until the rate limit ends, or log in to get a higher limit".into(),
+        RemoteRegistryError::RateLimited(_) => "wait until the rate limit ends, or log in to get a higher limit".into(),
         _ => "the managers connect to registries: check their outbound network, or load an archive with `bulkhead image load`".into(),
     };
     let (code, grpc) = match error {
-        RemoteError::Login => (Code::RegistryLogin, tonic::Code::PermissionDenied),
-        RemoteError::NotFound => (Code::RegistryFailed, tonic::Code::NotFound),
-        RemoteError::RateLimited(_) => (Code::RegistryFailed, tonic::Code::ResourceExhausted),
+        RemoteRegistryError::Login => (Code::RegistryLogin, tonic::Code::PermissionDenied),
+        RemoteRegistryError::NotFound => (Code::RegistryFailed, tonic::Code::NotFound),
+        RemoteRegistryError::RateLimited(_) => (Code::RegistryFailed, tonic::Code::ResourceExhausted),
         _ => (Code::RegistryFailed, tonic::Code::FailedPrecondition),
     };
     error_status(code, grpc, message, hint)

@@ -16,7 +16,7 @@ use super::change::{Plan, conflict_error, new_id};
 use super::object::{StateObject, current_spec, find, label};
 use super::{check, grants, networks};
 use crate::controllers::orchestrator::cron;
-use crate::controllers::orchestrator::revision::{self, ReviseError};
+use crate::controllers::orchestrator::revision::{self, ServiceRevisionError};
 use crate::queries::find_port_conflict;
 use crate::status_error::failed_precondition;
 
@@ -53,9 +53,9 @@ pub(super) fn revised(
     service: &Service,
     spec: ServiceSpec,
     now_ms: i64,
-) -> Result<Service, ReviseError> {
+) -> Result<Service, ServiceRevisionError> {
     match revision::revise(service, spec.clone(), now_ms) {
-        Err(ReviseError::TooManyVersions) => {
+        Err(ServiceRevisionError::TooManyVersions) => {
             let mut short = service.clone();
             revision::prune_versions(&mut short, &in_use(state, service));
             revision::revise(&short, spec, now_ms)
@@ -97,7 +97,7 @@ fn resolve_one(
             "a service cannot be moved into or out of a stack",
         ));
     }
-    let spec = resolve(state, requested, current, &ResolveContext::default())?;
+    let spec = resolve(state, requested, current, &SpecResolutionContext::default())?;
     let own_ports = current.map_or(&[][..], |old| &old.ports);
     let all = || state.services().filter_map(current_spec);
     let others = || all().filter(|other| other.name != requested.name);
@@ -108,7 +108,7 @@ fn resolve_one(
 
 /// Context for resolving a spec: the networks created in the same transaction, and whether this is a dry run.
 #[derive(Debug, Default)]
-pub(super) struct ResolveContext {
+pub(super) struct SpecResolutionContext {
     pub(super) networks: Vec<Network>,
     /// In a dry run, missing images and secrets are allowed, because they may be created later.
     pub(super) dry_run: bool,
@@ -120,7 +120,7 @@ pub(super) fn resolve(
     state: &State,
     requested: &ServiceSpec,
     current: Option<&ServiceSpec>,
-    with: &ResolveContext,
+    with: &SpecResolutionContext,
 ) -> Result<ServiceSpec, Status> {
     check::spec(requested)?;
     let mut spec = requested.clone();
@@ -217,7 +217,7 @@ pub(super) fn check_port_conflicts<'a>(
 fn find_reference<'a, T: StateObject>(
     state: &'a State,
     selector: &str,
-    with: &ResolveContext,
+    with: &SpecResolutionContext,
 ) -> Result<Option<&'a T>, Status> {
     match find::<T>(state, selector) {
         Err(status) if with.dry_run && status.code() == tonic::Code::NotFound => Ok(None),

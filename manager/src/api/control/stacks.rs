@@ -12,7 +12,7 @@ use tonic::Status;
 use super::change::{Plan, conflict_error};
 use super::check;
 use super::object::{StateObject, current_spec};
-use super::services::{self, ResolveContext, check_port_conflicts, in_use, revised};
+use super::services::{self, SpecResolutionContext, check_port_conflicts, in_use, revised};
 use crate::controllers::orchestrator::revision;
 use crate::controllers::scheduler::{SchedulerCache, explain};
 use crate::status_error::failed_precondition;
@@ -22,14 +22,18 @@ const MAX_STACK_SERVICES: usize = 256;
 
 /// The changes needed to deploy a stack.
 #[derive(Debug)]
-pub(super) struct Deployment {
+pub(super) struct StackDeploymentPlan {
     /// The changes to commit. Empty if the deployed stack already matches the request.
     pub(super) plan: Plan,
     pub(super) changes: Vec<StackChange>,
 }
 
 /// Compares the current stack with the request and returns the changes to apply.
-pub(super) fn deploy(state: &State, request: &DeployStackRequest, now_ms: i64) -> Result<Deployment, Status> {
+pub(super) fn deploy(
+    state: &State,
+    request: &DeployStackRequest,
+    now_ms: i64,
+) -> Result<StackDeploymentPlan, Status> {
     selector::validate_name(&request.stack).map_err(|error| check::bad_name(&error))?;
     if request.services.len() > MAX_STACK_SERVICES {
         return Err(check::over_limit(
@@ -51,7 +55,7 @@ pub(super) fn deploy(state: &State, request: &DeployStackRequest, now_ms: i64) -
     if request.if_index > 0 && changed.is_some_and(|index| index > request.if_index) {
         return Err(conflict_error(&format!("stack {}", request.stack)));
     }
-    let with = ResolveContext {
+    let with = SpecResolutionContext {
         networks: missing_networks(state, request)?,
         dry_run: request.dry_run,
     };
@@ -112,7 +116,7 @@ pub(super) fn deploy(state: &State, request: &DeployStackRequest, now_ms: i64) -
     }
     check_ports(state, &request.stack, &specs)?;
     let plan = build_plan(state, with.networks, written);
-    Ok(Deployment { plan, changes })
+    Ok(StackDeploymentPlan { plan, changes })
 }
 
 /// Returns a plan that creates `networks` and creates or replaces each service.
@@ -215,7 +219,7 @@ mod tests {
     }
 
     /// Returns a short description of each change of a deployment: the service name and the action.
-    fn summarize(deployment: &Deployment) -> Vec<String> {
+    fn summarize(deployment: &StackDeploymentPlan) -> Vec<String> {
         let one = |change: &StackChange| {
             let spec = change
                 .after

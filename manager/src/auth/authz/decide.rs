@@ -4,12 +4,12 @@
 //! It runs after the TLS handshake has authenticated the key and `identity` has parsed the certificate, and
 //! repeats neither.
 
-use bulkhead_proto::{Caller, KeyCheck, Method};
+use bulkhead_proto::{Caller, CallerKeyCheck, Method};
 
 /// The status of the caller's public key among the keys that the cluster state lists for the caller's node
 /// and role.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum KeyState {
+pub enum CallerKeyStatus {
     /// The cluster state lists the key for the caller's node.
     Listed,
     /// The key is not listed: it was never admitted, has not reached this Raft replica yet, or was removed.
@@ -21,8 +21,8 @@ pub enum KeyState {
 
 /// Whether this manager's Raft replica is up to date enough to authorize requests.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum ReplicaAge {
-    /// The Raft replica is up to date; see [`crate::Freshness`].
+pub enum RaftReplicaFreshness {
+    /// The Raft replica is up to date; see [`crate::ReplicaFreshnessTracker`].
     Fresh,
     /// The Raft replica may have missed the removal or admission of a node.
     Stale,
@@ -30,7 +30,7 @@ pub enum ReplicaAge {
 
 /// The result of authorizing an RPC.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Decision {
+pub enum AuthzDecision {
     /// The request may reach the handler.
     Allowed,
     /// This kind of caller may not call the method, even with a valid key.
@@ -46,22 +46,35 @@ pub enum Decision {
 }
 
 /// Authorizes one RPC. A caller on the local socket has no key, because the kernel authenticates it.
-pub fn decide(method: Method, caller: Caller, key: KeyState, age: ReplicaAge) -> Decision {
+pub fn decide(
+    method: Method,
+    caller: Caller,
+    key: CallerKeyStatus,
+    age: RaftReplicaFreshness,
+) -> AuthzDecision {
     if !method.callers().contains(caller) {
-        return Decision::Denied;
+        return AuthzDecision::Denied;
     }
     let keyless = caller == Caller::Local;
     match (method.key_check(), key, age) {
-        (KeyCheck::None | KeyCheck::Member, _, _) => Decision::Allowed,
-        (KeyCheck::Listed, _, ReplicaAge::Stale) => Decision::Unavailable,
-        (KeyCheck::ListedMaybeStale, _, _) | (KeyCheck::Listed, _, _) if keyless => Decision::Allowed,
-        // A key that a stale replica considers superseded may have been certified again since.
-        (KeyCheck::ListedMaybeStale, KeyState::Unknown | KeyState::Superseded, ReplicaAge::Stale) => {
-            Decision::Unavailable
+        (CallerKeyCheck::None | CallerKeyCheck::Member, _, _) => AuthzDecision::Allowed,
+        (CallerKeyCheck::Listed, _, RaftReplicaFreshness::Stale) => AuthzDecision::Unavailable,
+        (CallerKeyCheck::ListedMaybeStale, _, _) | (CallerKeyCheck::Listed, _, _) if keyless => {
+            AuthzDecision::Allowed
         }
-        (KeyCheck::ListedMaybeStale | KeyCheck::Listed, KeyState::Superseded, _) => Decision::Clone,
-        (KeyCheck::ListedMaybeStale | KeyCheck::Listed, KeyState::Listed, _) => Decision::Allowed,
-        (KeyCheck::ListedMaybeStale | KeyCheck::Listed, _, _) => Decision::Unlisted,
+        // A key that a stale replica considers superseded may have been certified again since.
+        (
+            CallerKeyCheck::ListedMaybeStale,
+            CallerKeyStatus::Unknown | CallerKeyStatus::Superseded,
+            RaftReplicaFreshness::Stale,
+        ) => AuthzDecision::Unavailable,
+        (CallerKeyCheck::ListedMaybeStale | CallerKeyCheck::Listed, CallerKeyStatus::Superseded, _) => {
+            AuthzDecision::Clone
+        }
+        (CallerKeyCheck::ListedMaybeStale | CallerKeyCheck::Listed, CallerKeyStatus::Listed, _) => {
+            AuthzDecision::Allowed
+        }
+        (CallerKeyCheck::ListedMaybeStale | CallerKeyCheck::Listed, _, _) => AuthzDecision::Unlisted,
     }
 }
 
@@ -69,10 +82,14 @@ pub fn decide(method: Method, caller: Caller, key: KeyState, age: ReplicaAge) ->
 mod tests {
     use super::*;
 
-    const KEYS: [KeyState; 3] = [KeyState::Listed, KeyState::Unknown, KeyState::Superseded];
-    const AGES: [ReplicaAge; 2] = [ReplicaAge::Fresh, ReplicaAge::Stale];
+    const KEYS: [CallerKeyStatus; 3] = [
+        CallerKeyStatus::Listed,
+        CallerKeyStatus::Unknown,
+        CallerKeyStatus::Superseded,
+    ];
+    const AGES: [RaftReplicaFreshness; 2] = [RaftReplicaFreshness::Fresh, RaftReplicaFreshness::Stale];
 
-    fn each(mut check: impl FnMut(Method, Caller, KeyState, ReplicaAge, Decision)) {
+    fn each(mut check: impl FnMut(Method, Caller, CallerKeyStatus, RaftReplicaFreshness, AuthzDecision)) {
         for &method in Method::ALL {
             for caller in Caller::ALL {
                 for key in KEYS {
@@ -90,7 +107,7 @@ mod tests {
             if !method.callers().contains(caller) {
                 assert_eq!(
                     got,
-                    Decision::Denied,
+                    AuthzDecision::Denied,
                     "{} {caller} {key:?} {age:?}",
                     method.path()
                 );
@@ -101,11 +118,14 @@ mod tests {
     #[test]
     fn unknown_key_is_never_allowed_for_method_that_requires_known_key() {
         each(|method, caller, key, age, got| {
-            let listed = matches!(method.key_check(), KeyCheck::Listed | KeyCheck::ListedMaybeStale);
-            if listed && caller != Caller::Local && key != KeyState::Listed {
+            let listed = matches!(
+                method.key_check(),
+                CallerKeyCheck::Listed | CallerKeyCheck::ListedMaybeStale
+            );
+            if listed && caller != Caller::Local && key != CallerKeyStatus::Listed {
                 assert_ne!(
                     got,
-                    Decision::Allowed,
+                    AuthzDecision::Allowed,
                     "{} {caller} {key:?} {age:?}",
                     method.path()
                 );
@@ -116,9 +136,14 @@ mod tests {
     #[test]
     fn stale_raft_replica_does_not_authorize_callers_from_its_node_keys() {
         each(|method, caller, key, age, got| {
-            let applies = method.callers().contains(caller) && method.key_check() == KeyCheck::Listed;
-            if applies && age == ReplicaAge::Stale {
-                assert_eq!(got, Decision::Unavailable, "{} {caller} {key:?}", method.path());
+            let applies = method.callers().contains(caller) && method.key_check() == CallerKeyCheck::Listed;
+            if applies && age == RaftReplicaFreshness::Stale {
+                assert_eq!(
+                    got,
+                    AuthzDecision::Unavailable,
+                    "{} {caller} {key:?}",
+                    method.path()
+                );
             }
         });
     }
@@ -126,11 +151,14 @@ mod tests {
     #[test]
     fn only_up_to_date_raft_replica_reports_cloned_node() {
         each(|method, caller, key, age, got| {
-            let listed = matches!(method.key_check(), KeyCheck::Listed | KeyCheck::ListedMaybeStale);
+            let listed = matches!(
+                method.key_check(),
+                CallerKeyCheck::Listed | CallerKeyCheck::ListedMaybeStale
+            );
             let applies = method.callers().contains(caller) && listed && caller != Caller::Local;
-            let known = key == KeyState::Superseded && age == ReplicaAge::Fresh;
+            let known = key == CallerKeyStatus::Superseded && age == RaftReplicaFreshness::Fresh;
             assert_eq!(
-                got == Decision::Clone,
+                got == AuthzDecision::Clone,
                 applies && known,
                 "{} {caller} {key:?}",
                 method.path()
@@ -142,25 +170,34 @@ mod tests {
     fn up_to_date_raft_replica_allows_permitted_caller_with_known_key() {
         each(|method, caller, key, age, got| {
             let called_rightly = method.callers().contains(caller);
-            let proven = key == KeyState::Listed || caller == Caller::Local;
-            if called_rightly && proven && age == ReplicaAge::Fresh {
-                assert_eq!(got, Decision::Allowed, "{} {caller} {key:?}", method.path());
+            let proven = key == CallerKeyStatus::Listed || caller == Caller::Local;
+            if called_rightly && proven && age == RaftReplicaFreshness::Fresh {
+                assert_eq!(got, AuthzDecision::Allowed, "{} {caller} {key:?}", method.path());
             }
         });
     }
 
     #[test]
     fn cluster_status_is_served_by_stale_replica() {
-        let decide_stale =
-            |caller, key| decide(Method::ControlGetClusterStatus, caller, key, ReplicaAge::Stale);
+        let decide_stale = |caller, key| {
+            decide(
+                Method::ControlGetClusterStatus,
+                caller,
+                key,
+                RaftReplicaFreshness::Stale,
+            )
+        };
         assert_eq!(
-            decide_stale(Caller::Operator, KeyState::Listed),
-            Decision::Allowed
+            decide_stale(Caller::Operator, CallerKeyStatus::Listed),
+            AuthzDecision::Allowed
         );
         assert_eq!(
-            decide_stale(Caller::Operator, KeyState::Unknown),
-            Decision::Unavailable
+            decide_stale(Caller::Operator, CallerKeyStatus::Unknown),
+            AuthzDecision::Unavailable
         );
-        assert_eq!(decide_stale(Caller::Local, KeyState::Unknown), Decision::Allowed);
+        assert_eq!(
+            decide_stale(Caller::Local, CallerKeyStatus::Unknown),
+            AuthzDecision::Allowed
+        );
     }
 }

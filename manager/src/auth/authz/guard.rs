@@ -17,8 +17,8 @@ use tonic::Status;
 use tonic::body::Body;
 
 use super::{
-    KeyState, Principal, RpcAuthorizer, lost_contact_error, response_withheld_error, root_rotated_error,
-    unlisted_key_error,
+    CallerKeyStatus, Principal, RpcAuthorizer, lost_contact_error, response_withheld_error,
+    root_rotated_error, unlisted_key_error,
 };
 
 /// Interval between expiry checks of an open stream's certificate. Polling is needed because the wall clock
@@ -165,7 +165,7 @@ impl StreamAuthorization {
     /// certificate's root CA was rotated out.
     fn revocation_reason(&self) -> Option<Status> {
         let certificate = self.principal.certificate.as_ref()?; // the kernel authenticates callers on the local socket
-        if self.authorizer.key(&self.principal) != KeyState::Listed {
+        if self.authorizer.key(&self.principal) != CallerKeyStatus::Listed {
             tracing::info!(target: "audit", caller = %self.principal.caller, "stream closed: its key was removed");
             return Some(unlisted_key_error(self.principal.caller));
         }

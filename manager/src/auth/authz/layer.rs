@@ -6,7 +6,7 @@ use std::task::{Context, Poll};
 
 use bulkhead_identity::{ConnectInfo, Peer};
 use bulkhead_platform::environment::Clock;
-use bulkhead_proto::{Caller, ClusterId, Code, KeyCheck, Method};
+use bulkhead_proto::{Caller, CallerKeyCheck, ClusterId, Code, Method};
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use http::{Request, Response};
@@ -17,8 +17,8 @@ use tower::{Layer, Service};
 
 use super::guard::{GuardedBody, StreamAuthorization};
 use super::{
-    Decision, KeyRegistry, KeyState, Principal, ReplicaAge, decide, denied, root_rotated_error,
-    stale_replica_error, unlisted_key_error,
+    AuthzDecision, CallerKeyStatus, KeyRegistry, Principal, RaftReplicaFreshness, decide, denied,
+    root_rotated_error, stale_replica_error, unlisted_key_error,
 };
 use crate::auth::audit::AuditBuffer;
 use crate::ca::clone_detection::{self, CloneReport};
@@ -113,7 +113,7 @@ where
 /// `false` in three cases. The method may not require a listed key. The service may authorize each message
 /// itself. Or the call may remove the caller's own key, and a leaving node must still receive the response.
 fn needs_stream_guard(method: Method) -> bool {
-    method != Method::DispatcherDeregister && method.key_check() == KeyCheck::Listed
+    method != Method::DispatcherDeregister && method.key_check() == CallerKeyCheck::Listed
 }
 
 impl RpcAuthorizer {
@@ -127,30 +127,30 @@ impl RpcAuthorizer {
         let address = principal.address;
         let key_check = method.map(Method::key_check);
         if let Some(certificate) = &principal.certificate
-            && !matches!(key_check, Some(KeyCheck::None | KeyCheck::Member))
+            && !matches!(key_check, Some(CallerKeyCheck::None | CallerKeyCheck::Member))
             && self.listing.is_root_retired(certificate)
         {
             return Err(root_rotated_error());
         }
         let error = match method {
             Some(method) => match self.decide(method, principal).await {
-                Decision::Allowed => {
-                    if key_check == Some(KeyCheck::Member) {
+                AuthzDecision::Allowed => {
+                    if key_check == Some(CallerKeyCheck::Member) {
                         self.watch_for_clones(principal);
                     }
                     return Ok(());
                 }
-                Decision::Clone => {
+                AuthzDecision::Clone => {
                     self.watch_for_clones(principal);
                     tracing::warn!(target: "audit", path, actor, ?address, "request with a superseded key denied");
                     return Err(clone_detection::superseded_key_error());
                 }
-                Decision::Unavailable => {
+                AuthzDecision::Unavailable => {
                     tracing::debug!(path, actor, "request deferred: this manager's replica is stale");
                     return Err(stale_replica_error());
                 }
-                Decision::Denied => denied(principal.caller),
-                Decision::Unlisted => unlisted_key_error(principal.caller),
+                AuthzDecision::Denied => denied(principal.caller),
+                AuthzDecision::Unlisted => unlisted_key_error(principal.caller),
             },
             None if path.starts_with(HEALTH_PATH_PREFIX) && principal.caller != Caller::Anonymous => {
                 return Ok(());
@@ -175,7 +175,7 @@ impl RpcAuthorizer {
     fn watch_for_clones(&self, principal: &Principal) {
         if let Some(certificate) = &principal.certificate
             && self.fresh.is_fresh()
-            && self.key(principal) == KeyState::Superseded
+            && self.key(principal) == CallerKeyStatus::Superseded
         {
             self.notes.report_clone(CloneReport {
                 node: certificate.subject().node,
@@ -186,25 +186,25 @@ impl RpcAuthorizer {
         }
     }
 
-    async fn decide(&self, method: Method, principal: &Principal) -> Decision {
+    async fn decide(&self, method: Method, principal: &Principal) -> AuthzDecision {
         if let Some(certificate) = &principal.certificate {
-            let listed = !matches!(method.key_check(), KeyCheck::None | KeyCheck::Member);
+            let listed = !matches!(method.key_check(), CallerKeyCheck::None | CallerKeyCheck::Member);
             // The certificate was valid at the handshake, but the connection may have outlived it.
             let expired = listed && self.clock.now_ms() > certificate.not_after_ms();
             if certificate.subject().cluster != self.cluster || expired {
-                return Decision::Denied;
+                return AuthzDecision::Denied;
             }
         }
         let first = self.decide_now(method, principal);
-        let known = || self.key(principal) == KeyState::Listed;
-        if first == Decision::Allowed && method.is_linearizable_read() {
+        let known = || self.key(principal) == CallerKeyStatus::Listed;
+        if first == AuthzDecision::Allowed && method.is_linearizable_read() {
             return if self.fresh.catch_up_with_retry(&self.peers).await {
                 self.decide_now(method, principal)
             } else {
-                Decision::Unavailable
+                AuthzDecision::Unavailable
             };
         }
-        if first == Decision::Allowed || !method.callers().contains(principal.caller) || known() {
+        if first == AuthzDecision::Allowed || !method.callers().contains(principal.caller) || known() {
             return first;
         }
         // The key may have just been admitted or renewed on another manager: catch up once and decide again.
@@ -212,21 +212,21 @@ impl RpcAuthorizer {
         self.decide_now(method, principal)
     }
 
-    fn decide_now(&self, method: Method, principal: &Principal) -> Decision {
+    fn decide_now(&self, method: Method, principal: &Principal) -> AuthzDecision {
         let age = if self.fresh.is_fresh() {
-            ReplicaAge::Fresh
+            RaftReplicaFreshness::Fresh
         } else {
-            ReplicaAge::Stale
+            RaftReplicaFreshness::Stale
         };
         decide(method, principal.caller, self.key(principal), age)
     }
 
     /// Returns the current status of the caller's key.
-    pub(super) fn key(&self, principal: &Principal) -> KeyState {
+    pub(super) fn key(&self, principal: &Principal) -> CallerKeyStatus {
         principal
             .certificate
             .as_ref()
-            .map_or(KeyState::Unknown, |certificate| {
+            .map_or(CallerKeyStatus::Unknown, |certificate| {
                 self.listing
                     .lookup(&certificate.subject(), certificate.key_id(), principal.opened_ms)
             })

@@ -13,7 +13,7 @@ use bulkhead_raft::state::{State, StateObject};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-use super::KeyState;
+use super::CallerKeyStatus;
 use crate::ca::{clone_detection, trust};
 use crate::ticker::watch_state;
 
@@ -64,7 +64,7 @@ impl KeyRegistry {
     }
 
     /// Returns the current status of the key of a connection that was opened at `opened_ms`.
-    pub fn lookup(&self, subject: &Subject, key: KeyId, opened_ms: i64) -> KeyState {
+    pub fn lookup(&self, subject: &Subject, key: KeyId, opened_ms: i64) -> CallerKeyStatus {
         key_state(&self.replica.state(), subject, key, opened_ms)
     }
 
@@ -102,14 +102,14 @@ impl KeyRegistry {
     }
 }
 
-fn key_state(state: &State, subject: &Subject, key: KeyId, opened_ms: i64) -> KeyState {
+fn key_state(state: &State, subject: &Subject, key: KeyId, opened_ms: i64) -> CallerKeyStatus {
     let Some(node) = state.node(subject.node) else {
-        return KeyState::Unknown;
+        return CallerKeyStatus::Unknown;
     };
     if clone_detection::superseded(node, key)
         .is_some_and(|old_key| clone_detection::is_clone(old_key, opened_ms))
     {
-        return KeyState::Superseded;
+        return CallerKeyStatus::Superseded;
     }
     let role = node.role();
     // A promoted standby may retry a request whose response it lost, and a manager being demoted uses its
@@ -118,9 +118,9 @@ fn key_state(state: &State, subject: &Subject, key: KeyId, opened_ms: i64) -> Ke
     let changes = subject.role.is_promotable() && role.is_raft_member();
     let has_role = role == subject.role.to_wire() || changes;
     if has_role && node.keys.iter().any(|listed| listed.key_id == key.as_bytes()) {
-        KeyState::Listed
+        CallerKeyStatus::Listed
     } else {
-        KeyState::Unknown
+        CallerKeyStatus::Unknown
     }
 }
 
@@ -138,7 +138,7 @@ mod tests {
     #[test]
     fn only_standby_key_stays_listed_during_role_change() {
         let key = KeyId::from_bytes([7; 32]);
-        let check = |record: WireRole, role: Role, want: KeyState| {
+        let check = |record: WireRole, role: Role, want: CallerKeyStatus| {
             let node = Node {
                 id: vec![1; 16],
                 name: "n".into(),
@@ -177,9 +177,9 @@ mod tests {
                 let own = record == role.to_wire();
                 let changes = record == WireRole::Manager && role == Role::Standby;
                 let want = if own || changes {
-                    KeyState::Listed
+                    CallerKeyStatus::Listed
                 } else {
-                    KeyState::Unknown
+                    CallerKeyStatus::Unknown
                 };
                 check(record, role, want);
             }

@@ -96,7 +96,7 @@ async fn every_method_allows_only_its_listed_callers() {
             let got = send_request(&fresh, peer.clone(), method.path()).await;
             assert_eq!(got, expected, "{caller} {}", method.path());
             let expected = match method.key_check() {
-                bulkhead_proto::KeyCheck::Listed if may => Some(tonic::Code::Unavailable),
+                bulkhead_proto::CallerKeyCheck::Listed if may => Some(tonic::Code::Unavailable),
                 _ => expected,
             };
             let got = send_request(&stale, peer.clone(), method.path()).await;
@@ -109,7 +109,7 @@ async fn every_method_allows_only_its_listed_callers() {
     // The same certificate after its key was removed.
     manager.remove(worker.subject().node).await;
     for &method in Method::ALL {
-        let open = method.key_check() == bulkhead_proto::KeyCheck::None;
+        let open = method.key_check() == bulkhead_proto::CallerKeyCheck::None;
         if method.callers().contains(Caller::Worker) && !open {
             let got = send_request(&fresh, peer(&worker), method.path()).await;
             assert_eq!(

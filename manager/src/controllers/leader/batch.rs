@@ -17,7 +17,7 @@ const ENVELOPE_BYTES: usize = 4 << 10;
 /// preconditions.
 pub fn pack(steps: Vec<Step>) -> Vec<Step> {
     let mut batches = Vec::new();
-    let mut open = OpenBatch::default();
+    let mut open = UnproposedBatch::default();
     for step in steps {
         let conditions: Vec<_> = step
             .preconditions
@@ -48,13 +48,13 @@ pub fn pack(steps: Vec<Step>) -> Vec<Step> {
 }
 
 #[derive(Default)]
-struct OpenBatch {
+struct UnproposedBatch {
     batch: Step,
     seen_preconditions: BTreeSet<Vec<u8>>,
     bytes: usize,
 }
 
-impl OpenBatch {
+impl UnproposedBatch {
     fn fits(&self, step: &Step, bytes: usize) -> bool {
         self.batch.changes.len() + step.changes.len() <= MAX_CHANGES
             && self.batch.preconditions.len() + step.preconditions.len() <= limits::MAX_PRECONDITIONS

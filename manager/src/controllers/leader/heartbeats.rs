@@ -17,16 +17,16 @@ const HEARTBEAT_RETENTION: Duration = Duration::from_secs(30);
 
 /// The time of each worker's last heartbeat, on this manager's monotonic clock. Clones share their state.
 #[derive(Clone, Debug, Default)]
-pub struct WorkerHeartbeats(Arc<Mutex<Inner>>);
+pub struct WorkerHeartbeats(Arc<Mutex<HeartbeatTable>>);
 
 #[derive(Debug, Default)]
-struct Inner {
+struct HeartbeatTable {
     local: BTreeMap<NodeId, Duration>,
-    reports: BTreeMap<u64, Report>,
+    reports: BTreeMap<u64, HeartbeatReport>,
 }
 
 #[derive(Debug)]
-struct Report {
+struct HeartbeatReport {
     at: Duration,
     last_seen: BTreeMap<NodeId, Duration>,
 }
@@ -46,7 +46,9 @@ impl WorkerHeartbeats {
     ) {
         let ages = ages.into_iter();
         let last_seen = ages.map(|(node, age)| (node, now.saturating_sub(age))).collect();
-        self.inner().reports.insert(member, Report { at: now, last_seen });
+        self.inner()
+            .reports
+            .insert(member, HeartbeatReport { at: now, last_seen });
     }
 
     /// Returns the age of each local worker's last heartbeat, for the report to the leader.
@@ -88,7 +90,7 @@ impl WorkerHeartbeats {
         }
     }
 
-    fn inner(&self) -> MutexGuard<'_, Inner> {
+    fn inner(&self) -> MutexGuard<'_, HeartbeatTable> {
         lock(&self.0)
     }
 }

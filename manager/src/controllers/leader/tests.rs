@@ -18,7 +18,7 @@ use super::*;
 use crate::auth::audit;
 use crate::controllers::orchestrator::revision;
 use crate::dispatcher::{self, Sessions};
-use crate::replication::peers::{Dialer, Peers};
+use crate::replication::peers::{ManagerDialer, Peers};
 use crate::{FreshnessMonitor, Proposer, testing};
 use bulkhead_proto::wire::Role;
 
@@ -71,7 +71,7 @@ impl TestLeader {
         replica.initialize(me).await.expect("the first voter");
         let clock = Arc::new(ManualClock(AtomicU64::new(10_000)));
         let entropy = Arc::new(SystemEntropy);
-        let dialer = Dialer::new(
+        let dialer = ManagerDialer::new(
             testing::foreign_manager(),
             bulkhead_identity::PinnedKeys::from_list(Vec::new()),
         );

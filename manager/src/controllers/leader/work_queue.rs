@@ -9,7 +9,7 @@ use std::ops::Bound;
 
 use bulkhead_proto::grant::HostAccess;
 use bulkhead_proto::wire::{Cluster, Grant, Kind, Node, Service, Task, Volume};
-use bulkhead_raft::state::{Difference, Key, State, StateObject as _, current_spec};
+use bulkhead_raft::state::{Key, ObjectDifference, State, StateObject as _, current_spec};
 
 use crate::controllers::orchestrator::update::{is_in_progress, policy};
 use crate::controllers::orchestrator::{self, DirtySlots};
@@ -189,7 +189,7 @@ impl PendingChanges {
 
     /// Tracks the secrets and configs that have been replaced by a new value. Also notes the service updates
     /// and task exits after which an old value may be unused.
-    fn track_replaced_values(&mut self, state: &State, difference: &Difference<'_>) {
+    fn track_replaced_values(&mut self, state: &State, difference: &ObjectDifference<'_>) {
         let object = difference.new.or(difference.old);
         let key = object.and_then(|stored| stored.object.as_ref()?.key());
         if let Some(key) = key.filter(|key| matches!(key.kind(), Kind::Secret | Kind::Config)) {
@@ -221,7 +221,7 @@ impl PendingChanges {
         );
     }
 
-    fn record<'a>(&mut self, state: &State, difference: &Difference<'a>) {
+    fn record<'a>(&mut self, state: &State, difference: &ObjectDifference<'a>) {
         self.track_replaced_values(state, difference);
         if let Some((old, new)) = difference.of::<Task>() {
             let is_routine = old

@@ -73,7 +73,7 @@ fn latest(cron_schedule: &CronSchedule, now_ms: i64) -> Option<i64> {
 
 /// The runs that are due for a service with a cron schedule, and the time of its next run.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct DueRuns {
+pub(super) struct DueCronRuns {
     /// Time of the latest run that should have started.
     run_at: Option<i64>,
     /// Spec version and time of a manually requested run.
@@ -84,7 +84,7 @@ pub(super) struct DueRuns {
     pub(super) next_at: Option<i64>,
 }
 
-impl DueRuns {
+impl DueCronRuns {
     pub(super) fn of(schedule: &Schedule, service: &wire::Service, now_ms: i64) -> Self {
         let cron_schedule = parse(&schedule.cron).ok(); // validated when the spec was accepted
         let in_time = |at: &i64| {
@@ -223,7 +223,7 @@ mod tests {
 
     #[test]
     fn cron_run_starts_once_and_respects_overlap_policy() {
-        let due = |overlap| DueRuns {
+        let due = |overlap| DueCronRuns {
             run_at: Some(100_000),
             manual_run: None,
             overlap,
@@ -256,7 +256,7 @@ mod tests {
                 .map(|latest_task| due(overlap).should_start(Some(latest_task)));
             assert_eq!(starts, expected, "{overlap:?}");
         }
-        let manual = DueRuns {
+        let manual = DueCronRuns {
             manual_run: Some((2, 0)),
             run_at: None,
             ..due(Overlap::Unspecified)
@@ -273,7 +273,7 @@ mod tests {
         );
         assert!(!manual.should_start(None), "a replica added much later");
         assert!(due(Overlap::Wait).should_start(None));
-        let long_ago = DueRuns {
+        let long_ago = DueCronRuns {
             now_ms: 900_000,
             ..due(Overlap::Wait)
         };

@@ -7,7 +7,7 @@ use crate::controllers::scheduler::PlacementRequest;
 
 /// Whether and how a task must leave its node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Eviction {
+pub(super) enum EvictionDecision {
     /// The task is not evicted and may stay on its node.
     No,
     /// The task must move. Its service's policy decides whether the replacement starts first.
@@ -32,20 +32,20 @@ impl<'a> PlacementRules<'a> {
 
     /// Returns whether a task must leave its node: gracefully if the node is drained or the task is marked
     /// for eviction, and immediately if the node no longer satisfies its constraints or host access.
-    pub(super) fn eviction(&self, state: &State, task: &Task) -> Eviction {
+    pub(super) fn eviction(&self, state: &State, task: &Task) -> EvictionDecision {
         let Some(node) = state.by_id::<Node>(&task.node_id) else {
-            return Eviction::No;
+            return EvictionDecision::No;
         };
         let rule = self.0.iter().find(|(number, _)| *number == task.spec_version);
         if rule.is_some_and(|(_, rule)| !rule.allows(node)) {
-            Eviction::Immediate
+            EvictionDecision::Immediate
         } else if task.desired() >= DesiredState::Shutdown {
             // The task is already shutting down.
-            Eviction::No
+            EvictionDecision::No
         } else if node.availability() == Availability::Drain || !task.eviction_reason.is_empty() {
-            Eviction::Graceful
+            EvictionDecision::Graceful
         } else {
-            Eviction::No
+            EvictionDecision::No
         }
     }
 }

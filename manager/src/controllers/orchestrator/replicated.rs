@@ -9,9 +9,9 @@ use bulkhead_proto::wire::{self, DesiredState, TaskState, UpdateState};
 use bulkhead_raft::state::{State, replace, unchanged};
 
 use super::DirtySlots;
-use super::cron::DueRuns;
+use super::cron::DueCronRuns;
 use super::desired_slots::{DesiredSlots, next_dependency_check};
-use super::enforcer::{Eviction, PlacementRules};
+use super::enforcer::{EvictionDecision, PlacementRules};
 use super::restart::{self, RestartDecision};
 use super::{revision, task, update};
 use crate::controllers::scheduler::SchedulerCache;
@@ -143,7 +143,7 @@ impl<'a> ReconcilePass<'a> {
         }
         let mut desired = DesiredSlots::of(self.state, self.service, self.spec, slots);
         let schedule = self.spec.schedule.as_ref().filter(|_| !self.service.removing);
-        let due = schedule.map(|schedule| DueRuns::of(schedule, self.service, self.now_ms));
+        let due = schedule.map(|schedule| DueCronRuns::of(schedule, self.service, self.now_ms));
         let update = match &due {
             _ if self.service.removing => update::UpdateDecision::default(),
             Some(due) => update::plan_scheduled(self.service, due, slots, self.now_ms),
@@ -267,7 +267,7 @@ impl<'a> ReconcilePass<'a> {
         let (latest_task, older) = tasks.split_last()?;
         let mut step = self.step();
         let eviction = self.rules.eviction(self.state, latest_task);
-        let moves = renew || (eviction == Eviction::Graceful && can_overlap_when_moved(self.spec));
+        let moves = renew || (eviction == EvictionDecision::Graceful && can_overlap_when_moved(self.spec));
         let (predecessors, history): (Vec<&wire::Task>, Vec<&wire::Task>) =
             older.iter().rev().partition(|old| !task::is_over(old));
         // Keep the first replacement of an evicted task: it records when the wait began.
@@ -301,7 +301,7 @@ impl<'a> ReconcilePass<'a> {
             step.unless_changed(*latest_task);
             self.shut_down(latest_task, &mut step);
             step.create(self.next_attempt(latest_task, self.latest_version));
-        } else if renew || eviction != Eviction::No {
+        } else if renew || eviction != EvictionDecision::No {
             self.shut_down(latest_task, &mut step);
         }
         step.if_any()
@@ -333,8 +333,8 @@ impl<'a> ReconcilePass<'a> {
             let is_only_serving_task =
                 starts_first && !predecessor_runs && latest_task.state() == TaskState::Running;
             let eviction = self.rules.eviction(self.state, latest_task);
-            if ((renew || eviction == Eviction::Graceful) && !is_only_serving_task)
-                || eviction == Eviction::Immediate
+            if ((renew || eviction == EvictionDecision::Graceful) && !is_only_serving_task)
+                || eviction == EvictionDecision::Immediate
             {
                 self.shut_down(latest_task, step);
             }
@@ -348,9 +348,9 @@ impl<'a> ReconcilePass<'a> {
         }
         for old in predecessors {
             let is_evicted = match self.rules.eviction(self.state, old) {
-                Eviction::No => false,
-                Eviction::Graceful => !starts_first || eviction_deadline(tasks, old) <= self.now_ms,
-                Eviction::Immediate => true,
+                EvictionDecision::No => false,
+                EvictionDecision::Graceful => !starts_first || eviction_deadline(tasks, old) <= self.now_ms,
+                EvictionDecision::Immediate => true,
             };
             if stop_predecessors || is_evicted {
                 self.shut_down(old, step);
@@ -387,7 +387,7 @@ impl<'a> ReconcilePass<'a> {
             let mut predecessors = older.iter().filter(|old| !task::is_over(old)).peekable();
             predecessors.peek()?;
             let mut leaving =
-                predecessors.filter(|old| self.rules.eviction(self.state, old) == Eviction::Graceful);
+                predecessors.filter(|old| self.rules.eviction(self.state, old) == EvictionDecision::Graceful);
             Some([
                 self.is_ready_at(latest_task),
                 leaving.next().map(|old| eviction_deadline(tasks, old)),

@@ -12,7 +12,7 @@ use bulkhead_proto::{ServiceId, limits};
 
 /// The reason why a service cannot be changed.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
-pub enum ReviseError {
+pub enum ServiceRevisionError {
     /// The service is being removed.
     #[error("the service is being removed; wait until it is gone, then create it again")]
     Removing,
@@ -47,10 +47,10 @@ pub fn revise(
     service: &wire::Service,
     mut spec: wire::ServiceSpec,
     now_ms: i64,
-) -> Result<wire::Service, ReviseError> {
+) -> Result<wire::Service, ServiceRevisionError> {
     start_schedule(&mut spec, now_ms);
     if service.removing {
-        return Err(ReviseError::Removing);
+        return Err(ServiceRevisionError::Removing);
     }
     let mut service = service.clone();
     let paused = service.update_state() == UpdateState::Paused;
@@ -58,7 +58,7 @@ pub fn revise(
         Some(newest) => {
             let old = newest.spec.take().unwrap_or_default();
             if old.name != spec.name {
-                return Err(ReviseError::Renamed { was: old.name });
+                return Err(ServiceRevisionError::Renamed { was: old.name });
             }
             let retried = paused && old == spec;
             if task_template(&old) == task_template(&spec) && !retried {
@@ -71,7 +71,7 @@ pub fn revise(
         None => 1,
     };
     if service.versions.len() >= limits::MAX_SPEC_VERSIONS {
-        return Err(ReviseError::TooManyVersions);
+        return Err(ServiceRevisionError::TooManyVersions);
     }
     service.versions.push(version(number, spec, now_ms));
     service.update = Some(wire::UpdateStatus {
@@ -175,11 +175,11 @@ mod tests {
         let removing = remove(&service());
         assert_eq!(
             revise(&removing, spec("web", 1, "a:1"), 6),
-            Err(ReviseError::Removing)
+            Err(ServiceRevisionError::Removing)
         );
         assert_eq!(
             revise(&service(), spec("other", 3, "a:1"), 6),
-            Err(ReviseError::Renamed { was: "web".into() })
+            Err(ServiceRevisionError::Renamed { was: "web".into() })
         );
         let mut many = service();
         for n in 2..=limits::MAX_SPEC_VERSIONS {
@@ -187,7 +187,7 @@ mod tests {
         }
         assert_eq!(
             revise(&many, spec("web", 3, "a:x"), 6),
-            Err(ReviseError::TooManyVersions)
+            Err(ServiceRevisionError::TooManyVersions)
         );
         assert!(
             revise(

@@ -12,14 +12,14 @@ use crate::plan::{Plan, Step};
 
 /// A replaced secret or config, and the id of its successor.
 #[derive(Debug, Clone, Copy)]
-struct ReplacedValue<'a> {
+struct ReplacedSecretOrConfig<'a> {
     key: Key,
     successor: &'a [u8],
     /// Time of the replacement, in Unix milliseconds.
     since: i64,
 }
 
-impl<'a> ReplacedValue<'a> {
+impl<'a> ReplacedSecretOrConfig<'a> {
     fn of(state: &'a State, key: Key) -> Option<Self> {
         let (successor, meta) = match key.kind() {
             Kind::Config => state
@@ -48,14 +48,17 @@ impl<'a> ReplacedValue<'a> {
 
 /// Returns whether `key` is a secret or config that has been replaced.
 pub(crate) fn is_replaced(state: &State, key: Key) -> bool {
-    ReplacedValue::of(state, key).is_some()
+    ReplacedSecretOrConfig::of(state, key).is_some()
 }
 
 /// Plans updates for the services that use the replaced secrets and configs in `old`, and deletes those that
 /// are unused.
 pub(crate) fn plan(state: &State, old: impl IntoIterator<Item = Key>, now_ms: i64) -> Plan {
     let mut plan = Plan::default();
-    for old in old.into_iter().filter_map(|key| ReplacedValue::of(state, key)) {
+    for old in old
+        .into_iter()
+        .filter_map(|key| ReplacedSecretOrConfig::of(state, key))
+    {
         let users: Vec<&Service> = state.users(old.key).collect();
         // Keep a value that an even older one points to, because that one's services need the chain.
         let has_predecessor = state.referrers(old.key, old.key.kind()).next().is_some();
@@ -80,8 +83,8 @@ pub(crate) fn plan(state: &State, old: impl IntoIterator<Item = Key>, now_ms: i6
 fn with_new_value(
     state: &State,
     service: &Service,
-    old: ReplacedValue<'_>,
-    last: ReplacedValue<'_>,
+    old: ReplacedSecretOrConfig<'_>,
+    last: ReplacedSecretOrConfig<'_>,
     now_ms: i64,
 ) -> Option<Service> {
     let update = service.update.clone().unwrap_or_default();

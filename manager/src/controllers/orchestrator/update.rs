@@ -14,7 +14,7 @@ use bulkhead_proto::wire::{
     self, DesiredState, FailureAction, RestartCondition, TaskState, UpdatePolicy, UpdateState,
 };
 
-use super::cron::DueRuns;
+use super::cron::DueCronRuns;
 use super::desired_slots::DesiredSlots;
 use super::replicated::Slots;
 use super::restart::{self, RestartDecision};
@@ -67,7 +67,7 @@ pub(super) struct UpdateDecision {
 /// running task.
 pub(super) fn plan_scheduled(
     service: &wire::Service,
-    due: &DueRuns,
+    due: &DueCronRuns,
     slots: &Slots<'_>,
     now_ms: i64,
 ) -> UpdateDecision {

@@ -12,10 +12,10 @@ use std::sync::Arc;
 
 use bulkhead_proto::mutants::{Bug, is_injected};
 use bulkhead_proto::wire::{DesiredState, Kind, Node, Object, Service, Task, TaskState};
-use bulkhead_raft::state::{Difference, Key, State, StateObject as _};
+use bulkhead_raft::state::{Key, ObjectDifference, State, StateObject as _};
 use imbl::OrdMap;
 
-use super::node_info::{Adjustment, Id};
+use super::node_info::{Id, NodeUsageAdjustment};
 use super::node_set::NodeSet;
 use crate::queries::spec_of;
 
@@ -81,16 +81,16 @@ impl SchedulerCache {
     }
 
     /// Advances to a newer state, and calls `on_change` for each difference.
-    pub(crate) fn follow(&mut self, state: State, mut on_change: impl FnMut(&Difference<'_>)) {
+    pub(crate) fn follow(&mut self, state: State, mut on_change: impl FnMut(&ObjectDifference<'_>)) {
         let older = std::mem::replace(&mut self.state, state.clone());
         for difference in state.since(&older) {
             if let Some((old, new)) = difference.of::<Task>() {
                 if let Some(task) = old {
-                    self.count(&older, task, Adjustment::Remove);
+                    self.count(&older, task, NodeUsageAdjustment::Remove);
                     self.untrack(&older, task);
                 }
                 if let Some((task, object)) = new.zip(difference.new) {
-                    self.count(&state, task, Adjustment::Add);
+                    self.count(&state, task, NodeUsageAdjustment::Add);
                     self.track(&state, task, object);
                 }
                 self.update_slot_index(old, new);
@@ -168,7 +168,7 @@ impl SchedulerCache {
 
     /// Adds a task's resource reservations, and its failure if it failed, to the totals of its node, or
     /// subtracts them. The task's spec is looked up in `state`.
-    fn count(&mut self, state: &State, task: &Task, count: Adjustment) {
+    fn count(&mut self, state: &State, task: &Task, count: NodeUsageAdjustment) {
         let [Some(task_id), Some(service), Some(node)] =
             [&task.id, &task.service_id, &task.node_id].map(|bytes| id(bytes))
         else {

@@ -8,7 +8,7 @@ use bulkhead_raft::state::State;
 use super::filter::filter_reasons;
 use super::filter_reason::FilterReason;
 use super::node_info::NodeInfo;
-use super::reservations::Reservations;
+use super::reservations::TentativeReservations;
 use super::volumes::VolumePlacements;
 use super::{PlacementRequest, SchedulerCache};
 
@@ -27,7 +27,7 @@ const MAX_PLACEMENT_LINES: usize = 4;
 
 /// The explanation of why a task is pending.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) struct Explanation {
+pub(crate) struct PendingTaskExplanation {
     /// Node names grouped by their rejection reasons. A group without reasons would accept the task.
     pub(super) groups: Vec<(Vec<FilterReason>, Vec<String>)>,
     /// The smallest change that would let the task be placed now. `None` if a node would accept it, or if
@@ -45,23 +45,23 @@ pub(crate) fn explain(
     service: &[u8],
     spec: &wire::ServiceSpec,
     slot: Option<u32>,
-) -> Option<Explanation> {
+) -> Option<PendingTaskExplanation> {
     let mut request = PlacementRequest::new(cache.state(), service, spec)?;
     request.volumes = VolumePlacements::new(cache.state()).constraints(spec, slot);
-    let mut reservations = Reservations::of(&cache.nodes);
+    let mut reservations = TentativeReservations::of(&cache.nodes);
     let infos = reservations.node_infos();
     let fits_when_empty = |info: &&NodeInfo| {
         filter_reasons(&info.without_tasks(), &request).all(|reason| reason.is_transient())
     };
     let groups = group(&infos, &request);
-    Some(Explanation {
+    Some(PendingTaskExplanation {
         nearest_fix: nearest_fix(&groups),
         schedulable_when_empty: infos.iter().any(fits_when_empty),
         groups,
     })
 }
 
-impl Explanation {
+impl PendingTaskExplanation {
     /// Returns each node with its rejection reasons, for the table of `service explain`.
     pub(crate) fn verdicts(&self, state: &State) -> Vec<NodeVerdict> {
         let verdict = |reasons: &[FilterReason], name: &str| {

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use bulkhead_proto::constraint::{Attribute, Constraint, SecretExposure};
+use bulkhead_proto::constraint::{Constraint, NodeAttribute, SecretExposure};
 use bulkhead_proto::{policy, wire};
 use bulkhead_raft::state::State;
 
@@ -63,7 +63,8 @@ impl<'a> PlacementRequest<'a> {
             .conditions
             .iter()
             .filter_map(|condition| condition.constraint.as_ref());
-        constraints.any(|constraint| matches!(constraint.attribute, Attribute::Id | Attribute::Hostname))
+        constraints
+            .any(|constraint| matches!(constraint.attribute, NodeAttribute::Id | NodeAttribute::Hostname))
             || self.host_access.iter().any(HostAccessRequest::is_node_specific)
     }
 

@@ -6,11 +6,11 @@
 use std::fmt;
 use std::sync::Arc;
 
-use bulkhead_proto::constraint::{Attribute, Constraint, Relation};
+use bulkhead_proto::constraint::{Constraint, ConstraintOperator, NodeAttribute};
 use bulkhead_proto::port::HostPort;
 
 /// The user-facing text of one filter reason.
-pub(super) struct ReasonText {
+pub(super) struct FilterReasonText {
     /// The name of the filter in the output of `service explain`.
     pub(super) filter: &'static str,
     /// The reason why the node is rejected.
@@ -18,11 +18,11 @@ pub(super) struct ReasonText {
     /// The suggested fix for this node in the output of `service explain`.
     pub(super) advice: String,
     /// The fix as a clause of the sentence "would fit if …, after …", or `None` if there is no simple fix.
-    pub(super) fix: Option<Fix>,
+    pub(super) fix: Option<SuggestedPlacementFix>,
 }
 
-/// Declares [`FilterReason`] and the [`ReasonText`] of each variant. The texts may use the variant's fields and
-/// the node's name.
+/// Declares [`FilterReason`] and the [`FilterReasonText`] of each variant. The texts may use the variant's
+/// fields and the node's name.
 macro_rules! filter_reasons {
     (on $node:ident; $(
         $name:ident $({ $($field:ident: $type:ty),* })? in $filter:literal {
@@ -35,10 +35,10 @@ macro_rules! filter_reasons {
 
         impl FilterReason {
             /// Returns the user-facing text of this reason for the named node.
-            pub(super) fn describe(&self, $node: &str) -> ReasonText {
+            pub(super) fn describe(&self, $node: &str) -> FilterReasonText {
                 match self {$(
                     Self::$name $({ $($field),* })? => {
-                        ReasonText { filter: $filter, reason: $reason.into(), advice: $advice.into(), fix: $fix }
+                        FilterReasonText { filter: $filter, reason: $reason.into(), advice: $advice.into(), fix: $fix }
                     }
                 )*}
             }
@@ -207,7 +207,7 @@ impl fmt::Display for FilterReason {
 }
 
 /// A suggested change that removes one reason why the scheduler rejects a node for a task.
-pub(super) struct Fix {
+pub(super) struct SuggestedPlacementFix {
     /// For a fix that changes the service spec, `Some`. If that fix lowers a reservation, the value is the
     /// amount that is free on the node. For a fix that changes the node, `None`.
     pub(super) spec_change: Option<u64>,
@@ -219,10 +219,10 @@ pub(super) struct Fix {
 }
 
 /// Returns a fix that changes the spec.
-fn change_spec(text: String) -> Option<Fix> {
+fn change_spec(text: String) -> Option<SuggestedPlacementFix> {
     let spec_change = Some(0);
     let effort = 4;
-    Some(Fix {
+    Some(SuggestedPlacementFix {
         spec_change,
         effort,
         text,
@@ -231,10 +231,10 @@ fn change_spec(text: String) -> Option<Fix> {
 
 /// Returns the suggestion to lower the service's resource reservation, or `None` if the node has none of that resource
 /// free.
-fn reserve_less(free: u64, text: String) -> Option<Fix> {
+fn reserve_less(free: u64, text: String) -> Option<SuggestedPlacementFix> {
     let spec_change = Some(free);
     let effort = 1;
-    (free > 0).then_some(Fix {
+    (free > 0).then_some(SuggestedPlacementFix {
         spec_change,
         effort,
         text,
@@ -242,9 +242,9 @@ fn reserve_less(free: u64, text: String) -> Option<Fix> {
 }
 
 /// Returns a suggested fix for a pending task that changes the node rather than the service's spec.
-fn node_action(effort: u32, text: String) -> Option<Fix> {
+fn node_action(effort: u32, text: String) -> Option<SuggestedPlacementFix> {
     let spec_change = None;
-    Some(Fix {
+    Some(SuggestedPlacementFix {
         spec_change,
         effort,
         text,
@@ -259,17 +259,17 @@ fn allowlist_advice(what: &str, node: &str) -> String {
 /// Returns the command that makes a node satisfy a label constraint.
 fn label_command(constraint: &str, node: &str) -> Option<String> {
     let constraint: Constraint = constraint.parse().ok()?;
-    let Attribute::Label(key) = &constraint.attribute else {
+    let NodeAttribute::Label(key) = &constraint.attribute else {
         return None;
     };
     let first = constraint.value.split(',').next().unwrap_or_default().trim();
     let flag = match constraint.relation {
-        Relation::NotEqual => format!("--label-rm {key}"),
-        Relation::Exists => format!("--label-add {key}=yes"),
-        Relation::Equal | Relation::AtLeast | Relation::AtMost => {
+        ConstraintOperator::NotEqual => format!("--label-rm {key}"),
+        ConstraintOperator::Exists => format!("--label-add {key}=yes"),
+        ConstraintOperator::Equal | ConstraintOperator::AtLeast | ConstraintOperator::AtMost => {
             format!("--label-add {key}={}", constraint.value)
         }
-        Relation::In => format!("--label-add {key}={first}"),
+        ConstraintOperator::In => format!("--label-add {key}={first}"),
     };
     Some(format!("bulkhead node update {node} {flag}"))
 }

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use bulkhead_proto::wire::{Node, Object, ServiceSpec};
 use bulkhead_raft::state::StateObject as _;
 
-use super::node_info::{Adjustment, Id, Load, NodeInfo, NodeSummary};
+use super::node_info::{Id, Load, NodeInfo, NodeSummary, NodeUsageAdjustment};
 
 /// After this many recent failures of a service on a node, every other suitable node is preferred, because
 /// the node may be at fault. Fewer failures are more likely caused by the application.
@@ -40,7 +40,7 @@ impl NodeSet {
     }
 
     /// Adds or removes the reservations of one task.
-    pub(super) fn adjust(&mut self, node: Id, service: Id, spec: &ServiceSpec, count: Adjustment) {
+    pub(super) fn adjust(&mut self, node: Id, service: Id, spec: &ServiceSpec, count: NodeUsageAdjustment) {
         let has_replicas = self.change(node, |info| {
             info.adjust(service, spec, count);
             info.replicas(service) > 0
@@ -53,11 +53,18 @@ impl NodeSet {
     }
 
     /// Adds or removes the record of a task failure.
-    pub(super) fn adjust_failures(&mut self, node: Id, service: Id, at_ms: i64, task: Id, count: Adjustment) {
+    pub(super) fn adjust_failures(
+        &mut self,
+        node: Id,
+        service: Id,
+        at_ms: i64,
+        task: Id,
+        count: NodeUsageAdjustment,
+    ) {
         let failure = (service, node, at_ms, task);
         match count {
-            Adjustment::Add => self.failures.insert(failure),
-            Adjustment::Remove => self.failures.remove(&failure),
+            NodeUsageAdjustment::Add => self.failures.insert(failure),
+            NodeUsageAdjustment::Remove => self.failures.remove(&failure),
         };
     }
 

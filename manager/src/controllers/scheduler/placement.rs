@@ -11,9 +11,9 @@ use super::PlacementRequest;
 use super::cache::{self, SchedulerCache};
 use super::filter::fits;
 use super::node_info::{NodeClass, NodeInfo};
-use super::preemption::{self, Candidate, Preemptor};
+use super::preemption::{self, PreemptionCandidate, PreemptionPlanner};
 use super::ranking::NodeRanking;
-use super::reservations::{NodeIndex, Reservations};
+use super::reservations::{NodeIndex, TentativeReservations};
 use super::volumes::{VolumeConstraint, VolumePlacements, has_volumes};
 use crate::controllers::orchestrator::can_overlap_when_moved;
 use crate::plan::{Plan, Step};
@@ -48,9 +48,9 @@ pub(crate) fn plan(cache: &SchedulerCache, now_ms: i64) -> Plan {
     plan.steps
         .extend(preemption::release_steps(cache).take(PLACEMENTS_PER_PASS));
     plan.is_partial = plan.steps.len() == PLACEMENTS_PER_PASS;
-    let mut preemptor = Preemptor::new(cache);
+    let mut preemptor = PreemptionPlanner::new(cache);
     let (mut check_budget, mut reason_updates) = (MAX_EXPLAIN_CHECKS, 0);
-    let mut reservations = Reservations::of(&cache.nodes);
+    let mut reservations = TentativeReservations::of(&cache.nodes);
     plan.steps
         .extend(plan_moves_to_free_nodes(cache, &mut reservations, now_ms));
     let mut volumes = VolumePlacements::new(cache.state());
@@ -75,7 +75,7 @@ pub(crate) fn plan(cache: &SchedulerCache, now_ms: i64) -> Plan {
         step.unless_changed(task);
         let candidate = group
             .reserve_node(&mut reservations, now_ms)
-            .map(Candidate::without_preemption);
+            .map(PreemptionCandidate::without_preemption);
         let candidate = candidate.or_else(|| group.reserve_by_preemption(&mut reservations, &mut preemptor));
         let changed = if let Some(candidate) = candidate {
             let node_index = candidate.node_index;
@@ -122,7 +122,7 @@ pub(crate) fn plan(cache: &SchedulerCache, now_ms: i64) -> Plan {
 /// can be slow, because preempted tasks may take a long time to stop.
 fn plan_moves_to_free_nodes(
     cache: &SchedulerCache,
-    reservations: &mut Reservations<'_>,
+    reservations: &mut TentativeReservations<'_>,
     now_ms: i64,
 ) -> Vec<Step> {
     let mut steps = Vec::new();
@@ -205,7 +205,11 @@ impl<'a> TaskGroup<'a> {
     }
 
     /// Reserves the best node for one task.
-    fn reserve_node(&mut self, reservations: &mut Reservations<'_>, now_ms: i64) -> Option<NodeIndex> {
+    fn reserve_node(
+        &mut self,
+        reservations: &mut TentativeReservations<'_>,
+        now_ms: i64,
+    ) -> Option<NodeIndex> {
         let (request, suits) = (&self.request, &mut self.class_matches);
         let mut fits = |info: &NodeInfo| fits(info, request, suits);
         let node_index = match request.volume_node() {
@@ -225,9 +229,9 @@ impl<'a> TaskGroup<'a> {
     /// Reserves a node for one task by preempting tasks of lower priority.
     fn reserve_by_preemption<'b>(
         &mut self,
-        reservations: &mut Reservations<'_>,
-        preemptor: &mut Preemptor<'b>,
-    ) -> Option<Candidate<'b>> {
+        reservations: &mut TentativeReservations<'_>,
+        preemptor: &mut PreemptionPlanner<'b>,
+    ) -> Option<PreemptionCandidate<'b>> {
         let candidate = preemptor.preempt(reservations, &self.request, self.spec_version)?;
         reservations.place(candidate.node_index, self.request.service, self.request.spec);
         Some(candidate)
@@ -237,7 +241,7 @@ impl<'a> TaskGroup<'a> {
     /// remaining `check_budget` is not above `reserve`.
     fn explain_pending(
         &mut self,
-        reservations: &mut Reservations<'_>,
+        reservations: &mut TentativeReservations<'_>,
         check_budget: &mut usize,
         reserve: usize,
     ) -> Option<&[String]> {

@@ -11,8 +11,8 @@ use bulkhead_raft::state::{State, StateObject as _, current_spec};
 
 use super::cache::{SchedulerCache, id};
 use super::filter::{PlacementRequest, dynamic_reasons, filter_reasons};
-use super::node_info::{Adjustment, Id, NodeInfo};
-use super::reservations::{NodeIndex, Reservations};
+use super::node_info::{Id, NodeInfo, NodeUsageAdjustment};
+use super::reservations::{NodeIndex, TentativeReservations};
 use crate::controllers::orchestrator::task;
 use crate::plan::Step;
 use crate::queries::spec_of;
@@ -46,7 +46,7 @@ pub(super) fn release_steps(cache: &SchedulerCache) -> impl Iterator<Item = Step
 
 /// Preemption state of one scheduling pass.
 #[derive(Debug)]
-pub(super) struct Preemptor<'a> {
+pub(super) struct PreemptionPlanner<'a> {
     cache: &'a SchedulerCache,
     /// The lowest priority of any service, computed on first use.
     lowest: Option<i32>,
@@ -64,7 +64,7 @@ pub(super) struct Preemptor<'a> {
 
 /// A node on which preemption could make room for a task, and the tasks that must stop there.
 #[derive(Debug, Default)]
-pub(super) struct Candidate<'a> {
+pub(super) struct PreemptionCandidate<'a> {
     pub(super) node_index: NodeIndex,
     /// The highest priority among the tasks that would be preempted.
     max_victim_priority: Option<i32>,
@@ -74,7 +74,7 @@ pub(super) struct Candidate<'a> {
     stopping: Vec<&'a Task>,
 }
 
-impl Candidate<'_> {
+impl PreemptionCandidate<'_> {
     /// Returns a candidate node on which the task fits without preempting any other task.
     pub(super) fn without_preemption(node_index: NodeIndex) -> Self {
         Self {
@@ -90,7 +90,7 @@ impl Candidate<'_> {
     }
 }
 
-impl<'a> Preemptor<'a> {
+impl<'a> PreemptionPlanner<'a> {
     pub(super) fn new(cache: &'a SchedulerCache) -> Self {
         Self {
             cache,
@@ -107,10 +107,10 @@ impl<'a> Preemptor<'a> {
     /// then the one with the fewest victims.
     pub(super) fn preempt(
         &mut self,
-        reservations: &mut Reservations<'_>,
+        reservations: &mut TentativeReservations<'_>,
         request: &PlacementRequest<'_>,
         spec_version: u64,
-    ) -> Option<Candidate<'a>> {
+    ) -> Option<PreemptionCandidate<'a>> {
         let state = self.cache.state();
         let priorities = || {
             state
@@ -169,7 +169,7 @@ impl<'a> Preemptor<'a> {
         node_index: NodeIndex,
         info: &NodeInfo,
         request: &PlacementRequest<'_>,
-    ) -> Option<Candidate<'a>> {
+    ) -> Option<PreemptionCandidate<'a>> {
         let state = self.cache.state();
         let node = info.node().key()?;
         let live = state.users::<Task>(node).filter(|task| task.is_live());
@@ -195,16 +195,16 @@ impl<'a> Preemptor<'a> {
             if is_enough(&remaining) {
                 break;
             }
-            count(&mut remaining, entry, Adjustment::Remove);
+            count(&mut remaining, entry, NodeUsageAdjustment::Remove);
             chosen.push(entry);
         }
         // Drop the chosen tasks that are too small to make a difference.
         for number in (0..chosen.len()).rev() {
-            count(&mut remaining, chosen[number], Adjustment::Add);
+            count(&mut remaining, chosen[number], NodeUsageAdjustment::Add);
             if is_enough(&remaining) {
                 chosen.remove(number);
             } else {
-                count(&mut remaining, chosen[number], Adjustment::Remove);
+                count(&mut remaining, chosen[number], NodeUsageAdjustment::Remove);
             }
         }
         let (stopping, victims): (Vec<_>, Vec<_>) =
@@ -213,7 +213,7 @@ impl<'a> Preemptor<'a> {
         let has_any = !stopping.is_empty() || !victims.is_empty();
         let tasks = |of: Vec<(&'a Task, _)>| of.into_iter().map(|(task, _)| task).collect();
         let fits = is_enough(&remaining) && has_any && victims.len() <= MAX_VICTIMS_PER_TASK;
-        fits.then(|| Candidate {
+        fits.then(|| PreemptionCandidate {
             node_index,
             max_victim_priority,
             victims: tasks(victims),

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
 
 use super::PlacementRequest;
 use super::node_info::NodeInfo;
-use super::reservations::{NodeIndex, Rank, Reservations};
+use super::reservations::{NodeIndex, TentativeReservations, WorkerPlacementRank};
 
 /// The candidate nodes for one spec, built once for consecutive tasks of that spec. A node that does not fit
 /// is not tried again.
@@ -14,7 +14,7 @@ pub(super) enum NodeRanking {
     /// The least loaded node first.
     LeastLoaded {
         /// Nodes that are ranked by more than their load, because the service has replicas or failures there.
-        used_nodes: BinaryHeap<Reverse<Rank>>,
+        used_nodes: BinaryHeap<Reverse<WorkerPlacementRank>>,
         /// The initial members of `used_nodes`, which are skipped when iterating over all nodes by load.
         skipped: BTreeSet<NodeIndex>,
     },
@@ -27,7 +27,7 @@ pub(super) enum NodeRanking {
 
 impl NodeRanking {
     pub(super) fn new(
-        reservations: &mut Reservations<'_>,
+        reservations: &mut TentativeReservations<'_>,
         request: &PlacementRequest<'_>,
         now_ms: i64,
     ) -> Self {
@@ -55,7 +55,7 @@ impl NodeRanking {
     /// Returns the best node for one more task among those that `fits` accepts.
     pub(super) fn take(
         &mut self,
-        reservations: &mut Reservations<'_>,
+        reservations: &mut TentativeReservations<'_>,
         request: &PlacementRequest<'_>,
         mut fits: impl FnMut(&NodeInfo) -> bool,
         now_ms: i64,
@@ -98,13 +98,17 @@ type TopologyDomain = Vec<String>;
 /// The workers grouped by topology domain, such as zone and rack.
 #[derive(Debug, Default)]
 pub(super) struct TopologySpread {
-    workers: BTreeMap<TopologyDomain, BinaryHeap<Reverse<Rank>>>,
+    workers: BTreeMap<TopologyDomain, BinaryHeap<Reverse<WorkerPlacementRank>>>,
     /// Replica count of the service in each domain and in each of its prefixes.
     replicas: BTreeMap<TopologyDomain, u64>,
 }
 
 impl TopologySpread {
-    fn new(reservations: &mut Reservations<'_>, request: &PlacementRequest<'_>, now_ms: i64) -> Self {
+    fn new(
+        reservations: &mut TentativeReservations<'_>,
+        request: &PlacementRequest<'_>,
+        now_ms: i64,
+    ) -> Self {
         let mut spread = Self::default();
         while let Some(node_index) = reservations.least_loaded() {
             let rank = reservations.rank(node_index, request.service, now_ms);
@@ -136,7 +140,7 @@ impl TopologySpread {
     /// their replica count, lowest first.
     fn take(
         &mut self,
-        reservations: &Reservations<'_>,
+        reservations: &TentativeReservations<'_>,
         mut fits: impl FnMut(&NodeInfo) -> bool,
     ) -> Option<NodeIndex> {
         loop {

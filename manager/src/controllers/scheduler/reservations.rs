@@ -7,14 +7,14 @@ use std::collections::{BTreeMap, BTreeSet, BinaryHeap, btree_map};
 
 use bulkhead_proto::wire::ServiceSpec;
 
-use super::node_info::{Adjustment, Id, Load, NodeInfo};
+use super::node_info::{Id, Load, NodeInfo, NodeUsageAdjustment};
 use super::node_set::NodeSet;
 
 /// A copy-on-write view of the nodes for one scheduling pass. The scheduler cache sees a placement only after
 /// it is committed, so the pass copies each node on which it places a task. The cost grows with the number of
 /// placements, not with the number of nodes.
 #[derive(Debug)]
-pub(super) struct Reservations<'a> {
+pub(super) struct TentativeReservations<'a> {
     cached: &'a NodeSet,
     /// The cached nodes that have not been visited yet, least loaded first.
     unvisited: btree_map::Iter<'a, Load, NodeInfo>,
@@ -23,16 +23,16 @@ pub(super) struct Reservations<'a> {
     by_id: BTreeMap<Id, NodeIndex>,
     /// The workers that this scheduling pass has already read from the cache, ordered by current load.
     visited: BinaryHeap<Reverse<(Load, NodeIndex)>>,
-    /// The workers returned since the last [`Reservations::restart`].
+    /// The workers returned since the last [`TentativeReservations::restart`].
     yielded: Vec<NodeIndex>,
     /// The (service, worker) pairs for which this pass placed tasks.
     placed: BTreeSet<(Id, NodeIndex)>,
 }
 
-/// Index of a worker in [`Reservations`].
+/// Index of a worker in [`TentativeReservations`].
 pub(super) type NodeIndex = usize;
 
-impl<'a> Reservations<'a> {
+impl<'a> TentativeReservations<'a> {
     /// Creates a view of the cached nodes, without any placements of its own.
     pub(super) fn of(cached: &'a NodeSet) -> Self {
         Self {
@@ -46,7 +46,7 @@ impl<'a> Reservations<'a> {
         }
     }
 
-    /// Makes [`Reservations::least_loaded`] start over with all workers.
+    /// Makes [`TentativeReservations::least_loaded`] start over with all workers.
     pub(super) fn restart(&mut self) {
         for node_index in std::mem::take(&mut self.yielded) {
             self.visited.push(Reverse((self.load(node_index), node_index)));
@@ -117,7 +117,7 @@ impl<'a> Reservations<'a> {
         self.workers[node_index]
             .1
             .to_mut()
-            .adjust(service, spec, Adjustment::Add);
+            .adjust(service, spec, NodeUsageAdjustment::Add);
         self.placed.insert((service, node_index));
     }
 
@@ -152,7 +152,7 @@ impl<'a> Reservations<'a> {
     }
 
     /// Returns the ranks of the workers on which the service has replicas or keeps failing.
-    pub(super) fn ranks_of_used_nodes(&mut self, service: Id, now_ms: i64) -> Vec<Rank> {
+    pub(super) fn ranks_of_used_nodes(&mut self, service: Id, now_ms: i64) -> Vec<WorkerPlacementRank> {
         let known = self.cached.nodes_used_by(service);
         let mut node_indexes: BTreeSet<NodeIndex> = known.filter_map(|node| self.find(node)).collect();
         let placed = self
@@ -166,8 +166,8 @@ impl<'a> Reservations<'a> {
     }
 
     /// Ranks a worker for the next task of a service.
-    pub(super) fn rank(&self, node_index: NodeIndex, service: Id, now_ms: i64) -> Rank {
-        Rank {
+    pub(super) fn rank(&self, node_index: NodeIndex, service: Id, now_ms: i64) -> WorkerPlacementRank {
+        WorkerPlacementRank {
             fails: self.cached.keeps_failing(self.id(node_index), service, now_ms),
             replicas: self.node_info(node_index).replicas(service),
             load: self.load(node_index),
@@ -179,14 +179,14 @@ impl<'a> Reservations<'a> {
 /// A worker's rank for a task of one service; lower is better. Workers on which the service keeps failing
 /// come last. The rest are ordered by the service's replica count, then by load.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Rank {
+pub(super) struct WorkerPlacementRank {
     pub(super) fails: bool,
     pub(super) replicas: u64,
     load: Load,
     pub(super) index: NodeIndex,
 }
 
-impl Rank {
+impl WorkerPlacementRank {
     /// Returns the rank after adding one more task of the service.
     #[must_use]
     pub(super) fn with_another(mut self) -> Self {

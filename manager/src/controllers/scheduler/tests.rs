@@ -5,7 +5,7 @@ use bulkhead_raft::state::{FEATURE_VERSION, State, create};
 use proptest::prelude::*;
 use prost::Message as _;
 
-use super::explain::Explanation;
+use super::explain::PendingTaskExplanation;
 use super::filter_reason::FilterReason;
 use super::placement::PLACEMENTS_PER_PASS;
 use super::*;
@@ -153,7 +153,7 @@ impl ClusterFixture {
     }
 
     /// Explains where the first service's next task could run.
-    fn explain(&self) -> Explanation {
+    fn explain(&self) -> PendingTaskExplanation {
         let service = &self.services[0];
         let spec = service.versions[0].spec.as_ref().expect("a spec");
         let cache = self.cache();

@@ -16,7 +16,7 @@ use futures::{StreamExt as _, TryFutureExt as _, TryStreamExt as _};
 use tokio::time::timeout;
 
 use super::http::{HttpUrl, RegistryResponse, RequestBody, RequestOptions};
-use super::{MIN_BYTES_PER_SECOND, RemoteError, RemoteRegistry};
+use super::{MIN_BYTES_PER_SECOND, RemoteRegistry, RemoteRegistryError};
 use crate::images::store::IncomingBlob;
 use crate::images::{BlobError, Registry, image};
 
@@ -64,7 +64,7 @@ pub(crate) struct ImageTransfer {
 impl ImageTransfer {
     /// Pulls the image into the store, skipping blobs that a manager already has. Returns the digest and size
     /// of its manifest. The tag is resolved only once.
-    pub(crate) async fn import(&self) -> Result<(Digest, u64), RemoteError> {
+    pub(crate) async fn import(&self) -> Result<(Digest, u64), RemoteRegistryError> {
         let (digest, manifest) = self.manifest().await?;
         let (_, image) = image::parse(digest, &manifest)?;
         let incoming = self
@@ -79,14 +79,14 @@ impl ImageTransfer {
                 Duration::from_secs(60 + size / MIN_BYTES_PER_SECOND),
                 self.pull_blob(digest, size),
             );
-            taken.await.unwrap_or(Err(RemoteError::Slow))
+            taken.await.unwrap_or(Err(RemoteRegistryError::Slow))
         };
         self.each_blob(&image, digest, take).await?;
         Ok((digest, image.manifest_size))
     }
 
     /// Fetches the manifest for this platform, following image indexes.
-    async fn manifest(&self) -> Result<(Digest, Vec<u8>), RemoteError> {
+    async fn manifest(&self) -> Result<(Digest, Vec<u8>), RemoteRegistryError> {
         let accept = ACCEPTED_MANIFEST_TYPES.join(", ");
         let request = RequestOptions {
             accept: &accept,
@@ -106,11 +106,11 @@ impl ImageTransfer {
                 Some(one) => (content, expected) = (one.to_string(), Some(one)),
             }
         }
-        Err(RemoteError::Format("indexes that are nested too deeply"))
+        Err(RemoteRegistryError::Format("indexes that are nested too deeply"))
     }
 
     /// Pushes the blobs that the registry is missing, and then the manifest.
-    pub(crate) async fn export(&self, image: &Image, manifest: Digest) -> Result<(), RemoteError> {
+    pub(crate) async fn export(&self, image: &Image, manifest: Digest) -> Result<(), RemoteRegistryError> {
         let content = self.local.load_document(manifest, image.manifest_size).await?;
         let give = |digest, size| self.push_blob(digest, size);
         self.each_blob(image, manifest, give).await?;
@@ -120,12 +120,12 @@ impl ImageTransfer {
     }
 
     /// Copies the config and the layers of an image, a few at a time.
-    async fn each_blob<F: Future<Output = Result<(), RemoteError>>>(
+    async fn each_blob<F: Future<Output = Result<(), RemoteRegistryError>>>(
         &self,
         image: &Image,
         manifest: Digest,
         copy: impl Fn(Digest, u64) -> F,
-    ) -> Result<(), RemoteError> {
+    ) -> Result<(), RemoteRegistryError> {
         let mut copies = Vec::new();
         for (digest, size) in image::blobs(image).into_iter().filter(|blob| blob.0 != manifest) {
             self.progress.set(digest, 0, size);
@@ -138,7 +138,11 @@ impl ImageTransfer {
     }
 
     /// Sends a request for a path in the image's repository.
-    async fn send(&self, path: &str, request: &RequestOptions<'_>) -> Result<RegistryResponse, RemoteError> {
+    async fn send(
+        &self,
+        path: &str,
+        request: &RequestOptions<'_>,
+    ) -> Result<RegistryResponse, RemoteRegistryError> {
         let url = self
             .remote
             .url_for(format!("/v2/{}/{path}", self.reference.repository));
@@ -149,7 +153,7 @@ impl ImageTransfer {
         &self,
         url: HttpUrl,
         request: &RequestOptions<'_>,
-    ) -> Result<RegistryResponse, RemoteError> {
+    ) -> Result<RegistryResponse, RemoteRegistryError> {
         // A pull only uses GET, and a push never does.
         let actions = if request.method == Method::GET {
             "pull"
@@ -161,7 +165,7 @@ impl ImageTransfer {
     }
 
     /// Fetches a blob from a peer or else from the registry, resuming interrupted downloads.
-    async fn pull_blob(&self, digest: Digest, size: u64) -> Result<(), RemoteError> {
+    async fn pull_blob(&self, digest: Digest, size: u64) -> Result<(), RemoteRegistryError> {
         if self.local.ensure(digest).await.is_ok() {
             return Ok(());
         }
@@ -179,7 +183,12 @@ impl ImageTransfer {
     }
 
     /// Downloads the remaining bytes of a blob.
-    async fn download(&self, digest: Digest, size: u64, incoming: &IncomingBlob) -> Result<(), RemoteError> {
+    async fn download(
+        &self,
+        digest: Digest,
+        size: u64,
+        incoming: &IncomingBlob,
+    ) -> Result<(), RemoteRegistryError> {
         let request = RequestOptions {
             offset: incoming.written(),
             ..RequestOptions::default()
@@ -197,14 +206,14 @@ impl ImageTransfer {
             self.progress.set(digest, incoming.written(), size);
         }
         if incoming.written() < size {
-            Err(RemoteError::Truncated)
+            Err(RemoteRegistryError::Truncated)
         } else {
             Ok(())
         }
     }
 
     /// Pushes a blob to the registry, with retries.
-    async fn push_blob(&self, digest: Digest, size: u64) -> Result<(), RemoteError> {
+    async fn push_blob(&self, digest: Digest, size: u64) -> Result<(), RemoteRegistryError> {
         self.local.ensure(digest).await?;
         let mut tries = 0;
         while let Err(error) = self.upload(digest, size).await {
@@ -215,7 +224,7 @@ impl ImageTransfer {
     }
 
     /// Uploads a blob in one request, unless the registry has it.
-    async fn upload(&self, digest: Digest, size: u64) -> Result<(), RemoteError> {
+    async fn upload(&self, digest: Digest, size: u64) -> Result<(), RemoteRegistryError> {
         match self
             .send(
                 &format!("blobs/{digest}"),
@@ -223,7 +232,7 @@ impl ImageTransfer {
             )
             .await
         {
-            Err(RemoteError::NotFound) => {}
+            Err(RemoteRegistryError::NotFound) => {}
             found => return found.map(drop),
         }
         let upload_started = self

@@ -20,14 +20,14 @@ use tokio::time::timeout;
 use tokio_util::either::Either;
 use tokio_util::task::AbortOnDropHandle;
 
-use super::{MIN_BYTES_PER_SECOND, RemoteError, TransferProgress};
+use super::{MIN_BYTES_PER_SECOND, RemoteRegistryError, TransferProgress};
 use crate::images::{BlobError, BlobStore};
 
 /// Maximum size of the response headers. A redirect to a storage service carries a long signature.
 const MAX_HEADER_BYTES: usize = 64 << 10;
 /// Timeout for the start of a response and between its chunks.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
-const MALFORMED: RemoteError = RemoteError::Format("a malformed address");
+const MALFORMED: RemoteRegistryError = RemoteRegistryError::Format("a malformed address");
 
 /// An HTTP or HTTPS URL.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -47,7 +47,7 @@ impl HttpUrl {
     }
 
     /// Resolves a URL from a registry relative to this one.
-    pub(super) fn resolve(&self, text: &str) -> Result<Self, RemoteError> {
+    pub(super) fn resolve(&self, text: &str) -> Result<Self, RemoteRegistryError> {
         let uri: Uri = text.parse().or(Err(MALFORMED))?;
         let path = uri
             .path_and_query()
@@ -165,7 +165,7 @@ pub(super) async fn send_request(
     anchor: &TrustAnchor,
     options: &RequestOptions<'_>,
     authorization: Option<HeaderValue>,
-) -> Result<RegistryResponse, RemoteError> {
+) -> Result<RegistryResponse, RemoteRegistryError> {
     let mut request = Request::builder()
         .method(&options.method)
         .uri(&url.path)
@@ -197,14 +197,14 @@ pub(super) async fn send_request(
         } else {
             Either::Right(external_tls::reach_plain(&url.address).await?)
         };
-        Ok::<_, RemoteError>(http_client::send_request(stream, request, MAX_HEADER_BYTES).await?)
+        Ok::<_, RemoteRegistryError>(http_client::send_request(stream, request, MAX_HEADER_BYTES).await?)
     };
     let sent = timeout(
         IDLE_TIMEOUT + Duration::from_secs(size / MIN_BYTES_PER_SECOND),
         sent,
     )
     .await;
-    let (response, connection) = sent.map_err(|_| RemoteError::Timeout)??;
+    let (response, connection) = sent.map_err(|_| RemoteRegistryError::Timeout)??;
     Ok(RegistryResponse {
         response,
         _connection: connection,
@@ -213,10 +213,10 @@ pub(super) async fn send_request(
 
 impl RegistryResponse {
     /// Returns the next chunk of the body, or `None` at its end.
-    pub(super) async fn chunk(&mut self) -> Result<Option<Bytes>, RemoteError> {
+    pub(super) async fn chunk(&mut self) -> Result<Option<Bytes>, RemoteRegistryError> {
         loop {
             let frame = timeout(IDLE_TIMEOUT, self.response.body_mut().frame()).await;
-            let frame = frame.map_err(|_| RemoteError::Timeout)?;
+            let frame = frame.map_err(|_| RemoteRegistryError::Timeout)?;
             match frame.transpose()?.map(http_body::Frame::into_data) {
                 None => return Ok(None),
                 Some(Ok(data)) if !data.is_empty() => return Ok(Some(data)),
@@ -226,11 +226,11 @@ impl RegistryResponse {
     }
 
     /// Reads the whole body, which may have at most `limit` bytes.
-    pub(super) async fn read_to_end(&mut self, limit: usize) -> Result<Vec<u8>, RemoteError> {
+    pub(super) async fn read_to_end(&mut self, limit: usize) -> Result<Vec<u8>, RemoteRegistryError> {
         let mut all = Vec::new();
         while let Some(data) = self.chunk().await? {
             if all.len() + data.len() > limit {
-                return Err(RemoteError::TooLarge(limit));
+                return Err(RemoteRegistryError::TooLarge(limit));
             }
             all.extend_from_slice(&data);
         }

@@ -82,7 +82,7 @@ fn has_authorization(request: &Request<Body>, value: &str) -> bool {
         .is_some_and(|header| header == value)
 }
 
-async fn import(remote: RemoteRegistry) -> Result<(Digest, u64), RemoteError> {
+async fn import(remote: RemoteRegistry) -> Result<(Digest, u64), RemoteRegistryError> {
     let directory = tempfile::tempdir().expect("a temporary directory");
     let exchange = ImageTransfer {
         local: Registry::open(directory.path(), Arc::new(NoPeers)).expect("a store"),

@@ -29,10 +29,10 @@ const MAX_SAMPLES: usize = 4;
 
 /// Recent clock samples of other nodes. Timestamps come from this manager's monotonic clock.
 #[derive(Debug, Default)]
-pub struct ClockMonitor(Mutex<Inner>);
+pub struct ClockMonitor(Mutex<ClockMonitorState>);
 
 #[derive(Debug, Default)]
-struct Inner {
+struct ClockMonitorState {
     /// The ids of all managers, including this one. A clock is skewed only if a majority of these managers disagree
     /// with it.
     all: BTreeSet<NodeId>,
@@ -152,13 +152,13 @@ impl ClockMonitor {
     }
 
     /// Locks the state and removes the expired samples of managers.
-    fn lock_and_prune(&self, now: Duration) -> MutexGuard<'_, Inner> {
+    fn lock_and_prune(&self, now: Duration) -> MutexGuard<'_, ClockMonitorState> {
         let mut inner = self.lock();
         inner.managers.retain(|_, samples| samples.is_recent(now));
         inner
     }
 
-    fn lock(&self) -> MutexGuard<'_, Inner> {
+    fn lock(&self) -> MutexGuard<'_, ClockMonitorState> {
         lock(&self.0)
     }
 }
@@ -172,7 +172,7 @@ fn check_interval(last: &mut Option<Duration>, now: Duration) -> bool {
     is_time
 }
 
-impl Inner {
+impl ClockMonitorState {
     /// Returns each known manager clock's offset from the clock that is `ahead_ms` ahead of this one.
     fn offsets_from(&self, ahead_ms: i64) -> Vec<i64> {
         let samples = self.managers.iter().filter(|(node, _)| self.all.contains(node));

@@ -15,7 +15,7 @@ use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 use super::clocks::is_skewed;
-use super::{ClockMonitor, Freshness};
+use super::{ClockMonitor, ReplicaFreshnessTracker};
 use crate::replication::peers::Peers;
 use crate::status_error;
 
@@ -28,7 +28,7 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(20);
 /// Handle for checking whether this manager's Raft replica is up to date. Clones share their state.
 #[derive(Debug, Clone)]
 pub struct FreshnessMonitor {
-    state: Arc<Mutex<Freshness>>,
+    state: Arc<Mutex<ReplicaFreshnessTracker>>,
     replica: Replica,
     clock: Arc<dyn Clock>,
     clocks: Arc<ClockMonitor>,
@@ -39,7 +39,7 @@ impl FreshnessMonitor {
     /// Creates a monitor. The Raft replica counts as out of date until `follow` gets a response from the leader.
     pub fn new(replica: Replica, clock: Arc<dyn Clock>) -> Self {
         FreshnessMonitor {
-            state: Arc::new(Mutex::new(Freshness::new(replica.freshness()))),
+            state: Arc::new(Mutex::new(ReplicaFreshnessTracker::new(replica.freshness()))),
             replica,
             clock,
             clocks: Arc::default(),
@@ -167,7 +167,7 @@ impl FreshnessMonitor {
     }
 
     /// Locks the freshness state and updates it with the replica's applied index.
-    fn state(&self) -> MutexGuard<'_, Freshness> {
+    fn state(&self) -> MutexGuard<'_, ReplicaFreshnessTracker> {
         let mut state = lock(&self.state);
         state.record_applied(self.replica.index());
         state

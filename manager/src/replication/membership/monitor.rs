@@ -20,9 +20,9 @@ const MAX_DEMOTION_CHECKS: u32 = 30;
 
 /// Number of consecutive checks in which each member met a condition.
 #[derive(Debug, Default)]
-struct StreakCounter(BTreeMap<u64, u32>);
+struct ConsecutiveCheckCounter(BTreeMap<u64, u32>);
 
-impl StreakCounter {
+impl ConsecutiveCheckCounter {
     fn count(&mut self, found: impl Iterator<Item = u64>) {
         self.0 = found.map(|member| (member, self.of(member) + 1)).collect();
     }
@@ -35,8 +35,8 @@ impl StreakCounter {
 /// The leader's counts of how long each manager has been unreachable or awaiting demotion, in consecutive checks.
 #[derive(Debug, Default)]
 pub(super) struct ManagerMonitor {
-    silent: StreakCounter,
-    demoting: StreakCounter,
+    silent: ConsecutiveCheckCounter,
+    demoting: ConsecutiveCheckCounter,
 }
 
 impl ManagerMonitor {

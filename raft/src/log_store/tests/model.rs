@@ -11,13 +11,13 @@ use futures::executor::block_on;
 use proptest::prelude::*;
 
 use super::*;
-use crate::encryption::{Frame, StorePart};
+use crate::encryption::{Frame, RaftStoreSection};
 use crate::file_system::Fault;
 use crate::file_system::tests::seeded_chooser;
 
 /// An operation on the Raft log, in the model-based test.
 #[derive(Debug, Clone, Copy)]
-enum Step {
+enum LogOperation {
     Vote(u64),
     Append {
         count: u64,
@@ -38,7 +38,7 @@ enum Step {
 }
 
 #[derive(Debug, Clone, Default, PartialEq)]
-struct Model {
+struct RaftLogModel {
     vote: Option<Vote>,
     committed: Option<LogId>,
     purged: Option<LogId>,
@@ -47,7 +47,7 @@ struct Model {
     term: u64,
 }
 
-impl Model {
+impl RaftLogModel {
     fn last_index(&self) -> u64 {
         self.last.map_or(0, |last| last.index)
     }
@@ -73,15 +73,15 @@ impl Model {
 struct ModelRun {
     fs: SimFileSystem,
     store: Option<LogStore>,
-    model: Model,
+    model: RaftLogModel,
     /// The allowed states, oldest first: the last acknowledged one, then those requested since.
-    possible: Vec<Model>,
-    keys: Keys,
+    possible: Vec<RaftLogModel>,
+    keys: KeyFileContents,
 }
 
 /// The contents of the key file, which is written before a key is used and after one is no longer needed.
 #[derive(Debug, Clone)]
-struct Keys {
+struct KeyFileContents {
     present: u8,
     previous: Option<u8>,
     /// The first segment that is not encrypted with the previous key.
@@ -89,7 +89,7 @@ struct Keys {
     live: Arc<DataKeys>,
 }
 
-impl Keys {
+impl KeyFileContents {
     fn first() -> Self {
         Self {
             present: 1,
@@ -120,29 +120,29 @@ impl Keys {
 
 impl ModelRun {
     fn start(fs: SimFileSystem) -> Self {
-        let mut keys = Keys::first();
+        let mut keys = KeyFileContents::first();
         Self {
             store: try_open(&fs, &mut keys).ok(),
             keys,
             fs,
-            model: Model::default(),
-            possible: vec![Model::default()],
+            model: RaftLogModel::default(),
+            possible: vec![RaftLogModel::default()],
         }
     }
 
     /// Performs one step. Returns `false` once the disk has failed.
-    fn step(&mut self, step: Step) -> bool {
+    fn step(&mut self, step: LogOperation) -> bool {
         let Some(store) = &mut self.store else {
             return false;
         };
         let model = &mut self.model;
         let done = match step {
-            Step::Vote(more) => {
+            LogOperation::Vote(more) => {
                 model.term += more;
                 model.vote = Some(vote(model.term));
                 Some(block_on(store.save_vote(&vote(model.term))))
             }
-            Step::Append { count, bytes } => {
+            LogOperation::Append { count, bytes } => {
                 let first = model.last_index() + 1;
                 let entries: Vec<Entry> = (first..first + count)
                     .map(|index| entry(model.term, index, bytes))
@@ -153,7 +153,7 @@ impl ModelRun {
                 }
                 Some(block_on(append(store, entries)))
             }
-            Step::Truncate(count) => {
+            LogOperation::Truncate(count) => {
                 let kept = model.last_index().saturating_sub(count).max(model.floor());
                 if kept == model.last_index() {
                     return true;
@@ -162,20 +162,20 @@ impl ModelRun {
                 model.entries.retain(|index, _| *index <= kept);
                 Some(block_on(store.truncate_after(model.last)))
             }
-            Step::Purge(left) => {
+            LogOperation::Purge(left) => {
                 let upto = model.id(model.last_index().saturating_sub(left));
                 let Some(upto) = upto else { return true };
                 model.purged = Some(upto);
                 model.entries.retain(|index, _| *index > upto.index);
                 block_on(store.purge(upto)).err().map(Err)
             }
-            Step::Commit(left) => {
+            LogOperation::Commit(left) => {
                 let upto = model.id(model.last_index().saturating_sub(left));
                 let Some(upto) = upto else { return true };
                 model.committed = Some(upto);
                 block_on(store.save_committed(Some(upto))).err().map(Err)
             }
-            Step::Rekey => {
+            LogOperation::Rekey => {
                 self.keys.renew();
                 match store.start_new_segment() {
                     Ok(first) => {
@@ -185,7 +185,7 @@ impl ModelRun {
                     Err(error) => Some(Err(error)),
                 }
             }
-            Step::Forget => match block_on(store.oldest_segment()) {
+            LogOperation::Forget => match block_on(store.oldest_segment()) {
                 Ok(oldest) if oldest >= self.keys.first_rekeyed => {
                     while let Ok(true) = store.remove_older(self.keys.first_rekeyed) {}
                     self.keys.previous = None;
@@ -194,7 +194,7 @@ impl ModelRun {
                 }
                 done => Some(done.map(drop)),
             },
-            Step::Reopen => {
+            LogOperation::Reopen => {
                 self.store = None;
                 self.store = try_open(&self.fs, &mut self.keys).ok();
                 if let Some(store) = &mut self.store {
@@ -237,14 +237,14 @@ impl ModelRun {
     }
 }
 
-fn try_open(fs: &SimFileSystem, keys: &mut Keys) -> Result<LogStore, OpenError> {
+fn try_open(fs: &SimFileSystem, keys: &mut KeyFileContents) -> Result<LogStore, OpenStoreError> {
     open_with(fs, keys.read())
 }
 
-fn read_model(store: &mut LogStore) -> Model {
+fn read_model(store: &mut LogStore) -> RaftLogModel {
     block_on(async {
         let state = store.get_log_state().await.expect("a state");
-        Model {
+        RaftLogModel {
             vote: store.read_vote().await.expect("a vote"),
             committed: store.read_committed().await.expect("an id"),
             purged: state.last_purged_log_id,
@@ -261,40 +261,44 @@ fn read_model(store: &mut LogStore) -> Model {
 
 /// A short scenario that covers rotation, a recycled segment, a conflict, and frames of one and of many
 /// blocks.
-const SCENARIO: [Step; 15] = [
-    Step::Vote(1),
-    Step::Append { count: 2, bytes: 100 },
-    Step::Append {
+const SCENARIO: [LogOperation; 15] = [
+    LogOperation::Vote(1),
+    LogOperation::Append { count: 2, bytes: 100 },
+    LogOperation::Append {
         count: 1,
         bytes: 4100,
     },
-    Step::Commit(1),
-    Step::Append { count: 3, bytes: 10 },
-    Step::Truncate(2),
-    Step::Vote(2),
-    Step::Append { count: 1, bytes: 20 },
-    Step::Append {
+    LogOperation::Commit(1),
+    LogOperation::Append { count: 3, bytes: 10 },
+    LogOperation::Truncate(2),
+    LogOperation::Vote(2),
+    LogOperation::Append { count: 1, bytes: 20 },
+    LogOperation::Append {
         count: 1,
         bytes: 4100,
     },
-    Step::Purge(1),
-    Step::Append { count: 2, bytes: 30 },
-    Step::Append {
+    LogOperation::Purge(1),
+    LogOperation::Append { count: 2, bytes: 30 },
+    LogOperation::Append {
         count: 1,
         bytes: 3900,
     },
-    Step::Purge(0),
-    Step::Append {
+    LogOperation::Purge(0),
+    LogOperation::Append {
         count: 1,
         bytes: 4100,
     },
-    Step::Append { count: 1, bytes: 40 },
+    LogOperation::Append { count: 1, bytes: 40 },
 ];
 
 /// Returns `SCENARIO` with key rotations added, so that it uses three data keys.
-fn rekeyed() -> Vec<Step> {
+fn rekeyed() -> Vec<LogOperation> {
     let mut scenario = SCENARIO.to_vec();
-    for (after, step) in [(14, Step::Rekey), (13, Step::Forget), (5, Step::Rekey)] {
+    for (after, step) in [
+        (14, LogOperation::Rekey),
+        (13, LogOperation::Forget),
+        (5, LogOperation::Rekey),
+    ] {
         scenario.insert(after, step);
     }
     scenario
@@ -306,7 +310,7 @@ fn run_until_fault(changes: u64, fault: Fault) -> (ModelRun, bool) {
     run_scenario(&rekeyed(), changes, fault)
 }
 
-fn run_scenario(scenario: &[Step], changes: u64, fault: Fault) -> (ModelRun, bool) {
+fn run_scenario(scenario: &[LogOperation], changes: u64, fault: Fault) -> (ModelRun, bool) {
     let fs = SimFileSystem::new();
     fs.create_directory(&directory()).expect("a directory");
     fs.set_fault_after(changes, fault);
@@ -425,7 +429,7 @@ fn write_failure_stops_log_and_restart_keeps_acknowledged_data() {
 }
 
 /// Returns the disk and the expected state after the whole scenario and a clean shutdown.
-fn completed_scenario() -> (SimFileSystem, Model) {
+fn completed_scenario() -> (SimFileSystem, RaftLogModel) {
     let (mut run, cut) = run_scenario(&SCENARIO, u64::MAX, Fault::WriteError);
     assert!(!cut, "the scenario ran to completion");
     run.store = None;
@@ -451,7 +455,7 @@ fn any_flipped_bit_in_raft_log_is_detected_or_harmless() {
             copy.flip_bit(&path, at as u64 * 8 + at as u64 % 8)
                 .expect("a bit");
             match open_with(&copy, sealing()) {
-                Err(OpenError::Io { source, .. }) => panic!("{name} at {at}: {source}"),
+                Err(OpenStoreError::Io { source, .. }) => panic!("{name} at {at}: {source}"),
                 Err(_) => noticed += 1,
                 Ok(mut store) => {
                     assert_eq!(read_model(&mut store), expected, "{name} at {at}");
@@ -485,7 +489,7 @@ fn raft_log_corruption_error_names_file_and_offset() {
     let starts: Vec<usize> = (0..content.len())
         .step_by(files::BLOCK_BYTES)
         .filter(|at| {
-            Frame::read(StorePart::Log, &content[*at..])
+            Frame::read(RaftStoreSection::Log, &content[*at..])
                 .is_ok_and(|frame| frame.position.number >= files::segment_of(&last).expect("its name"))
         })
         .collect();
@@ -537,22 +541,22 @@ fn missing_raft_log_files_are_detected() {
         copy.sync_directory(&directory()).expect("a sync");
         let rejected = open_with(&copy, sealing());
         assert!(
-            matches!(rejected, Err(OpenError::Corrupt { .. })),
+            matches!(rejected, Err(OpenStoreError::Corrupt { .. })),
             "without {name}: {rejected:?}"
         );
     }
 }
 
-fn steps() -> impl Strategy<Value = Vec<Step>> {
+fn steps() -> impl Strategy<Value = Vec<LogOperation>> {
     let step = prop_oneof![
-        2 => (1..3_u64).prop_map(Step::Vote),
-        8 => (1..5_u64, 0..6000_usize).prop_map(|(count, bytes)| Step::Append { count, bytes }),
-        2 => (1..4_u64).prop_map(Step::Truncate),
-        3 => (0..4_u64).prop_map(Step::Purge),
-        2 => (0..3_u64).prop_map(Step::Commit),
-        1 => Just(Step::Rekey),
-        1 => Just(Step::Forget),
-        1 => Just(Step::Reopen),
+        2 => (1..3_u64).prop_map(LogOperation::Vote),
+        8 => (1..5_u64, 0..6000_usize).prop_map(|(count, bytes)| LogOperation::Append { count, bytes }),
+        2 => (1..4_u64).prop_map(LogOperation::Truncate),
+        3 => (0..4_u64).prop_map(LogOperation::Purge),
+        2 => (0..3_u64).prop_map(LogOperation::Commit),
+        1 => Just(LogOperation::Rekey),
+        1 => Just(LogOperation::Forget),
+        1 => Just(LogOperation::Reopen),
     ];
     proptest::collection::vec(step, 1..60)
 }

@@ -1,6 +1,6 @@
 mod log;
 
-use bulkhead_proto::audit::Head;
+use bulkhead_proto::audit::AuditChainHead;
 use bulkhead_proto::limits;
 use bulkhead_proto::wire::{
     AuditAction as Action, AuditNote, AuditRecord, Autolock, Availability, Change, CloneAlarm, Cluster,

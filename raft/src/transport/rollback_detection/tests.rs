@@ -9,9 +9,9 @@ fn key(id: u64) -> WatermarkKey {
 }
 
 fn new_detector(id: u64) -> RollbackDetector {
-    RollbackDetector(Arc::new(Inner {
+    RollbackDetector(Arc::new(RollbackDetectorState {
         key: Some(key(id)),
-        ..Inner::default()
+        ..RollbackDetectorState::default()
     }))
 }
 

@@ -11,8 +11,8 @@ pub mod testing;
 
 use bulkhead_launcher_protocol::connection::Connection;
 use bulkhead_launcher_protocol::message::{
-    DeniedTraffic, Envelope, Event, FromLauncher, HostInfo, LauncherError, LayerRecord, Profile, Reply,
-    Request, TaskId, TaskSpec, TaskStatus,
+    DeniedTraffic, Event, HostInfo, LauncherError, LauncherMessage, LayerRecord, Profile, Reply, Request,
+    RequestEnvelope, TaskId, TaskSpec, TaskStatus,
 };
 use bulkhead_platform::sync::lock;
 use futures::future::BoxFuture;
@@ -340,8 +340,8 @@ async fn drive(
             socket.async_io(Interest::READABLE, Connection::receive).await?
         {
             match message {
-                FromLauncher::Reply { id, result } => complete(id, result.map(|reply| (reply, descriptors))),
-                FromLauncher::Event(event) => events.try_send(event).unwrap_or_else(|_| {
+                LauncherMessage::Reply { id, result } => complete(id, result.map(|reply| (reply, descriptors))),
+                LauncherMessage::Event(event) => events.try_send(event).unwrap_or_else(|_| {
                     tracing::warn!("dropped a launcher event because the queue is full; the next task list will reflect it");
                 }),
             }
@@ -354,7 +354,7 @@ async fn drive(
             let Some(call) = calls.recv().await else { break };
             lock(&in_flight).insert(id, call.respond_to);
             let request = call.request;
-            let envelope = Envelope { id, request };
+            let envelope = RequestEnvelope { id, request };
             let descriptors: Vec<_> = call.descriptors.iter().map(AsFd::as_fd).collect();
             let sent = socket.async_io(Interest::WRITABLE, |connection| {
                 connection.send(&envelope, &descriptors)

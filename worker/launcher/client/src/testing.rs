@@ -2,7 +2,7 @@
 
 use crate::{Launcher, LauncherClient, register};
 use bulkhead_launcher_protocol::connection::Connection;
-use bulkhead_launcher_protocol::message::{Envelope, Event, FromLauncher, LauncherError, Reply};
+use bulkhead_launcher_protocol::message::{Event, LauncherError, LauncherMessage, Reply, RequestEnvelope};
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 use tokio::io::unix::AsyncFd;
@@ -14,10 +14,10 @@ pub struct FakeLauncher(pub(crate) AsyncFd<Connection>);
 
 impl FakeLauncher {
     /// Returns the next request with its descriptors.
-    pub async fn next(&self) -> (Envelope, Vec<OwnedFd>) {
+    pub async fn next(&self) -> (RequestEnvelope, Vec<OwnedFd>) {
         loop {
             let mut ready = self.0.readable().await.expect("readable");
-            if let Ok(received) = ready.try_io(|socket| socket.get_ref().receive::<Envelope>()) {
+            if let Ok(received) = ready.try_io(|socket| socket.get_ref().receive::<RequestEnvelope>()) {
                 return received.expect("a message").expect("open");
             }
         }
@@ -28,7 +28,7 @@ impl FakeLauncher {
         let fds: Vec<_> = descriptors.iter().map(AsFd::as_fd).collect();
         self.0
             .get_ref()
-            .send(&FromLauncher::Reply { id, result }, &fds)
+            .send(&LauncherMessage::Reply { id, result }, &fds)
             .expect("reply");
     }
 }

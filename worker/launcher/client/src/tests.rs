@@ -205,7 +205,7 @@ async fn launcher_events_are_delivered_and_disconnect_fails_pending_requests() {
     };
     far.0
         .get_ref()
-        .send(&FromLauncher::Event(event.clone()), &[])
+        .send(&LauncherMessage::Event(event.clone()), &[])
         .expect("event");
     assert_eq!(events.recv().await, Some(event));
     let (probed, ()) = tokio::join!(runtime.probe(), async {

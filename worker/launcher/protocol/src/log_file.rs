@@ -2,9 +2,10 @@
 //!
 //! The supervisor appends to `current`. When that is full it replaces `previous`. A reader holds descriptors
 //! rather than names, and reads a file up to its closing record, which indicates either that the log
-//! continues in the next file ([`Stream::Continued`]) or that the task has exited ([`Stream::End`]). Each
-//! file starts with `MAGIC` and a sequence number, so that a slow reader can detect a gap. The content is the
-//! task's raw output, including control characters, and must be escaped before it is displayed.
+//! continues in the next file ([`LogRecordKind::Continued`]) or that the task has exited
+//! ([`LogRecordKind::End`]). Each file starts with `MAGIC` and a sequence number, so that a slow reader can
+//! detect a gap. The content is the task's raw output, including control characters, and must be escaped
+//! before it is displayed.
 
 use std::fs::File;
 use std::io::{self, Write};
@@ -22,7 +23,7 @@ const RECORD_HEADER_BYTES: usize = 16;
 /// The type of a record in a task's log file: an output stream or a marker. The discriminants are the on-disk values.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
-pub enum Stream {
+pub enum LogRecordKind {
     /// The task's standard output.
     Output = 1,
     /// The task's standard error.
@@ -39,7 +40,7 @@ pub enum Stream {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Record {
     /// The type of the record.
-    pub stream: Stream,
+    pub stream: LogRecordKind,
     /// The time at which the supervisor read the output, in nanoseconds since the Unix epoch.
     pub time_ns: u64,
     /// The raw output.
@@ -48,7 +49,7 @@ pub struct Record {
 
 impl Record {
     /// Encodes a log record: time (8 bytes), length (4), stream (1), three zero bytes, content.
-    fn encode(stream: Stream, time_ns: u64, content: &[u8]) -> Vec<u8> {
+    fn encode(stream: LogRecordKind, time_ns: u64, content: &[u8]) -> Vec<u8> {
         let length = u32::try_from(content.len()).expect("a record is short");
         let mut bytes = Vec::with_capacity(RECORD_HEADER_BYTES + content.len());
         bytes.extend(time_ns.to_le_bytes());
@@ -95,11 +96,11 @@ impl Decoder {
             let time_ns = u64::from_le_bytes(header[..8].try_into().expect("eight bytes"));
             let length = u32::from_le_bytes(header[8..12].try_into().expect("four bytes")) as usize;
             let stream = match header[12] {
-                1 => Stream::Output,
-                2 => Stream::Error,
-                3 => Stream::Lost,
-                4 => Stream::Continued,
-                5 => Stream::End,
+                1 => LogRecordKind::Output,
+                2 => LogRecordKind::Error,
+                3 => LogRecordKind::Lost,
+                4 => LogRecordKind::Continued,
+                5 => LogRecordKind::End,
                 _ => return Err(CorruptLogError),
             };
             if length > MAX_RECORD_BYTES {
@@ -149,11 +150,11 @@ impl LogWriter {
     }
 
     /// Appends task output.
-    pub fn append(&mut self, stream: Stream, time_ns: u64, content: &[u8]) {
+    pub fn append(&mut self, stream: LogRecordKind, time_ns: u64, content: &[u8]) {
         for piece in content.chunks(MAX_RECORD_BYTES) {
             if self.lost_bytes > 0 {
                 let note = self.lost_bytes.to_string();
-                if self.write(Stream::Lost, time_ns, note.as_bytes()).is_ok() {
+                if self.write(LogRecordKind::Lost, time_ns, note.as_bytes()).is_ok() {
                     self.lost_bytes = 0;
                 }
             }
@@ -165,10 +166,10 @@ impl LogWriter {
 
     /// Writes the end marker.
     pub fn finish(&mut self, time_ns: u64) {
-        let _ = self.write(Stream::End, time_ns, &[]); // fails on a full disk; readers can also detect the exit in other ways
+        let _ = self.write(LogRecordKind::End, time_ns, &[]); // fails on a full disk; readers can also detect the exit in other ways
     }
 
-    fn write(&mut self, stream: Stream, time_ns: u64, content: &[u8]) -> io::Result<()> {
+    fn write(&mut self, stream: LogRecordKind, time_ns: u64, content: &[u8]) -> io::Result<()> {
         let bytes = Record::encode(stream, time_ns, content);
         // Reserve space for the closing record.
         if self.written + bytes.len() as u64 + RECORD_HEADER_BYTES as u64 > self.max_file_bytes {
@@ -188,7 +189,7 @@ impl LogWriter {
         rustix::fs::renameat(&self.directory, "current", &self.directory, "previous")?;
         let next = new_file(&self.directory, self.number + 1)?;
         self.file
-            .write_all(&Record::encode(Stream::Continued, time_ns, &[]))?;
+            .write_all(&Record::encode(LogRecordKind::Continued, time_ns, &[]))?;
         self.file = next;
         self.number += 1;
         self.written = HEADER_BYTES as u64;
@@ -225,8 +226,8 @@ mod tests {
         let dir = tempfile::tempdir().expect("temporary directory");
         let mut log =
             LogWriter::create(File::open(dir.path()).expect("directory").into(), 1 << 20).expect("log");
-        log.append(Stream::Output, 1, b"hello\nwor");
-        log.append(Stream::Error, 2, b"\x1b[31moh\x00");
+        log.append(LogRecordKind::Output, 1, b"hello\nwor");
+        log.append(LogRecordKind::Error, 2, b"\x1b[31moh\x00");
         log.finish(3);
         let (number, records) = records(&dir.path().join("current"));
         let decoded: Vec<_> = records
@@ -237,9 +238,9 @@ mod tests {
         assert_eq!(
             decoded,
             [
-                (Stream::Output, 1, &b"hello\nwor"[..]),
-                (Stream::Error, 2, b"\x1b[31moh\x00"),
-                (Stream::End, 3, b"")
+                (LogRecordKind::Output, 1, &b"hello\nwor"[..]),
+                (LogRecordKind::Error, 2, b"\x1b[31moh\x00"),
+                (LogRecordKind::End, 3, b"")
             ]
         );
     }
@@ -251,14 +252,17 @@ mod tests {
         let mut log =
             LogWriter::create(File::open(dir.path()).expect("directory").into(), total).expect("log");
         for round in 0..200 {
-            log.append(Stream::Output, round, &vec![b'x'; 50_000]);
+            log.append(LogRecordKind::Output, round, &vec![b'x'; 50_000]);
         }
         let size = |name: &str| fs::metadata(dir.path().join(name)).expect("file").len();
         assert!(size("current") + size("previous") <= total);
         let (old, before) = records(&dir.path().join("previous"));
         let (new, _) = records(&dir.path().join("current"));
         assert_eq!(old + 1, new);
-        assert_eq!(before.last().expect("closing record").stream, Stream::Continued);
+        assert_eq!(
+            before.last().expect("closing record").stream,
+            LogRecordKind::Continued
+        );
     }
 
     #[test]
@@ -268,7 +272,7 @@ mod tests {
         let mut decoder = Decoder::default();
         decoder.push(&MAGIC).expect("part of a header");
         let mut bytes = vec![0; 8];
-        bytes.extend(Record::encode(Stream::Output, 0, b"x"));
+        bytes.extend(Record::encode(LogRecordKind::Output, 0, b"x"));
         bytes[16..20].copy_from_slice(&u32::MAX.to_le_bytes());
         assert_eq!(decoder.push(&bytes), Err(CorruptLogError));
     }

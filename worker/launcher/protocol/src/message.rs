@@ -61,7 +61,7 @@ pub fn is_disk_full(error: &io::Error) -> bool {
 /// A request and the id that its reply will carry.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Envelope {
+pub struct RequestEnvelope {
     /// The request id. The sender chooses it, and it is unique among its pending requests.
     pub id: u64,
     /// The request.
@@ -194,7 +194,7 @@ pub enum Request {
 /// A message from the launcher.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub enum FromLauncher {
+pub enum LauncherMessage {
     /// The reply to one request.
     Reply {
         /// The id of the request.
@@ -277,6 +277,6 @@ mod tests {
     #[test]
     fn request_with_unknown_field_is_rejected() {
         let text = r#"{"id":1,"request":{"Sockets":{"task":"a","count":1,"path":"/"}}}"#;
-        assert!(serde_json::from_str::<Envelope>(text).is_err());
+        assert!(serde_json::from_str::<RequestEnvelope>(text).is_err());
     }
 }

@@ -7,7 +7,7 @@
 mod discover;
 mod settings;
 
-pub(crate) use discover::{Hierarchy, LIMIT_CONTROLLERS, discover};
+pub(crate) use discover::{CgroupHierarchy, LIMIT_CONTROLLERS, discover};
 
 use super::process::Process;
 use crate::error::StepContext;
@@ -53,7 +53,7 @@ pub(crate) struct CgroupSet(Vec<Cgroup>);
 
 impl CgroupSet {
     /// Creates the launcher's parent cgroup for tasks, `name`, below its own cgroups.
-    pub(crate) fn prepare(hierarchies: &[Hierarchy], name: &str) -> io::Result<CgroupSet> {
+    pub(crate) fn prepare(hierarchies: &[CgroupHierarchy], name: &str) -> io::Result<CgroupSet> {
         let mut groups = Vec::new();
         for hierarchy in hierarchies {
             let limits = |controller: &String| LIMIT_CONTROLLERS.contains(&controller.as_str());
@@ -279,8 +279,8 @@ pub(crate) fn counter(text: &str, name: &str) -> u64 {
 /// Returns, for each hierarchy, the cgroup for processes that belong to no task.
 ///
 /// In cgroup v2, a cgroup that enables controllers for its children cannot contain processes, so they move to a leaf.
-pub(crate) fn prepare_leaves(hierarchies: &[Hierarchy]) -> io::Result<Vec<PathBuf>> {
-    let prepare_leaf = |hierarchy: &Hierarchy| {
+pub(crate) fn prepare_leaves(hierarchies: &[CgroupHierarchy]) -> io::Result<Vec<PathBuf>> {
+    let prepare_leaf = |hierarchy: &CgroupHierarchy| {
         if hierarchy.version == Version::V1 || hierarchy.controllers.is_empty() {
             return Ok(hierarchy.own_cgroup.clone());
         }
@@ -298,7 +298,7 @@ pub(crate) fn move_process(pid: u32, cgroups: &[PathBuf]) -> io::Result<()> {
 }
 
 /// Creates a launcher's parent cgroup for tasks in one hierarchy.
-fn create_parent_cgroup(hierarchy: &Hierarchy, name: &str) -> io::Result<PathBuf> {
+fn create_parent_cgroup(hierarchy: &CgroupHierarchy, name: &str) -> io::Result<PathBuf> {
     let enforces = hierarchy.version == Version::V2 && !hierarchy.controllers.is_empty();
     let parent = if enforces {
         delegate(hierarchy)?
@@ -340,7 +340,7 @@ fn enable_controllers(directory: &Path, controllers: &[String]) -> io::Result<()
 
 /// Enables controllers for the children of the launcher's v2 cgroup. A cgroup that does so must not contain
 /// processes, unless it is the root cgroup, so its processes are first moved to a leaf cgroup.
-fn delegate(hierarchy: &Hierarchy) -> io::Result<PathBuf> {
+fn delegate(hierarchy: &CgroupHierarchy) -> io::Result<PathBuf> {
     // If an earlier launcher has already moved to the leaf, the delegated cgroup is the parent.
     let own_cgroup = match hierarchy.own_cgroup.file_name() {
         Some(name) if name == LEAF => hierarchy
@@ -372,7 +372,7 @@ mod tests {
         let own_cgroup = tree.path().join("bulkhead.service");
         fs::create_dir(&own_cgroup).expect("create the cgroup");
         fs::write(own_cgroup.join("cgroup.procs"), "41\n42\n").expect("write cgroup.procs");
-        let one = Hierarchy {
+        let one = CgroupHierarchy {
             version: Version::V2,
             controllers: LIMIT_CONTROLLERS.map(str::to_owned).to_vec(),
             mount: tree.path().to_owned(),
@@ -413,7 +413,7 @@ mod tests {
             (Version::V2, vec![], unit.clone()),
             (Version::V2, vec!["memory".to_owned()], unit.join(LEAF)),
         ] {
-            let hierarchy = Hierarchy {
+            let hierarchy = CgroupHierarchy {
                 version,
                 controllers,
                 mount: tree.path().to_owned(),

@@ -16,12 +16,12 @@ pub(crate) const MAX_ACCOUNTS_BYTES: u64 = 1 << 20;
 /// A user as written in a spec.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct User {
-    user: Account,
-    group: Option<Account>,
+    user: AccountIdOrName,
+    group: Option<AccountIdOrName>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-enum Account {
+enum AccountIdOrName {
     Id(u32),
     Name(String),
 }
@@ -43,9 +43,12 @@ impl User {
     /// Parses `""`, `user` or `user:group`.
     pub(crate) fn parse(text: &str) -> Result<User, LauncherError> {
         let (user, group) = match text.split_once(':') {
-            None if text.is_empty() => (Account::Id(0), None),
-            None => (Account::parse(text)?, None),
-            Some((user, group)) => (Account::parse(user)?, Some(Account::parse(group)?)),
+            None if text.is_empty() => (AccountIdOrName::Id(0), None),
+            None => (AccountIdOrName::parse(text)?, None),
+            Some((user, group)) => (
+                AccountIdOrName::parse(user)?,
+                Some(AccountIdOrName::parse(group)?),
+            ),
         };
         Ok(User { user, group })
     }
@@ -56,8 +59,8 @@ impl User {
         let unknown =
             |kind: &str, name: &str| LauncherError::invalid(format!("the image has no {kind} {name:?}"));
         let (uid, line) = match &self.user {
-            Account::Id(uid) => (*uid, find_entry(passwd, 2, |field| id(field) == Some(*uid))),
-            Account::Name(name) => {
+            AccountIdOrName::Id(uid) => (*uid, find_entry(passwd, 2, |field| id(field) == Some(*uid))),
+            AccountIdOrName::Name(name) => {
                 let line =
                     find_entry(passwd, 0, |field| field == name).ok_or_else(|| unknown("user", name))?;
                 let uid = line.get(2).and_then(|field| id(field));
@@ -68,8 +71,8 @@ impl User {
         let field = |at: usize| line.as_ref().and_then(|line| line.get(at).copied());
         let gid = match &self.group {
             None => field(3).and_then(id).unwrap_or(0),
-            Some(Account::Id(id)) => *id,
-            Some(Account::Name(name)) => {
+            Some(AccountIdOrName::Id(id)) => *id,
+            Some(AccountIdOrName::Name(name)) => {
                 let line =
                     find_entry(group, 0, |field| field == name).ok_or_else(|| unknown("group", name))?;
                 let gid = line.get(2).and_then(|field| id(field));
@@ -87,13 +90,13 @@ impl User {
     }
 }
 
-impl Account {
-    fn parse(text: &str) -> Result<Account, LauncherError> {
+impl AccountIdOrName {
+    fn parse(text: &str) -> Result<AccountIdOrName, LauncherError> {
         let numeric = text.starts_with(|c: char| c.is_ascii_digit() || c == '-' || c == '+');
         let problem = match id(text) {
-            Some(id) => return Ok(Account::Id(id)),
+            Some(id) => return Ok(AccountIdOrName::Id(id)),
             None if numeric => format!("user or group {text:?} is not an id from 0 to {MAX_ID}"),
-            None if is_name(text, 32) => return Ok(Account::Name(text.to_owned())),
+            None if is_name(text, 32) => return Ok(AccountIdOrName::Name(text.to_owned())),
             None => format!("{text:?} is not a valid user or group name"),
         };
         Err(LauncherError::invalid(problem))

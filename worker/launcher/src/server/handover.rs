@@ -1,7 +1,7 @@
 //! Connects a new proxy to the outdated proxy that it replaces, and limits how long the outdated one may run.
 
 use super::Server;
-use crate::child_daemon::{ChildKind, Requester};
+use crate::child_daemon::{ChildKind, RequestOrigin};
 use crate::clock;
 use bulkhead_launcher_protocol::connection::Connection;
 use bulkhead_launcher_protocol::message::{LauncherError, Reply};
@@ -40,7 +40,7 @@ impl Server {
     }
 
     /// Records the new proxy's request for a connection to the outdated proxy that it replaces.
-    pub(super) fn request_predecessor(&mut self, requester: Requester) {
+    pub(super) fn request_predecessor(&mut self, requester: RequestOrigin) {
         if requester.kind == ChildKind::Proxy {
             self.child(ChildKind::Proxy).handover = Some(requester);
             self.handover
@@ -51,7 +51,7 @@ impl Server {
 
     /// Records a running proxy's request for a connection to its future replacement. If the proxy is up to
     /// date, this launcher never replies. The proxy repeats the request after the next launcher restart.
-    pub(super) fn request_successor(&mut self, requester: Requester) {
+    pub(super) fn request_successor(&mut self, requester: RequestOrigin) {
         if requester.kind == ChildKind::PreviousProxy {
             self.child(ChildKind::PreviousProxy).handover = Some(requester);
         }

@@ -6,7 +6,7 @@
 use super::Server;
 use crate::child_daemon::ChildKind;
 use crate::clock;
-use bulkhead_launcher_protocol::message::{Event, FromLauncher, TaskState};
+use bulkhead_launcher_protocol::message::{Event, LauncherMessage, TaskState};
 use rustix::process::Signal;
 use std::time::Duration;
 
@@ -39,7 +39,7 @@ impl Server {
         match (phase, signal) {
             (LauncherPhase::Serving, libc::SIGUSR1) => {
                 tracing::info!("the host is shutting down; stopping all tasks");
-                let event = FromLauncher::Event(Event::HostShutdown);
+                let event = LauncherMessage::Event(Event::HostShutdown);
                 self.child(ChildKind::Worker).enqueue(event, Vec::new());
                 LauncherPhase::StoppingTasks
             }

@@ -7,7 +7,7 @@ use crate::sandbox::mounts::WritableLayer;
 /// A request to start a task, which waits for the task's image layers to be verified.
 #[derive(Debug)]
 pub(crate) struct PendingStart {
-    pub(super) requester: Requester,
+    pub(super) requester: RequestOrigin,
     pub(super) spec: TaskSpec,
     secrets: Option<OwnedFd>,
 }
@@ -15,7 +15,7 @@ pub(crate) struct PendingStart {
 impl Server {
     pub(super) fn request_start(
         &mut self,
-        asker: Requester,
+        asker: RequestOrigin,
         mut spec: TaskSpec,
         secrets: Option<OwnedFd>,
     ) -> HandlerResult {
@@ -56,7 +56,7 @@ impl Server {
                 return Err(LauncherError::new(LauncherErrorCode::UnknownLayer, message));
             }
             if self.layers.verified(diff_id).is_none() {
-                self.submit_job(JobTarget::Layer(diff_id.clone()), Job::Verify, None, None)?;
+                self.submit_job(JobTarget::Layer(diff_id.clone()), LayerJob::Verify, None, None)?;
             }
         }
         self.pending_starts.push(PendingStart {

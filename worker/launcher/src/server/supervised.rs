@@ -90,7 +90,7 @@ impl Server {
             self.send_reply(requester, Err(not_running(id)), Vec::new());
         }
         let task = id.clone();
-        let event = FromLauncher::Event(Event::Exited { task, epoch, exit });
+        let event = LauncherMessage::Event(Event::Exited { task, epoch, exit });
         self.child(ChildKind::Worker).enqueue(event, Vec::new());
     }
 
@@ -105,7 +105,7 @@ impl Server {
         }
     }
 
-    pub(super) fn remove(&mut self, requester: Requester, id: &TaskId) -> HandlerResult {
+    pub(super) fn remove(&mut self, requester: RequestOrigin, id: &TaskId) -> HandlerResult {
         let Some(task) = self.tasks.get_mut(id) else {
             return Ok(Some(Reply::Done));
         };
@@ -207,7 +207,7 @@ impl Server {
     /// Forwards a request to a task's supervisor, which responds in request order.
     pub(super) fn forward_to_supervisor(
         &mut self,
-        requester: Requester,
+        requester: RequestOrigin,
         id: &TaskId,
         request: &Request,
     ) -> HandlerResult {

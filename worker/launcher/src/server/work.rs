@@ -5,7 +5,7 @@ use super::*;
 impl Server {
     pub(super) fn unpack_layer(
         &mut self,
-        requester: Requester,
+        requester: RequestOrigin,
         layer: UnpackLayer,
         blob: Option<OwnedFd>,
     ) -> HandlerResult {
@@ -15,7 +15,7 @@ impl Server {
         if self.layers.contains(&layer.diff_id) {
             return self.submit_job(
                 JobTarget::Layer(layer.diff_id),
-                Job::Verify,
+                LayerJob::Verify,
                 None,
                 Some(requester),
             );
@@ -30,15 +30,15 @@ impl Server {
             ));
         }
         let job_target = JobTarget::Layer(layer.diff_id.clone());
-        self.submit_job(job_target, Job::Unpack(layer), Some(blob), Some(requester))
+        self.submit_job(job_target, LayerJob::Unpack(layer), Some(blob), Some(requester))
     }
 
     pub(super) fn submit_job(
         &mut self,
         job_target: JobTarget,
-        job: Job,
+        job: LayerJob,
         blob: Option<OwnedFd>,
-        requester: Option<Requester>,
+        requester: Option<RequestOrigin>,
     ) -> HandlerResult {
         self.jobs.submit(JobRequest {
             target: job_target,
@@ -49,7 +49,7 @@ impl Server {
         Ok(None)
     }
 
-    pub(super) fn remove_layer(&mut self, requester: Requester, diff_id: DiffId) -> HandlerResult {
+    pub(super) fn remove_layer(&mut self, requester: RequestOrigin, diff_id: DiffId) -> HandlerResult {
         let mut tasks = self.tasks.values().map(|task| &task.record.layers);
         let mut waiting = self.pending_starts.iter().map(|start| &start.spec.layers);
         if tasks.any(|layers| layers.contains(&diff_id)) || waiting.any(|layers| layers.contains(&diff_id)) {
@@ -61,10 +61,10 @@ impl Server {
             return Ok(Some(Reply::Done));
         }
         self.layers.forget(&diff_id);
-        self.submit_job(JobTarget::Layer(diff_id), Job::Remove, None, Some(requester))
+        self.submit_job(JobTarget::Layer(diff_id), LayerJob::Remove, None, Some(requester))
     }
 
-    pub(super) fn remove_volume(&mut self, requester: Requester, id: &VolumeId) -> HandlerResult {
+    pub(super) fn remove_volume(&mut self, requester: RequestOrigin, id: &VolumeId) -> HandlerResult {
         let uses =
             |task: &Task| task.is_alive() && task.record.volumes.iter().any(|name| name == id.as_str());
         if self.tasks.values().any(uses) {
@@ -74,11 +74,16 @@ impl Server {
     }
 
     /// Removes a volume, if it exists.
-    pub(crate) fn discard_volume(&mut self, name: &str, requester: Option<Requester>) -> HandlerResult {
+    pub(crate) fn discard_volume(&mut self, name: &str, requester: Option<RequestOrigin>) -> HandlerResult {
         if !self.volumes.path(name).exists() {
             return Ok(Some(Reply::Done));
         }
-        self.submit_job(JobTarget::Volume(name.to_owned()), Job::Remove, None, requester)
+        self.submit_job(
+            JobTarget::Volume(name.to_owned()),
+            LayerJob::Remove,
+            None,
+            requester,
+        )
     }
 
     /// Creates or opens a volume for use, unless it is being removed. See [`crate::storage::volumes`].
@@ -145,7 +150,7 @@ impl Server {
         };
         if let Err(error) = &result {
             tracing::warn!(on = ?job_request.target, reason = ?error.to_string(), "an operation on an image layer or volume failed");
-            if let (JobTarget::Layer(diff_id), Job::Verify) = (&job_request.target, &job_request.job) {
+            if let (JobTarget::Layer(diff_id), LayerJob::Verify) = (&job_request.target, &job_request.job) {
                 // Fail the starts that are waiting for this layer.
                 let waits = |start: &mut PendingStart| start.spec.layers.contains(diff_id);
                 let starts = self.pending_starts.extract_if(.., waits);
@@ -155,7 +160,7 @@ impl Server {
         self.send_reply_to_all(job_request.requesters, &result);
     }
 
-    fn send_reply_to_all(&mut self, requesters: Vec<Requester>, result: &Result<Reply, LauncherError>) {
+    fn send_reply_to_all(&mut self, requesters: Vec<RequestOrigin>, result: &Result<Reply, LauncherError>) {
         for requester in requesters {
             self.send_reply(requester, result.clone(), Vec::new());
         }

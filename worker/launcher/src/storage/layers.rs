@@ -6,7 +6,7 @@ use crate::error::StepContext;
 use crate::id_range::IMAGE_RANGE;
 use crate::safe_fs;
 use crate::safe_fs::FsIdGuard;
-use crate::unpack::{Job, JobResult};
+use crate::unpack::{JobResult, LayerJob};
 use bulkhead_launcher_protocol::message::{DiffId, LauncherError, LauncherErrorCode, LayerRecord, Reply};
 use rustix::fs::{Mode, fchmod, mkdirat};
 use std::collections::{BTreeMap, BTreeSet};
@@ -87,8 +87,8 @@ impl LayerStore {
     }
 
     /// Returns the directory that a job operates on, and creates it for an unpack job.
-    pub(crate) fn prepare(&self, diff_id: &DiffId, job: &Job) -> io::Result<PathBuf> {
-        if !matches!(job, Job::Unpack(_)) {
+    pub(crate) fn prepare(&self, diff_id: &DiffId, job: &LayerJob) -> io::Result<PathBuf> {
+        if !matches!(job, LayerJob::Unpack(_)) {
             return Ok(self.path(diff_id));
         }
         let path = self.partial(diff_id);
@@ -102,15 +102,15 @@ impl LayerStore {
     pub(crate) fn finish_job(
         &mut self,
         diff_id: &DiffId,
-        job: &Job,
+        job: &LayerJob,
         outcome: JobResult,
     ) -> Result<Reply, LauncherError> {
-        if outcome.is_err() && matches!(job, Job::Unpack(_)) {
+        if outcome.is_err() && matches!(job, LayerJob::Unpack(_)) {
             discard(&self.partial(diff_id));
         }
         let totals = outcome?;
         match job {
-            Job::Unpack(_) => {
+            LayerJob::Unpack(_) => {
                 let record = LayerRecord {
                     diff_id: diff_id.clone(),
                     tree_digest: totals.tree_digest,
@@ -124,7 +124,7 @@ impl LayerStore {
                 self.verified.insert(diff_id.clone());
                 Ok(Reply::Layer(record))
             }
-            Job::Verify => {
+            LayerJob::Verify => {
                 let record = self.known.get(diff_id).ok_or_else(|| {
                     LauncherError::new(
                         LauncherErrorCode::UnknownLayer,
@@ -140,7 +140,7 @@ impl LayerStore {
                     format!("the unpacked layer {diff_id} was changed on disk; remove and unpack it again");
                 Err(LauncherError::new(LauncherErrorCode::DigestMismatch, message))
             }
-            Job::Remove => {
+            LayerJob::Remove => {
                 let path = self.path(diff_id);
                 let emptied = ["root", "mask"]
                     .iter()

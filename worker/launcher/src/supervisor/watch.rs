@@ -8,7 +8,7 @@ use crate::error::StepContext;
 use crate::sandbox::network::TaskNetwork;
 use crate::sandbox::sys;
 use bulkhead_launcher_protocol::connection::Connection;
-use bulkhead_launcher_protocol::log_file::Stream;
+use bulkhead_launcher_protocol::log_file::LogRecordKind;
 use bulkhead_launcher_protocol::message::{
     ExitCause, ExitRecord, LauncherError, LauncherErrorCode, Limits, MAX_DESTINATIONS, MAX_SOCKETS, Reply,
     Request, TaskSignal,
@@ -97,7 +97,7 @@ impl Supervisor {
             Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
             Ok(0) | Err(_) => self.streams[stream] = None,
             Ok(read) => {
-                let kind = [Stream::Output, Stream::Error][stream];
+                let kind = [LogRecordKind::Output, LogRecordKind::Error][stream];
                 self.log.append(kind, now_ns(), &buffer[..read]);
             }
         }

@@ -9,10 +9,11 @@
 pub mod rootless;
 
 use bulkhead_launcher_protocol::connection::Connection;
-use bulkhead_launcher_protocol::log_file::{Decoder, Stream};
+use bulkhead_launcher_protocol::log_file::{Decoder, LogRecordKind};
 use bulkhead_launcher_protocol::message::{
-    Compression, DiffId, Envelope, Event, ExitRecord, FromLauncher, HostInfo, LauncherError, LayerRecord,
-    Limits, Reply, Request, SecretFile, TaskId, TaskSignal, TaskSpec, TaskState, TaskStatus, UnpackLayer,
+    Compression, DiffId, Event, ExitRecord, HostInfo, LauncherError, LauncherMessage, LayerRecord, Limits,
+    Reply, Request, RequestEnvelope, SecretFile, TaskId, TaskSignal, TaskSpec, TaskState, TaskStatus,
+    UnpackLayer,
 };
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::net::{AddressFamily, SocketAddrUnix, SocketType, accept, bind, listen, socket};
@@ -259,7 +260,7 @@ impl Node {
         let descriptors: Vec<_> = descriptors.iter().map(|fd| fd.as_fd()).collect();
         self.connection
             .send(
-                &Envelope {
+                &RequestEnvelope {
                     id: self.next,
                     request,
                 },
@@ -278,8 +279,8 @@ impl Node {
         assert_eq!(ready, 1, "the launcher sends a message before the timeout");
         let (message, descriptors) = self.connection.receive().unwrap().expect("the launcher runs");
         match message {
-            FromLauncher::Reply { id, result } => self.replies.push_back((id, result, descriptors)),
-            FromLauncher::Event(event) => self.events.push_back(event),
+            LauncherMessage::Reply { id, result } => self.replies.push_back((id, result, descriptors)),
+            LauncherMessage::Event(event) => self.events.push_back(event),
         }
     }
 
@@ -451,9 +452,9 @@ impl Node {
             File::from(file).read_to_end(&mut bytes).unwrap();
             for record in Decoder::default().push(&bytes).unwrap() {
                 match record.stream {
-                    Stream::Output => output.extend(record.content),
-                    Stream::Error => error.extend(record.content),
-                    Stream::Lost | Stream::Continued | Stream::End => {}
+                    LogRecordKind::Output => output.extend(record.content),
+                    LogRecordKind::Error => error.extend(record.content),
+                    LogRecordKind::Lost | LogRecordKind::Continued | LogRecordKind::End => {}
                 }
             }
         }

@@ -37,13 +37,13 @@ fn table(audit: bool) -> RoutingTable {
     }
 }
 
-struct Fixture {
+struct HttpProxyFixture {
     client: DuplexStream,
     table: watch::Sender<Arc<RoutingTable>>,
     stats: TrafficCounters,
 }
 
-impl Fixture {
+impl HttpProxyFixture {
     /// Creates a client whose connection to the application at `application` goes through the HTTP proxy.
     async fn new(application: SocketAddr, audit: bool) -> Self {
         let server = TcpStream::connect(application)
@@ -52,13 +52,13 @@ impl Fixture {
         let (client, ours) = tokio::io::duplex(64 << 10);
         let (table, receiver) = watch::channel(Arc::new(table(audit)));
         let seen = TrafficCounters::default();
-        let authorizer = Authorizer {
+        let authorizer = InboundAuthorizer {
             table: receiver,
             stats: seen.clone(),
             source: "web".into(),
             destination: DESTINATION,
             port_resource: "tcp/80".into(),
-            edge: Edge::new("web", "api", 80),
+            edge: ServiceGraphEdge::new("web", "api", 80),
         };
         tokio::spawn(async move {
             match authorizer.access() {
@@ -147,7 +147,7 @@ impl Body for EndlessBody {
 #[tokio::test]
 async fn client_that_closes_during_http_detection_is_disconnected() {
     for audit in [false, true] {
-        let mut fixture = Fixture::new(spawn_echo_server().await, audit).await;
+        let mut fixture = HttpProxyFixture::new(spawn_echo_server().await, audit).await;
         fixture.send("P").await;
         fixture.client.shutdown().await.expect("half closed");
         let mut rest = Vec::new();
@@ -157,7 +157,7 @@ async fn client_that_closes_during_http_detection_is_disconnected() {
 
 #[tokio::test]
 async fn each_http_request_on_a_connection_is_authorized() {
-    let mut fixture = Fixture::new(spawn_echo_server().await, false).await;
+    let mut fixture = HttpProxyFixture::new(spawn_echo_server().await, false).await;
     fixture
         .send("GET /user?page=2 HTTP/1.1\r\nhost: api\r\n\r\n")
         .await;
@@ -206,7 +206,7 @@ async fn ambiguous_http_request_is_rejected() {
         ("GET /user", "transfer-encoding: chunked, identity\r\n"),
         ("GET /user", "transfer-encoding : chunked\r\n"),
     ] {
-        let mut fixture = Fixture::new(application, false).await;
+        let mut fixture = HttpProxyFixture::new(application, false).await;
         fixture
             .send(&format!("{line} HTTP/1.1\r\nhost: api\r\n{header}\r\n"))
             .await;
@@ -218,7 +218,7 @@ async fn ambiguous_http_request_is_rejected() {
         assert!(!received.contains("read"), "{line} {header}: {received}");
     }
     // If both lengths are present, chunked encoding wins, and the trailing data is not a second request.
-    let mut fixture = Fixture::new(application, false).await;
+    let mut fixture = HttpProxyFixture::new(application, false).await;
     let smuggled = "0\r\n\r\nDELETE /user/7 HTTP/1.1\r\nhost: api\r\n\r\n";
     let lengths = format!("content-length: {}\r\ntransfer-encoding: chunked", smuggled.len());
     fixture
@@ -237,7 +237,7 @@ async fn ambiguous_http_request_is_rejected() {
 
 #[tokio::test]
 async fn http2_requests_are_authorized() {
-    let fixture = Fixture::new(spawn_echo_server().await, false).await;
+    let fixture = HttpProxyFixture::new(spawn_echo_server().await, false).await;
     let handshake =
         http2::handshake::<_, _, Empty<Bytes>>(TokioExecutor::new(), TokioIo::new(fixture.client));
     let (mut client, connection) = handshake.await.expect("a connection");
@@ -270,7 +270,7 @@ async fn server_may_send_http2_preface_first() {
         }
     });
     for audit in [false, true] {
-        let fixture = Fixture::new(address, audit).await;
+        let fixture = HttpProxyFixture::new(address, audit).await;
         for _ in 0..1_000 {
             tokio::task::yield_now().await; // let the server preface arrive
         }
@@ -291,7 +291,7 @@ async fn server_may_send_http2_preface_first() {
 
 #[tokio::test]
 async fn revoked_permission_aborts_streaming_response() {
-    let mut fixture = Fixture::new(spawn_echo_server().await, false).await;
+    let mut fixture = HttpProxyFixture::new(spawn_echo_server().await, false).await;
     fixture
         .send("GET /public/stream HTTP/1.1\r\nhost: api\r\n\r\n")
         .await;
@@ -333,7 +333,7 @@ async fn websocket_upgrade_is_forwarded_and_h2c_is_stripped() {
         stream.write_all(&payload).await.expect("the write succeeds");
     });
     let upgrade = "connection: upgrade\r\nupgrade: websocket\r\n";
-    let mut fixture = Fixture::new(address, false).await;
+    let mut fixture = HttpProxyFixture::new(address, false).await;
     fixture
         .send(&format!(
             "GET /public/chat HTTP/1.1\r\nhost: api\r\n{upgrade}\r\n"
@@ -345,7 +345,7 @@ async fn websocket_upgrade_is_forwarded_and_h2c_is_stripped() {
 
     let upgrade =
         "connection: upgrade, http2-settings\r\nupgrade: h2c\r\nhttp2-settings: AAMAAABkAAQAAP__\r\n";
-    let mut fixture = Fixture::new(spawn_echo_server().await, false).await;
+    let mut fixture = HttpProxyFixture::new(spawn_echo_server().await, false).await;
     fixture
         .send(&format!("GET /user HTTP/1.1\r\nhost: api\r\n{upgrade}\r\n"))
         .await;
@@ -354,7 +354,7 @@ async fn websocket_upgrade_is_forwarded_and_h2c_is_stripped() {
 
 #[tokio::test]
 async fn audit_mode_allows_and_counts_all_traffic() {
-    let mut fixture = Fixture::new(spawn_echo_server().await, true).await;
+    let mut fixture = HttpProxyFixture::new(spawn_echo_server().await, true).await;
     fixture.send("DELETE /user/7 HTTP/1.1\r\nhost: api\r\n\r\n").await;
     fixture.read_until("read DELETE /user/7 None.").await;
     assert_eq!(fixture.counters(), [("DELETE /user/*".to_owned(), 1, 0, 1)]);
@@ -366,11 +366,11 @@ async fn audit_mode_allows_and_counts_all_traffic() {
         stream.write_all(b"welcome").await.expect("the write succeeds");
         let _ = stream.read(&mut [0]).await; // until the client disconnects
     });
-    let mut fixture = Fixture::new(address, true).await;
+    let mut fixture = HttpProxyFixture::new(address, true).await;
     fixture.read_until("welcome").await;
     assert_eq!(fixture.counters(), [("CONNECT tcp/80".to_owned(), 1, 0, 1)]);
     // A TCP probe that sends nothing does not need a permission for the whole port.
-    let mut fixture = Fixture::new(spawn_echo_server().await, true).await;
+    let mut fixture = HttpProxyFixture::new(spawn_echo_server().await, true).await;
     fixture.client.shutdown().await.expect("the connection closes");
     fixture
         .client
@@ -397,13 +397,13 @@ async fn traffic_that_the_policy_fully_allows_is_not_inspected_as_http() {
         local_tasks: [(DESTINATION, task_routes)].into(),
         ..Default::default()
     };
-    let authorizer = Authorizer {
+    let authorizer = InboundAuthorizer {
         table: watch::channel(Arc::new(table)).1,
         stats: TrafficCounters::default(),
         source: EXTERNAL_CLIENT.into(),
         destination: DESTINATION,
         port_resource: "tcp/80".into(),
-        edge: Edge::new("", "web", 80),
+        edge: ServiceGraphEdge::new("", "web", 80),
     };
     let inbound = InboundConnection {
         server,
@@ -422,7 +422,7 @@ async fn traffic_that_the_policy_fully_allows_is_not_inspected_as_http() {
 
 #[tokio::test]
 async fn multiple_http_upgrade_headers_are_stripped() {
-    let mut fixture = Fixture::new(spawn_echo_server().await, false).await;
+    let mut fixture = HttpProxyFixture::new(spawn_echo_server().await, false).await;
     let upgrades = "connection: upgrade\r\nupgrade: websocket\r\nupgrade: h2c\r\n";
     fixture
         .send(&format!("GET /user HTTP/1.1\r\nhost: api\r\n{upgrades}\r\n"))
@@ -433,7 +433,7 @@ async fn multiple_http_upgrade_headers_are_stripped() {
 #[tokio::test]
 async fn uninspected_connection_closes_when_audit_mode_ends() {
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
-    let mut fixture = Fixture::new(listener.local_addr().expect("an address"), true).await;
+    let mut fixture = HttpProxyFixture::new(listener.local_addr().expect("an address"), true).await;
     let (mut application, _) = listener.accept().await.expect("a connection");
     fixture.send("G").await;
     assert_eq!(application.read_u8().await.expect("the byte is forwarded"), b'G');

@@ -4,7 +4,7 @@ use crate::http;
 use crate::inbound::connect::{self, ClientKind, StreamEndpoint};
 use crate::mesh::Mesh;
 use crate::routing_table::RoutingTable;
-use crate::stats::{Edge, TrafficCounters};
+use crate::stats::{ServiceGraphEdge, TrafficCounters};
 use crate::udp;
 use bulkhead_identity::tls::ingress_cert::IngressCertificate;
 use bulkhead_proto::TaskId;
@@ -20,7 +20,7 @@ use tokio_rustls::LazyConfigAcceptor;
 
 /// Authorizes traffic from one source to one port of a local task, against the service's current policy.
 #[derive(Debug, Clone)]
-pub(crate) struct Authorizer {
+pub(crate) struct InboundAuthorizer {
     pub(crate) table: watch::Receiver<Arc<RoutingTable>>,
     pub(crate) stats: TrafficCounters,
     /// The source service, or [`bulkhead_proto::policy::EXTERNAL_CLIENT`].
@@ -29,10 +29,10 @@ pub(crate) struct Authorizer {
     /// The port as written in permissions, for example `tcp/80`.
     pub(crate) port_resource: String,
     /// The key under which the traffic is counted in the statistics: its source and destination.
-    pub(crate) edge: Edge,
+    pub(crate) edge: ServiceGraphEdge,
 }
 
-impl Authorizer {
+impl InboundAuthorizer {
     /// Returns the access that the destination's current inbound policy grants to the source.
     pub(crate) fn access(&self) -> Access {
         self.access_in(&self.table.borrow())
@@ -121,12 +121,12 @@ impl Mesh {
         port: u16,
     ) -> io::Result<InboundConnection<S>> {
         let table = self.table();
-        let edge = Edge::new(
+        let edge = ServiceGraphEdge::new(
             caller.unwrap_or_default(),
             &table.task_routes(destination_task)?.service,
             port,
         );
-        let authorizer = Authorizer {
+        let authorizer = InboundAuthorizer {
             port_resource: policy::port_resource(port, S::UDP),
             source: caller.unwrap_or(policy::EXTERNAL_CLIENT).to_owned(),
             stats: self.stats.clone(),
@@ -166,7 +166,7 @@ impl Mesh {
 #[derive(Debug)]
 pub(crate) struct InboundConnection<S> {
     pub(crate) server: S,
-    pub(crate) authorizer: Authorizer,
+    pub(crate) authorizer: InboundAuthorizer,
     /// The certificate with which the client's TLS is terminated, if any.
     pub(crate) tls: Option<IngressCertificate>,
 }

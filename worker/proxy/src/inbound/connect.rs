@@ -3,7 +3,7 @@
 
 use crate::address;
 use bulkhead_launcher_protocol::ipv6;
-use bulkhead_platform::net::Duplex;
+use bulkhead_platform::net::DuplexIo;
 use bulkhead_proto::TaskId;
 use bytes::{Buf as _, Bytes, BytesMut};
 use rustix::net::{AddressFamily, sockopt};
@@ -234,7 +234,7 @@ pub(crate) fn connect_udp(
 }
 
 /// One side of a proxied connection: an application's socket or a tunnel stream.
-pub(crate) trait StreamEndpoint: Duplex {
+pub(crate) trait StreamEndpoint: DuplexIo {
     /// Resets the connection, so that the peer does not mistake truncated data for a clean close.
     fn reset(&mut self);
 

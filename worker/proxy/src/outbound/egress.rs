@@ -26,11 +26,11 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The external host names that one task has resolved, in addition to those in its service's spec.
 #[derive(Debug, Default)]
-pub(super) struct EgressResolver(Mutex<LearnedNames>);
+pub(super) struct EgressResolver(Mutex<ResolvedEgressNames>);
 
 /// Resolved names by virtual address.
 #[derive(Debug, Default)]
-struct LearnedNames {
+struct ResolvedEgressNames {
     names: BTreeMap<Ipv4Addr, String>,
     oldest_first: VecDeque<Ipv4Addr>,
 }

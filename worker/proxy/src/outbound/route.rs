@@ -32,7 +32,7 @@ pub(crate) const LAUNCHER_RESTARTING: io::ErrorKind = io::ErrorKind::ResourceBus
 
 /// The source of a connection.
 #[derive(Debug, Clone, Copy)]
-pub(crate) enum Origin {
+pub(crate) enum ConnectionOrigin {
     /// A task on this node, and the address that it connected to.
     Task { task: TaskId, to: SocketAddrV4 },
     /// An external client on a published port.
@@ -53,7 +53,7 @@ impl Mesh {
     pub(crate) async fn proxy_tcp(
         &self,
         mut client: TcpStream,
-        from: Origin,
+        from: ConnectionOrigin,
         balancer: &Mutex<Balancer>,
     ) -> Result<(), io::ErrorKind> {
         let _ = client.set_nodelay(true); // a failure only affects latency
@@ -74,7 +74,7 @@ impl Mesh {
     pub(crate) async fn proxy_udp(
         &self,
         mut client: impl udp::DatagramEndpoint,
-        from: Origin,
+        from: ConnectionOrigin,
         balancer: &Mutex<Balancer>,
     ) -> io::Result<()> {
         let (_lease, connection) = self.pick_replica(from, balancer).await?;
@@ -88,27 +88,27 @@ impl Mesh {
 
     /// Waits until the source task may no longer connect to the destination. External clients are authorized
     /// only on the destination node.
-    async fn revoked(&self, from: Origin) {
+    async fn revoked(&self, from: ConnectionOrigin) {
         match from {
-            Origin::Task { task, to } => {
+            ConnectionOrigin::Task { task, to } => {
                 wait_for_table(self.table.subscribe(), |table| {
                     table.resolve_target(task, to).is_none()
                 })
                 .await
             }
-            Origin::External(_) => std::future::pending().await,
+            ConnectionOrigin::External(_) => std::future::pending().await,
         }
     }
 
     /// Connects to one replica: directly if it is local, otherwise through a tunnel.
     async fn connect_replica<S: TaskSocket>(
         &self,
-        from: Origin,
+        from: ConnectionOrigin,
         backend: Backend,
     ) -> io::Result<ReplicaConnection<S>> {
         let port = match from {
-            Origin::Task { to, .. } => to.port(),
-            Origin::External(_) => backend.port,
+            ConnectionOrigin::Task { to, .. } => to.port(),
+            ConnectionOrigin::External(_) => backend.port,
         };
         if let Some(at) = backend.node_address {
             let stream = self.open_tunnel_stream(from, backend.task, at, HostPort::new(port, S::UDP));
@@ -116,8 +116,8 @@ impl Mesh {
         }
         let table = self.table();
         let (service, client) = match from {
-            Origin::External(external) => (None, external.into()),
-            Origin::Task { task, .. } => (
+            ConnectionOrigin::External(external) => (None, external.into()),
+            ConnectionOrigin::Task { task, .. } => (
                 Some(&*table.task_routes(task)?.service),
                 ClientKind::Task(address::of_task(task)),
             ),
@@ -130,7 +130,7 @@ impl Mesh {
     /// returned lease is dropped.
     async fn pick_replica<'a, S: TaskSocket>(
         &self,
-        from: Origin,
+        from: ConnectionOrigin,
         balancer: &'a Mutex<Balancer>,
     ) -> Result<(BackendLease<'a>, ReplicaConnection<S>), io::ErrorKind> {
         let replicas = lock(balancer).len();

@@ -1,6 +1,6 @@
 //! Runs one health check: a command in the task's sandbox, or an HTTP or TCP probe, which needs no tool in the image.
 
-use super::{HealthCheckConfig, Probe};
+use super::{HealthCheckConfig, HealthProbe};
 use crate::agent::exec;
 use crate::agent::{Assignment, Image};
 use bulkhead_launcher_client::LauncherClient;
@@ -30,9 +30,9 @@ pub(in crate::agent) async fn run_probe(
     let task = assignment.task;
     let probe = async {
         match check.probe {
-            Probe::Command(command) => run_command(runtime, command, assignment, image).await,
-            Probe::Http(HttpCheck { port, path }) => http_get(runtime, task, port, &path).await,
-            Probe::Tcp(port) => match connect_to_task(runtime, task, port).await {
+            HealthProbe::Command(command) => run_command(runtime, command, assignment, image).await,
+            HealthProbe::Http(HttpCheck { port, path }) => http_get(runtime, task, port, &path).await,
+            HealthProbe::Tcp(port) => match connect_to_task(runtime, task, port).await {
                 Ok(_connected) => Ok(()),
                 Err(error) => Err(format!("port {port}: {error}")),
             },

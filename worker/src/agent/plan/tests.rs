@@ -327,7 +327,7 @@ fn task_is_running_only_after_its_health_check_passes_and_is_stopped_when_unheal
         (vec![Action::Check(id(1))], vec![])
     );
 
-    let mut health = Health::default();
+    let mut health = TaskHealthState::default();
     health.record(Ok(()));
     agent_state.health.insert(id(1), health.clone());
     assert_eq!(agent_state.plan().events, [(id(1), Event::Running { pid: 4 })]);

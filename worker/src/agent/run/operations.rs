@@ -11,7 +11,7 @@ use std::sync::Arc;
 use zeroize::Zeroizing;
 
 /// The outcome of an action.
-pub(super) enum ActionOutcome {
+pub(super) enum AgentActionOutcome {
     Done,
     /// The task is running. `profile` is its sandbox profile as JSON.
     Started {
@@ -25,29 +25,29 @@ pub(super) enum ActionOutcome {
 }
 
 /// An action's failure, with the reason to report for the tasks that depend on it.
-pub(super) enum ActionError {
+pub(super) enum AgentActionError {
     /// The action is retried after a delay.
     Transient(String),
     /// The action cannot succeed.
     Permanent(String),
 }
 
-impl From<RuntimeError> for ActionError {
+impl From<RuntimeError> for AgentActionError {
     fn from(error: RuntimeError) -> Self {
         use LauncherErrorCode::{DigestMismatch, HostileLayer, Invalid, Unsupported};
         let is_final = |code| matches!(code, Invalid | Unsupported | HostileLayer | DigestMismatch);
         match &error {
             RuntimeError::Rejected(error) if is_final(error.code) => {
-                ActionError::Permanent(error.to_string())
+                AgentActionError::Permanent(error.to_string())
             }
-            _ => ActionError::Transient(error.to_string()),
+            _ => AgentActionError::Transient(error.to_string()),
         }
     }
 }
 
-impl From<io::Error> for ActionError {
+impl From<io::Error> for AgentActionError {
     fn from(error: io::Error) -> Self {
-        ActionError::Transient(error.to_string()) // another manager may send the right bytes, and space may be freed
+        AgentActionError::Transient(error.to_string()) // another manager may send the right bytes, and space may be freed
     }
 }
 
@@ -55,26 +55,30 @@ impl From<io::Error> for ActionError {
 pub(super) async fn send_request(
     runtime: LauncherClient,
     request: Request,
-) -> Result<ActionOutcome, ActionError> {
+) -> Result<AgentActionOutcome, AgentActionError> {
     runtime.execute(request).await?;
-    Ok(ActionOutcome::Done)
+    Ok(AgentActionOutcome::Done)
 }
 
 pub(super) async fn start_task(
     runtime: LauncherClient,
     spec: TaskSpec,
     values: Vec<Zeroizing<Vec<u8>>>,
-) -> Result<ActionOutcome, ActionError> {
+) -> Result<AgentActionOutcome, AgentActionError> {
     let started = runtime.start(spec, &values).await;
     let started = started.map_err(|error| match error {
         // The task may or may not be running; the next task list shows which.
-        RuntimeError::Closed | RuntimeError::UnexpectedResponse => ActionError::Transient(error.to_string()),
-        RuntimeError::Rejected(_) | RuntimeError::Secrets(_) => ActionError::Permanent(error.to_string()),
+        RuntimeError::Closed | RuntimeError::UnexpectedResponse => {
+            AgentActionError::Transient(error.to_string())
+        }
+        RuntimeError::Rejected(_) | RuntimeError::Secrets(_) => {
+            AgentActionError::Permanent(error.to_string())
+        }
     })?;
     // The profile is informational. A task that has already exited has none.
     let profile = runtime.inspect(started.task).await.ok();
     let profile = profile.and_then(|profile| serde_json::to_vec(&profile).ok());
-    Ok(ActionOutcome::Started {
+    Ok(AgentActionOutcome::Started {
         pid: started.pid,
         profile: profile.unwrap_or_default(),
     })
@@ -84,19 +88,19 @@ pub(super) async fn fetch_blob<F: BlobFetcher>(
     blobs: BlobStore,
     fetch: Arc<F>,
     layer: Layer,
-) -> Result<ActionOutcome, ActionError> {
+) -> Result<AgentActionOutcome, AgentActionError> {
     let ingest = blobs.receive(layer.blob, layer.size)?;
     let ingest = fetch.fetch(layer, ingest).await?;
     let finished = blocking(|| ingest.finish()).await;
     finished.map_err(io::Error::other)??;
-    Ok(ActionOutcome::Done)
+    Ok(AgentActionOutcome::Done)
 }
 
 pub(super) async fn unpack(
     runtime: LauncherClient,
     blobs: BlobStore,
     layer: Layer,
-) -> Result<ActionOutcome, ActionError> {
+) -> Result<AgentActionOutcome, AgentActionError> {
     let blob = blobs.read(layer.blob)?;
     let request = Request::UnpackLayer(UnpackLayer {
         diff_id: diff_id(layer.diff),
@@ -104,5 +108,5 @@ pub(super) async fn unpack(
         size: layer.size,
     });
     runtime.execute_with_fds(request, vec![blob.into()]).await?;
-    Ok(ActionOutcome::Done)
+    Ok(AgentActionOutcome::Done)
 }

@@ -8,7 +8,7 @@ use std::path::PathBuf;
 /// The timestamp, in milliseconds, of the last forwarded log line of each task. Delivery is at least once:
 /// after a restart, lines with exactly that timestamp are sent again.
 #[derive(Debug)]
-pub(super) struct Checkpoints {
+pub(super) struct LogForwardCheckpoints {
     file: PathBuf,
     until: BTreeMap<TaskId, i64>,
 }
@@ -16,7 +16,7 @@ pub(super) struct Checkpoints {
 /// The sentinel timestamp that marks a task's log as completely forwarded.
 const COMPLETE: i64 = i64::MAX;
 
-impl Checkpoints {
+impl LogForwardCheckpoints {
     /// Loads the checkpoints. A missing file means that nothing has been forwarded.
     pub(super) fn open(file: PathBuf) -> Self {
         let text = std::fs::read_to_string(&file).unwrap_or_default();
@@ -67,11 +67,11 @@ mod tests {
         let directory = tempfile::tempdir().expect("a directory");
         let file = directory.path().join("sent-logs");
         let [one, two] = [1, 2].map(|n| TaskId::from_bytes([n; 16]));
-        let mut sent = Checkpoints::open(file.clone());
+        let mut sent = LogForwardCheckpoints::open(file.clone());
         sent.advance(one, 5);
         sent.mark_complete(two);
         sent.prune_and_save(|_| true);
-        let mut again = Checkpoints::open(file.clone());
+        let mut again = LogForwardCheckpoints::open(file.clone());
         assert_eq!(
             (
                 again.position(one),
@@ -81,6 +81,6 @@ mod tests {
             (5, false, true)
         );
         again.prune_and_save(|task| task == one);
-        assert!(!Checkpoints::open(file).is_complete(two));
+        assert!(!LogForwardCheckpoints::open(file).is_complete(two));
     }
 }

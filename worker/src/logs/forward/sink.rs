@@ -4,7 +4,7 @@ use super::format::{self, LogEntry};
 use bulkhead_identity::x509::pem;
 use bulkhead_platform::external_tls::{self, TrustAnchor};
 use bulkhead_platform::http_client;
-use bulkhead_platform::net::Duplex;
+use bulkhead_platform::net::DuplexIo;
 use bulkhead_platform::net::dial::DialError;
 use bytes::Bytes;
 use futures::FutureExt as _;
@@ -56,7 +56,7 @@ pub(crate) struct SinkClient {
     sink: LogSink,
     anchor: TrustAnchor,
     /// The open syslog connection. Syslog has no responses.
-    connection: Option<Box<dyn Duplex>>,
+    connection: Option<Box<dyn DuplexIo>>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -134,7 +134,7 @@ impl LogSink {
         }
     }
 
-    async fn connect(&self, anchor: &TrustAnchor) -> Result<Box<dyn Duplex>, SinkError> {
+    async fn connect(&self, anchor: &TrustAnchor) -> Result<Box<dyn DuplexIo>, SinkError> {
         let at = &self.address;
         Ok(if self.use_tls {
             Box::new(

@@ -1,9 +1,9 @@
 //! Tails the logs that are forwarded, round-robin across tasks.
 
-use super::checkpoint::Checkpoints;
+use super::checkpoint::LogForwardCheckpoints;
 use super::format::LogEntry;
 use super::{BATCH_BYTES, LogSource};
-use crate::logs::{LogError, LogReader, ReadState};
+use crate::logs::{LogError, LogReadState, LogReader};
 use bulkhead_launcher_client::{LauncherClient, RuntimeError};
 use bulkhead_launcher_protocol::message::LauncherErrorCode;
 use bulkhead_proto::TaskId;
@@ -44,7 +44,7 @@ struct TailedLog {
 
 impl LogTailer {
     /// Updates the set of tasks that have a log. The log of a removed task is still read to its end.
-    pub(super) fn set_sources(&mut self, sources: &[LogSource], checkpoints: &Checkpoints) {
+    pub(super) fn set_sources(&mut self, sources: &[LogSource], checkpoints: &LogForwardCheckpoints) {
         self.all.values_mut().for_each(|log| log.is_removed = true);
         for source in sources
             .iter()
@@ -109,7 +109,7 @@ impl LogTailer {
     }
 
     /// Drops the logs that were read to their end. Must be called after all their lines were delivered.
-    pub(super) fn remove_finished(&mut self, checkpoints: &mut Checkpoints) {
+    pub(super) fn remove_finished(&mut self, checkpoints: &mut LogForwardCheckpoints) {
         self.all.retain(|task, log| {
             if log.has_ended {
                 checkpoints.mark_complete(*task);
@@ -126,11 +126,11 @@ impl TailedLog {
         let (step, mut lines) = self.reader.read()?;
         self.until_ms = lines.last().map_or(self.until_ms, |line| line.at);
         // The log of a removed task may lack its end marker, and nothing will write one.
-        if step == ReadState::End || step == ReadState::CaughtUp && self.is_removed {
+        if step == LogReadState::End || step == LogReadState::CaughtUp && self.is_removed {
             lines.extend(self.reader.flush_partial_lines());
             self.has_ended = true;
         }
-        Ok((lines, step == ReadState::More))
+        Ok((lines, step == LogReadState::More))
     }
 
     /// Schedules a retry after a read error, or gives up if the task is gone.
@@ -152,7 +152,7 @@ impl TailedLog {
 mod tests {
     use super::*;
     use bulkhead_launcher_client::testing::{FakeLauncher, connected};
-    use bulkhead_launcher_protocol::log_file::{LogWriter, Stream};
+    use bulkhead_launcher_protocol::log_file::{LogRecordKind, LogWriter};
     use bulkhead_launcher_protocol::message::{LauncherError, Reply, Request};
     use std::fs::File;
     use std::os::fd::OwnedFd;
@@ -206,16 +206,16 @@ mod tests {
     #[tokio::test]
     async fn noisy_task_does_not_starve_log_forwarding_of_other_tasks() {
         let directory = tempfile::tempdir().expect("a directory");
-        let sent = Checkpoints::open(directory.path().join("sent"));
+        let sent = LogForwardCheckpoints::open(directory.path().join("sent"));
         let (mut loud, mut quiet) = (write(directory.path(), 1), write(directory.path(), 2));
         for _ in 0..4_000 {
             loud.append(
-                Stream::Output,
+                LogRecordKind::Output,
                 1_000_000,
                 &[b"x".repeat(999), b"\n".to_vec()].concat(),
             );
         }
-        quiet.append(Stream::Output, 1_000_000, b"here\n");
+        quiet.append(LogRecordKind::Output, 1_000_000, b"here\n");
         let mut logs = LogTailer::default();
         logs.set_sources(&[source(1), source(2)], &sent);
         let (batch, has_more) = read(&mut logs, directory.path()).await;
@@ -230,9 +230,9 @@ mod tests {
     #[tokio::test]
     async fn log_of_removed_task_is_forwarded_to_its_end() {
         let directory = tempfile::tempdir().expect("a directory");
-        let mut sent = Checkpoints::open(directory.path().join("sent"));
+        let mut sent = LogForwardCheckpoints::open(directory.path().join("sent"));
         let mut log = write(directory.path(), 1);
-        log.append(Stream::Output, 1_000_000, b"one\ntwo");
+        log.append(LogRecordKind::Output, 1_000_000, b"one\ntwo");
         let mut logs = LogTailer::default();
         logs.set_sources(&[source(1)], &sent);
         read(&mut logs, directory.path()).await;
@@ -247,12 +247,12 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn unreadable_log_is_retried() {
         let directory = tempfile::tempdir().expect("a directory");
-        let mut sent = Checkpoints::open(directory.path().join("sent"));
+        let mut sent = LogForwardCheckpoints::open(directory.path().join("sent"));
         let mut logs = LogTailer::default();
         logs.set_sources(&[source(1)], &sent);
         assert_eq!(read(&mut logs, directory.path()).await, (vec![], false));
         logs.remove_finished(&mut sent);
-        write(directory.path(), 1).append(Stream::Output, 1_000_000, b"late\n");
+        write(directory.path(), 1).append(LogRecordKind::Output, 1_000_000, b"late\n");
         tokio::time::advance(RETRY_DELAY).await;
         let (batch, _) = read(&mut logs, directory.path()).await;
         assert_eq!(batch, [(1, "late".to_owned())]);

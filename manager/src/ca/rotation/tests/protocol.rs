@@ -141,7 +141,7 @@ impl TransitionTables {
         let (old, new) = (authority(), authority());
         let next_root = Root::from_der(new.root_der()).expect("a root");
         let cross = old.cross_sign(&next_root, NOW).expect("certified");
-        let roots = super::tests::Roots {
+        let roots = super::tests::OldAndNewRoots {
             old: old.root_der().to_vec(),
             new: new.root_der().to_vec(),
         };

@@ -90,14 +90,14 @@ fn terminate(cluster: &mut TestCluster, pick: usize, state: TaskState) {
 }
 
 /// The most recently requested spec, and the proposals that are still in flight.
-struct Scenario {
+struct ConvergenceScenario {
     replicas: u32,
     user: String,
     start_first: bool,
     in_flight: Vec<Step>,
 }
 
-fn apply_event(cluster: &mut TestCluster, event: &Event, scenario: &mut Scenario) {
+fn apply_event(cluster: &mut TestCluster, event: &Event, scenario: &mut ConvergenceScenario) {
     match event {
         Event::Scale(count) => scenario.replicas = *count,
         Event::Update(number) => scenario.user = format!("good-{number}"),
@@ -169,7 +169,7 @@ proptest! {
 
     #[test]
     fn cluster_converges_after_any_event_sequence(events in proptest::collection::vec(event(), 1..60), start_first in any::<bool>()) {
-        let mut scenario = Scenario { replicas: 3, user: "good".into(), start_first, in_flight: Vec::new() };
+        let mut scenario = ConvergenceScenario { replicas: 3, user: "good".into(), start_first, in_flight: Vec::new() };
         let mut cluster = TestCluster::with_service(4, spec(scenario.replicas, &scenario.user, start_first));
         for event in &events {
             apply_event(&mut cluster, event, &mut scenario);

@@ -2,7 +2,7 @@
 
 use super::*;
 
-fn verify_chain(state: &State) -> Head {
+fn verify_chain(state: &State) -> AuditChainHead {
     let mut head = state.audit().anchor();
     for record in state.audit().records() {
         head.verify_next(record).expect("the record continues the chain");

@@ -11,7 +11,7 @@ const AUXILIARY_CONTROLLERS: [&str; 2] = ["cpuset", "cpuacct"];
 
 /// A mounted cgroup hierarchy, and the launcher's cgroup in it.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Hierarchy {
+pub(crate) struct CgroupHierarchy {
     /// The cgroup version.
     pub version: Version,
     /// The relevant controllers of this hierarchy.
@@ -29,7 +29,7 @@ pub(crate) fn discover(
     cgroup: &str,
     mountinfo: &str,
     controllers_of: impl Fn(&Path) -> String,
-) -> Vec<Hierarchy> {
+) -> Vec<CgroupHierarchy> {
     let mut found = Vec::new();
     for line in cgroup.lines() {
         let mut fields = line.splitn(3, ':').skip(1);
@@ -58,7 +58,7 @@ pub(crate) fn discover(
         if version == Version::V1 && controllers.is_empty() {
             continue;
         }
-        found.push(Hierarchy {
+        found.push(CgroupHierarchy {
             version,
             controllers,
             mount,
@@ -99,8 +99,8 @@ mod tests {
 34 20 0:30 / /sys/fs/cgroup/unified rw - cgroup2 cgroup2 rw
 ";
 
-    fn summarize(hierarchies: &[Hierarchy]) -> Vec<(&str, String)> {
-        let shown = |one: &Hierarchy| one.controllers.join("+");
+    fn summarize(hierarchies: &[CgroupHierarchy]) -> Vec<(&str, String)> {
+        let shown = |one: &CgroupHierarchy| one.controllers.join("+");
         hierarchies
             .iter()
             .map(|one| (one.own_cgroup.to_str().expect("text"), shown(one)))

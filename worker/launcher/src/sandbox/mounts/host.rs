@@ -16,12 +16,12 @@ pub(crate) struct HostMounts {
     /// The detached bind mounts. Their propagation is private, so later mounts do not propagate between the
     /// task and the host.
     pub(super) mounts: Vec<PendingMount>,
-    pub(super) devices: Vec<Device>,
+    pub(super) devices: Vec<TaskDevice>,
 }
 
 /// A host device as it appears in a task.
 #[derive(Debug, PartialEq)]
-pub(super) struct Device {
+pub(super) struct TaskDevice {
     /// The path in the task, under `/dev`.
     pub(super) path: String,
     /// The combined major and minor number.
@@ -76,7 +76,7 @@ fn find_allowlist_entry<'a>(
 
 /// Returns the requested device, or all devices in the requested directory. Root owns `/dev`, so its symlinks
 /// are trusted. `/dev/shm` is world-writable and therefore rejected.
-fn find_devices(allowlist: &[AllowedPath], requested: &BindMount) -> Result<Vec<Device>, LauncherError> {
+fn find_devices(allowlist: &[AllowedPath], requested: &BindMount) -> Result<Vec<TaskDevice>, LauncherError> {
     find_allowlist_entry(allowlist, requested)?;
     if Path::new(&requested.source).starts_with("/dev/shm") {
         return Err(host_path_error(requested, "the directory is world-writable"));
@@ -100,7 +100,7 @@ fn collect_devices(
     to: &Path,
     depth: usize,
     read_only: bool,
-    found: &mut Vec<Device>,
+    found: &mut Vec<TaskDevice>,
 ) -> io::Result<()> {
     // Follow a symlink only if it was requested itself. Symlinks inside a directory are aliases of its
     // devices.
@@ -110,7 +110,7 @@ fn collect_devices(
     };
     let kind = metadata.file_type();
     if kind.is_char_device() || kind.is_block_device() {
-        found.push(Device {
+        found.push(TaskDevice {
             path: to.to_string_lossy().into_owned(),
             number: metadata.rdev(),
             is_block: kind.is_block_device(),
@@ -249,7 +249,7 @@ mod tests {
             find_devices(allowed_paths, &wanted).map_err(|error| error.message)
         };
         let full = [allowed_path("/dev/full", true)];
-        let device = Device {
+        let device = TaskDevice {
             path: "/dev/x".to_owned(),
             number: libc::makedev(1, 7),
             is_block: false,

@@ -13,9 +13,9 @@
 mod assembler;
 
 use crate::sandbox::sys;
-use assembler::Operand::{Imm, Reg};
-use assembler::Register::{self, FramePointer, R0, R1, R2, R3, R4, R6, R7, R8};
-use assembler::{Assembler, Helper};
+use assembler::BpfOperand::{Imm, Reg};
+use assembler::BpfRegister::{self, FramePointer, R0, R1, R2, R3, R4, R6, R7, R8};
+use assembler::{BpfAssembler, BpfHelper};
 use bulkhead_launcher_protocol::ipv6;
 use bulkhead_launcher_protocol::message::{DeniedTraffic, Destination};
 use std::io;
@@ -71,15 +71,15 @@ const PROTOCOL_SHIFT: u32 = 16;
 pub(super) const POLICY_MAP_BYTES: usize = DENIED_TABLE_OFFSET + DENIED_SLOTS * SLOT_BYTES;
 
 /// The register that holds the pointer to the context.
-const CONTEXT: Register = R6;
+const CONTEXT: BpfRegister = R6;
 /// The register that holds the IP protocol number.
-const PROTOCOL: Register = R7;
+const PROTOCOL: BpfRegister = R7;
 /// The register that holds the IPv4 destination address, in network byte order.
-const ADDRESS: Register = R8;
+const ADDRESS: BpfRegister = R8;
 
 /// A jump target in the program.
 #[derive(PartialEq)]
-enum Label {
+enum JumpLabel {
     NotMeshIpv6,
     ForeignIpv6,
     HaveAddress,
@@ -95,7 +95,7 @@ enum Label {
 /// How an entry in the bitmap of allowed destinations matches the address or the port: exactly, or as a
 /// wildcard. A wildcard is hashed as zero.
 #[derive(Clone, Copy)]
-enum MatchKind {
+enum DestinationMatchKind {
     Exact,
     Wildcard,
 }
@@ -118,36 +118,36 @@ pub(super) fn assemble_program(
     socket_map: BorrowedFd<'_>,
     policy_map: BorrowedFd<'_>,
 ) -> Vec<u64> {
-    let mut asm = Assembler::new();
+    let mut asm = BpfAssembler::new();
     asm.mov64(CONTEXT, Reg(R1));
     asm.load_u32(PROTOCOL, CONTEXT, sk_lookup::PROTOCOL);
     emit_load_address(&mut asm);
 
     // Traffic from the task to itself passes.
-    asm.label(Label::HaveAddress);
-    asm.jump_if_eq32(ADDRESS, Imm(network_word(own_address.octets())), Label::Pass);
+    asm.label(JumpLabel::HaveAddress);
+    asm.jump_if_eq32(ADDRESS, Imm(network_word(own_address.octets())), JumpLabel::Pass);
     asm.mov32(R4, Reg(ADDRESS));
     asm.and32(R4, Imm(network_word([255, 0, 0, 0])));
-    asm.jump_if_eq32(R4, Imm(network_word([127, 0, 0, 0])), Label::Pass);
+    asm.jump_if_eq32(R4, Imm(network_word([127, 0, 0, 0])), JumpLabel::Pass);
 
-    for address in [MatchKind::Exact, MatchKind::Wildcard] {
-        for port in [MatchKind::Exact, MatchKind::Wildcard] {
+    for address in [DestinationMatchKind::Exact, DestinationMatchKind::Wildcard] {
+        for port in [DestinationMatchKind::Exact, DestinationMatchKind::Wildcard] {
             emit_jump_if_allowed(&mut asm, policy_map, address, port);
         }
     }
 
-    asm.label(Label::Denied);
+    asm.label(JumpLabel::Denied);
     emit_count_denied(&mut asm, policy_map);
-    asm.jump(Label::Drop);
+    asm.jump(JumpLabel::Drop);
 
-    asm.label(Label::Allowed);
+    asm.label(JumpLabel::Allowed);
     emit_assign_socket(&mut asm, socket_map);
 
-    asm.label(Label::Pass);
+    asm.label(JumpLabel::Pass);
     asm.mov64(R0, Imm(SK_PASS));
     asm.exit();
 
-    asm.label(Label::Drop);
+    asm.label(JumpLabel::Drop);
     asm.mov64(R0, Imm(SK_DROP));
     asm.exit();
     asm.finish()
@@ -155,10 +155,10 @@ pub(super) fn assemble_program(
 
 /// Emits code that sets [`ADDRESS`] and jumps to `HaveAddress`. For an IPv6 address outside the mesh, the code
 /// jumps to `Pass` if it is `::1`, and otherwise to `Denied`.
-fn emit_load_address(asm: &mut Assembler<Label>) {
+fn emit_load_address(asm: &mut BpfAssembler<JumpLabel>) {
     asm.load_u32(R2, CONTEXT, sk_lookup::FAMILY);
     asm.load_u32(ADDRESS, CONTEXT, sk_lookup::LOCAL_IP4);
-    asm.jump_if_eq32(R2, Imm(AF_INET), Label::HaveAddress);
+    asm.jump_if_eq32(R2, Imm(AF_INET), JumpLabel::HaveAddress);
 
     // A mesh IPv6 address is a prefix of three words, followed by the IPv4 address.
     let [prefix_offsets @ .., last_offset] = sk_lookup::LOCAL_IP6;
@@ -166,41 +166,41 @@ fn emit_load_address(asm: &mut Assembler<Label>) {
     asm.load_u32(ADDRESS, CONTEXT, last_offset);
     for (offset, word) in prefix_offsets.into_iter().zip(mesh_prefix.as_chunks().0) {
         asm.load_u32(R3, CONTEXT, offset);
-        asm.jump_if_ne32(R3, Imm(network_word(*word)), Label::NotMeshIpv6);
+        asm.jump_if_ne32(R3, Imm(network_word(*word)), JumpLabel::NotMeshIpv6);
     }
-    asm.jump(Label::HaveAddress);
+    asm.jump(JumpLabel::HaveAddress);
 
     // ::1 is three zero words, followed by 1.
-    asm.label(Label::NotMeshIpv6);
+    asm.label(JumpLabel::NotMeshIpv6);
     for offset in prefix_offsets {
         asm.load_u32(R3, CONTEXT, offset);
-        asm.jump_if_ne32(R3, Imm(0), Label::ForeignIpv6);
+        asm.jump_if_ne32(R3, Imm(0), JumpLabel::ForeignIpv6);
     }
-    asm.jump_if_eq32(ADDRESS, Imm(network_word([0, 0, 0, 1])), Label::Pass);
+    asm.jump_if_eq32(ADDRESS, Imm(network_word([0, 0, 0, 1])), JumpLabel::Pass);
 
     // Any other IPv6 destination is counted as 0.0.0.0.
-    asm.label(Label::ForeignIpv6);
+    asm.label(JumpLabel::ForeignIpv6);
     asm.mov64(ADDRESS, Imm(0));
-    asm.jump(Label::Denied);
+    asm.jump(JumpLabel::Denied);
 }
 
 /// Emits BPF instructions that jump to `Allowed` if the traffic's destination is in the bitmap of allowed
 /// destinations. The instructions must compute the same bit position as [`build_bitmap`].
 fn emit_jump_if_allowed(
-    asm: &mut Assembler<Label>,
+    asm: &mut BpfAssembler<JumpLabel>,
     policy_map: BorrowedFd<'_>,
-    address: MatchKind,
-    port: MatchKind,
+    address: DestinationMatchKind,
+    port: DestinationMatchKind,
 ) {
     // R3 = bit_index(address, port)
     match port {
-        MatchKind::Exact => asm.load_u32(R4, CONTEXT, sk_lookup::LOCAL_PORT),
-        MatchKind::Wildcard => asm.mov64(R4, Imm(0)),
+        DestinationMatchKind::Exact => asm.load_u32(R4, CONTEXT, sk_lookup::LOCAL_PORT),
+        DestinationMatchKind::Wildcard => asm.mov64(R4, Imm(0)),
     }
     asm.mul32(R4, Imm(HASH_FACTORS[0]));
     match address {
-        MatchKind::Exact => asm.mov32(R3, Reg(ADDRESS)),
-        MatchKind::Wildcard => asm.mov64(R3, Imm(0)),
+        DestinationMatchKind::Exact => asm.mov32(R3, Reg(ADDRESS)),
+        DestinationMatchKind::Wildcard => asm.mov64(R3, Imm(0)),
     }
     asm.xor32(R3, Reg(R4));
     asm.mul32(R3, Imm(HASH_FACTORS[1]));
@@ -219,12 +219,12 @@ fn emit_jump_if_allowed(
     asm.and32(R3, Imm(u8::BITS - 1));
     asm.shift_right32(R1, Reg(R3));
     asm.and32(R1, Imm(1));
-    asm.jump_if_ne32(R1, Imm(0), Label::Allowed);
+    asm.jump_if_ne32(R1, Imm(0), JumpLabel::Allowed);
 }
 
 /// Emits BPF instructions that increment the destination's counter in the table of denied traffic. The
 /// instructions must use the table layout that [`parse_denied_table`] expects.
-fn emit_count_denied(asm: &mut Assembler<Label>, policy_map: BorrowedFd<'_>) {
+fn emit_count_denied(asm: &mut BpfAssembler<JumpLabel>, policy_map: BorrowedFd<'_>) {
     let table = i16::try_from(DENIED_TABLE_OFFSET).expect("the bitmap is small");
     let (address_field, port_field, count_field) = (table, table + 4, table + 8);
 
@@ -248,14 +248,14 @@ fn emit_count_denied(asm: &mut Assembler<Label>, policy_map: BorrowedFd<'_>) {
 
     // If the slot holds another destination, its count starts again.
     asm.load_u32(R2, R1, address_field);
-    asm.jump_if_ne32(R2, Reg(ADDRESS), Label::ResetCount);
+    asm.jump_if_ne32(R2, Reg(ADDRESS), JumpLabel::ResetCount);
     asm.load_u32(R2, R1, port_field);
-    asm.jump_if_eq32(R2, Reg(R4), Label::IncrementCount);
-    asm.label(Label::ResetCount);
+    asm.jump_if_eq32(R2, Reg(R4), JumpLabel::IncrementCount);
+    asm.label(JumpLabel::ResetCount);
     asm.mov64(R2, Imm(0));
     asm.store_u64(R1, count_field, R2);
 
-    asm.label(Label::IncrementCount);
+    asm.label(JumpLabel::IncrementCount);
     asm.store_u32(R1, address_field, ADDRESS);
     asm.store_u32(R1, port_field, R4);
     asm.mov64(R2, Imm(1));
@@ -264,35 +264,35 @@ fn emit_count_denied(asm: &mut Assembler<Label>, policy_map: BorrowedFd<'_>) {
 
 /// Emits code that assigns the traffic to the proxy's socket for its protocol, or jumps to `Drop` if the map
 /// has no such socket.
-fn emit_assign_socket(asm: &mut Assembler<Label>, socket_map: BorrowedFd<'_>) {
+fn emit_assign_socket(asm: &mut BpfAssembler<JumpLabel>, socket_map: BorrowedFd<'_>) {
     /// The offset of the map key on the stack. The lookup takes its key by pointer.
     const KEY_OFFSET: i16 = -4;
     /// The register that holds the socket across calls. It replaces [`PROTOCOL`].
-    const SOCKET: Register = R7;
+    const SOCKET: BpfRegister = R7;
 
     asm.mov64(R1, Imm(TCP_SOCKET_KEY));
-    asm.jump_if_eq32(PROTOCOL, Imm(IPPROTO_TCP), Label::HaveSocketKey);
+    asm.jump_if_eq32(PROTOCOL, Imm(IPPROTO_TCP), JumpLabel::HaveSocketKey);
     asm.mov64(R1, Imm(UDP_SOCKET_KEY));
-    asm.label(Label::HaveSocketKey);
+    asm.label(JumpLabel::HaveSocketKey);
     asm.store_u32(FramePointer, KEY_OFFSET, R1);
 
     // socket = bpf_map_lookup_elem(socket_map, &key)
     asm.load_map(R1, socket_map);
     asm.mov64(R2, Reg(FramePointer));
     asm.add64(R2, Imm(i32::from(KEY_OFFSET).cast_unsigned()));
-    asm.call(Helper::MapLookupElem);
-    asm.jump_if_eq64(R0, Imm(0), Label::Drop);
+    asm.call(BpfHelper::MapLookupElem);
+    asm.jump_if_eq64(R0, Imm(0), JumpLabel::Drop);
     asm.mov64(SOCKET, Reg(R0));
 
     // bpf_sk_assign(context, socket, no flags)
     asm.mov64(R1, Reg(CONTEXT));
     asm.mov64(R2, Reg(SOCKET));
     asm.mov64(R3, Imm(0));
-    asm.call(Helper::SkAssign);
+    asm.call(BpfHelper::SkAssign);
 
     // bpf_sk_release(socket), because the lookup took a reference
     asm.mov64(R1, Reg(SOCKET));
-    asm.call(Helper::SkRelease);
+    asm.call(BpfHelper::SkRelease);
 }
 
 /// Returns the value that a 32-bit load reads from these bytes of an address.

@@ -52,7 +52,7 @@ const BPF_PSEUDO_MAP_VALUE: u8 = 2;
 
 /// A BPF register. R0 holds return values and R1 to R5 hold arguments. A call preserves only R6 and above.
 #[derive(Clone, Copy)]
-pub(super) enum Register {
+pub(super) enum BpfRegister {
     R0 = 0,
     R1 = 1,
     R2 = 2,
@@ -67,15 +67,15 @@ pub(super) enum Register {
 
 /// The second operand of an arithmetic operation or a comparison.
 #[derive(Clone, Copy)]
-pub(super) enum Operand {
-    Reg(Register),
+pub(super) enum BpfOperand {
+    Reg(BpfRegister),
     /// An immediate value. 64-bit operations sign-extend it.
     Imm(u32),
 }
 
 /// A kernel function that a program can call (`enum bpf_func_id`, see bpf-helpers(7)).
 #[derive(Clone, Copy)]
-pub(super) enum Helper {
+pub(super) enum BpfHelper {
     MapLookupElem = 1,
     SkRelease = 86,
     SkAssign = 124,
@@ -100,13 +100,13 @@ impl Instruction {
 }
 
 /// A BPF program under construction. Its jump targets are labels of type `L`, and all jumps go forward.
-pub(super) struct Assembler<L> {
+pub(super) struct BpfAssembler<L> {
     code: Vec<Instruction>,
     /// The jumps whose label has not been placed yet, by index in `code`.
     unresolved_jumps: Vec<(usize, L)>,
 }
 
-impl<L: PartialEq> Assembler<L> {
+impl<L: PartialEq> BpfAssembler<L> {
     pub(super) fn new() -> Self {
         Self {
             code: Vec::new(),
@@ -132,52 +132,52 @@ impl<L: PartialEq> Assembler<L> {
     }
 
     /// Emits `destination = operand`.
-    pub(super) fn mov64(&mut self, destination: Register, operand: Operand) {
+    pub(super) fn mov64(&mut self, destination: BpfRegister, operand: BpfOperand) {
         self.emit_with_operand(BPF_ALU64 | BPF_MOV, destination, operand);
     }
 
     /// Emits `destination += operand`.
-    pub(super) fn add64(&mut self, destination: Register, operand: Operand) {
+    pub(super) fn add64(&mut self, destination: BpfRegister, operand: BpfOperand) {
         self.emit_with_operand(BPF_ALU64 | BPF_ADD, destination, operand);
     }
 
     /// Emits `destination = operand`.
-    pub(super) fn mov32(&mut self, destination: Register, operand: Operand) {
+    pub(super) fn mov32(&mut self, destination: BpfRegister, operand: BpfOperand) {
         self.emit_with_operand(BPF_ALU | BPF_MOV, destination, operand);
     }
 
     /// Emits `destination *= operand`.
-    pub(super) fn mul32(&mut self, destination: Register, operand: Operand) {
+    pub(super) fn mul32(&mut self, destination: BpfRegister, operand: BpfOperand) {
         self.emit_with_operand(BPF_ALU | BPF_MUL, destination, operand);
     }
 
     /// Emits `destination |= operand`.
-    pub(super) fn or32(&mut self, destination: Register, operand: Operand) {
+    pub(super) fn or32(&mut self, destination: BpfRegister, operand: BpfOperand) {
         self.emit_with_operand(BPF_ALU | BPF_OR, destination, operand);
     }
 
     /// Emits `destination &= operand`.
-    pub(super) fn and32(&mut self, destination: Register, operand: Operand) {
+    pub(super) fn and32(&mut self, destination: BpfRegister, operand: BpfOperand) {
         self.emit_with_operand(BPF_ALU | BPF_AND, destination, operand);
     }
 
     /// Emits `destination ^= operand`.
-    pub(super) fn xor32(&mut self, destination: Register, operand: Operand) {
+    pub(super) fn xor32(&mut self, destination: BpfRegister, operand: BpfOperand) {
         self.emit_with_operand(BPF_ALU | BPF_XOR, destination, operand);
     }
 
     /// Emits `destination <<= operand`.
-    pub(super) fn shift_left32(&mut self, destination: Register, operand: Operand) {
+    pub(super) fn shift_left32(&mut self, destination: BpfRegister, operand: BpfOperand) {
         self.emit_with_operand(BPF_ALU | BPF_LSH, destination, operand);
     }
 
     /// Emits `destination >>= operand`.
-    pub(super) fn shift_right32(&mut self, destination: Register, operand: Operand) {
+    pub(super) fn shift_right32(&mut self, destination: BpfRegister, operand: BpfOperand) {
         self.emit_with_operand(BPF_ALU | BPF_RSH, destination, operand);
     }
 
     /// Emits `destination = *(u8 *)(base + offset)`.
-    pub(super) fn load_u8(&mut self, destination: Register, base: Register, offset: i16) {
+    pub(super) fn load_u8(&mut self, destination: BpfRegister, base: BpfRegister, offset: i16) {
         self.emit(
             BPF_LDX | BPF_MEM | BPF_B,
             destination as u8,
@@ -188,7 +188,7 @@ impl<L: PartialEq> Assembler<L> {
     }
 
     /// Emits `destination = *(u32 *)(base + offset)`.
-    pub(super) fn load_u32(&mut self, destination: Register, base: Register, offset: i16) {
+    pub(super) fn load_u32(&mut self, destination: BpfRegister, base: BpfRegister, offset: i16) {
         self.emit(
             BPF_LDX | BPF_MEM | BPF_W,
             destination as u8,
@@ -199,29 +199,29 @@ impl<L: PartialEq> Assembler<L> {
     }
 
     /// Emits `*(u32 *)(base + offset) = source`.
-    pub(super) fn store_u32(&mut self, base: Register, offset: i16, source: Register) {
+    pub(super) fn store_u32(&mut self, base: BpfRegister, offset: i16, source: BpfRegister) {
         self.emit(BPF_STX | BPF_MEM | BPF_W, base as u8, source as u8, offset, 0);
     }
 
     /// Emits `*(u64 *)(base + offset) = source`.
-    pub(super) fn store_u64(&mut self, base: Register, offset: i16, source: Register) {
+    pub(super) fn store_u64(&mut self, base: BpfRegister, offset: i16, source: BpfRegister) {
         self.emit(BPF_STX | BPF_MEM | BPF_DW, base as u8, source as u8, offset, 0);
     }
 
     /// Emits `if register == operand goto target`.
-    pub(super) fn jump_if_eq32(&mut self, register: Register, operand: Operand, target: L) {
+    pub(super) fn jump_if_eq32(&mut self, register: BpfRegister, operand: BpfOperand, target: L) {
         self.unresolved_jumps.push((self.code.len(), target));
         self.emit_with_operand(BPF_JMP32 | BPF_JEQ, register, operand);
     }
 
     /// Emits `if register != operand goto target`.
-    pub(super) fn jump_if_ne32(&mut self, register: Register, operand: Operand, target: L) {
+    pub(super) fn jump_if_ne32(&mut self, register: BpfRegister, operand: BpfOperand, target: L) {
         self.unresolved_jumps.push((self.code.len(), target));
         self.emit_with_operand(BPF_JMP32 | BPF_JNE, register, operand);
     }
 
     /// Emits `if register == operand goto target`.
-    pub(super) fn jump_if_eq64(&mut self, register: Register, operand: Operand, target: L) {
+    pub(super) fn jump_if_eq64(&mut self, register: BpfRegister, operand: BpfOperand, target: L) {
         self.unresolved_jumps.push((self.code.len(), target));
         self.emit_with_operand(BPF_JMP | BPF_JEQ, register, operand);
     }
@@ -233,7 +233,7 @@ impl<L: PartialEq> Assembler<L> {
     }
 
     /// Emits `R0 = helper(R1, R2, ...)`.
-    pub(super) fn call(&mut self, helper: Helper) {
+    pub(super) fn call(&mut self, helper: BpfHelper) {
         self.emit(BPF_JMP | BPF_CALL, 0, 0, 0, helper as u32);
     }
 
@@ -243,32 +243,32 @@ impl<L: PartialEq> Assembler<L> {
     }
 
     /// Emits an atomic `*(u64 *)(base + offset) += source`.
-    pub(super) fn atomic_add_u64(&mut self, base: Register, offset: i16, source: Register) {
+    pub(super) fn atomic_add_u64(&mut self, base: BpfRegister, offset: i16, source: BpfRegister) {
         let opcode = BPF_STX | BPF_ATOMIC | BPF_DW;
         self.emit(opcode, base as u8, source as u8, offset, BPF_ADD.into());
     }
 
     /// Loads the address of a map, to pass to a helper.
-    pub(super) fn load_map(&mut self, destination: Register, map: BorrowedFd<'_>) {
+    pub(super) fn load_map(&mut self, destination: BpfRegister, map: BorrowedFd<'_>) {
         self.emit_map_load(destination, BPF_PSEUDO_MAP_FD, map);
     }
 
     /// Loads the address of the value of an array map that has one entry.
-    pub(super) fn load_map_value(&mut self, destination: Register, map: BorrowedFd<'_>) {
+    pub(super) fn load_map_value(&mut self, destination: BpfRegister, map: BorrowedFd<'_>) {
         self.emit_map_load(destination, BPF_PSEUDO_MAP_VALUE, map);
     }
 
-    fn emit_map_load(&mut self, destination: Register, kind: u8, map: BorrowedFd<'_>) {
+    fn emit_map_load(&mut self, destination: BpfRegister, kind: u8, map: BorrowedFd<'_>) {
         let descriptor = map.as_raw_fd().cast_unsigned();
         self.emit(BPF_LD | BPF_IMM | BPF_DW, destination as u8, kind, 0, descriptor);
         // A 64-bit load takes two slots. The second one holds the offset into the map's value, which is zero.
         self.emit(0, 0, 0, 0, 0);
     }
 
-    fn emit_with_operand(&mut self, opcode: u8, destination: Register, operand: Operand) {
+    fn emit_with_operand(&mut self, opcode: u8, destination: BpfRegister, operand: BpfOperand) {
         match operand {
-            Operand::Reg(source) => self.emit(opcode | BPF_X, destination as u8, source as u8, 0, 0),
-            Operand::Imm(value) => self.emit(opcode | BPF_K, destination as u8, 0, 0, value),
+            BpfOperand::Reg(source) => self.emit(opcode | BPF_X, destination as u8, source as u8, 0, 0),
+            BpfOperand::Imm(value) => self.emit(opcode | BPF_K, destination as u8, 0, 0, value),
         }
     }
 
