@@ -36,7 +36,7 @@ const NOW_MS: i64 = 1_000_000;
 
 /// A cluster state and its leader's work queue, with the time spent in each phase.
 #[derive(Default)]
-struct Cluster {
+struct BenchmarkCluster {
     state: State,
     queue: WorkQueue,
     services: u64,
@@ -49,7 +49,7 @@ struct Cluster {
     applying: Duration,
 }
 
-impl Cluster {
+impl BenchmarkCluster {
     /// Creates a cluster and places all of its tasks, recording the time taken.
     fn settled(nodes: u32, tasks: u32) -> Self {
         let mut cluster = Self::new(nodes);
@@ -190,7 +190,7 @@ fn rates(sizes: &[u32]) -> Vec<f64> {
     let round = |_| {
         sizes
             .iter()
-            .map(|nodes| Cluster::settled(*nodes, RATE_TASKS).placing)
+            .map(|nodes| BenchmarkCluster::settled(*nodes, RATE_TASKS).placing)
             .collect()
     };
     let rounds: Vec<Vec<Duration>> = (0..ROUNDS).map(round).collect();
@@ -204,7 +204,7 @@ fn rates(sizes: &[u32]) -> Vec<f64> {
 
 fn measure(nodes: u32, per_second: f64) -> Value {
     let tasks = nodes * TASKS_PER_NODE;
-    let mut cluster = Cluster::settled(nodes, tasks);
+    let mut cluster = BenchmarkCluster::settled(nodes, tasks);
     let (deciding, applying) = (cluster.deciding, cluster.applying);
 
     let idle = cluster.settle();

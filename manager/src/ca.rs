@@ -78,14 +78,14 @@ pub struct Ca {
 
 /// The validity period of a certificate, in milliseconds since 1970.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Validity {
+pub struct CertificateValidity {
     /// The start of the period.
     pub not_before: i64,
     /// The end of the period.
     pub not_after: i64,
 }
 
-impl Validity {
+impl CertificateValidity {
     /// Returns a validity period that starts slightly before now, to tolerate clock skew.
     pub fn from_now(now_ms: i64, validity: Duration) -> Self {
         Self {
@@ -136,7 +136,7 @@ impl Ca {
         node: NodeId,
         role: Role,
         key: &PublicKey,
-        validity: Validity,
+        validity: CertificateValidity,
     ) -> Result<NodeKey, CaError> {
         let template = node_template(cluster, node, role, key, validity)?;
         let der = self.sign(cluster, trust::issuer(cluster), &template).await?;
@@ -167,7 +167,7 @@ impl Ca {
             node: NodeId::from_bytes(node),
             role: Role::Worker,
         };
-        let validity = Validity::from_now(self.signers.now_ms(), PROBE_VALIDITY);
+        let validity = CertificateValidity::from_now(self.signers.now_ms(), PROBE_VALIDITY);
         let template = CertificateTemplate::leaf(subject, &key, validity.not_before, validity.not_after)?;
         self.sign_externally(root, signer, &template).await.map(drop)
     }
@@ -204,7 +204,7 @@ pub(crate) fn node_template(
     node: NodeId,
     role: Role,
     key: &PublicKey,
-    validity: Validity,
+    validity: CertificateValidity,
 ) -> Result<CertificateTemplate, CaError> {
     let cluster = cluster_id(cluster)?;
     let subject = Subject { cluster, node, role };

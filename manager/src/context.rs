@@ -11,7 +11,7 @@ use tonic::Status;
 use crate::auth::audit::AuditBuffer;
 use crate::auth::authz::Principal;
 use crate::controllers::leader::WorkerHeartbeats;
-use crate::dispatcher::{ReportSender, Sessions};
+use crate::dispatcher::{ReportSender, WorkerSessionTable};
 use crate::keys::key_ring::KeyRing;
 use crate::plan::Step;
 use crate::replication::freshness::FreshnessMonitor;
@@ -35,7 +35,7 @@ pub struct Context {
     /// Decrypts secrets.
     pub key_ring: KeyRing,
     /// The sessions of the workers connected to this manager.
-    pub sessions: Sessions,
+    pub sessions: WorkerSessionTable,
     /// The workers' heartbeats.
     pub heartbeats: WorkerHeartbeats,
     /// The workers' task status reports. Its [`ReportCommitter`](crate::dispatcher::ReportCommitter) must be

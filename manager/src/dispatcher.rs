@@ -47,7 +47,7 @@ use crate::replication::peers::Peers;
 use crate::ticker::Ticker;
 
 pub use reports::{ReportCommitter, ReportSender, reports};
-pub use sessions::Sessions;
+pub use sessions::WorkerSessionTable;
 use worker::Worker;
 
 /// Capacity of the queue of messages to a worker.

@@ -31,7 +31,7 @@ const OVERRIDE_HEADERS: [&str; 5] = [
 
 /// The access that a client has to a port of a service.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Access {
+pub enum PortAccess {
     /// The client may not send any traffic to the port.
     Denied,
     /// The client may send any traffic to the port.
@@ -104,25 +104,25 @@ impl InboundPolicy {
     }
 
     /// Returns the access of the service `caller` to a port, given as a [`port_resource`].
-    pub fn access(&self, caller: &str, port: &str) -> Access {
+    pub fn access(&self, caller: &str, port: &str) -> PortAccess {
         self.evaluate(caller, port, self.callers.contains(caller))
     }
 
     /// Returns the access of external clients to a published port: unrestricted, unless a permission names
     /// them.
-    pub fn external_access(&self, port: &str) -> Access {
+    pub fn external_access(&self, port: &str) -> PortAccess {
         self.evaluate(EXTERNAL_CLIENT, port, true)
     }
 
-    fn evaluate(&self, caller: &str, port: &str, may_call: bool) -> Access {
+    fn evaluate(&self, caller: &str, port: &str, may_call: bool) -> PortAccess {
         let mut named = self.permissions_for(caller);
         match (self.has_permissions_for(caller), may_call) {
-            (false, false) => Access::Denied,
-            _ if self.audit => Access::Audited,
-            (false, true) => Access::Any,
-            (true, _) if self.find_permission(caller, CONNECT, port.as_bytes()).is_some() => Access::Any,
-            (true, _) if named.any(|permission| permission.method != CONNECT) => Access::Requests,
-            (true, _) => Access::Denied,
+            (false, false) => PortAccess::Denied,
+            _ if self.audit => PortAccess::Audited,
+            (false, true) => PortAccess::Any,
+            (true, _) if self.find_permission(caller, CONNECT, port.as_bytes()).is_some() => PortAccess::Any,
+            (true, _) if named.any(|permission| permission.method != CONNECT) => PortAccess::Requests,
+            (true, _) => PortAccess::Denied,
         }
     }
 
@@ -494,12 +494,12 @@ mod tests {
     fn client_named_in_a_policy_is_limited_to_its_permissions() {
         let decided = example_policy(&["web", "old"], false);
         for (caller, place, access) in [
-            ("web", "tcp/80", Access::Requests),
-            ("old", "tcp/80", Access::Any),
-            ("backup", "tcp/5432", Access::Any),
-            ("backup", "udp/5432", Access::Denied),
-            ("unknown", "tcp/80", Access::Denied),
-            (EXTERNAL_CLIENT, "tcp/80", Access::Requests),
+            ("web", "tcp/80", PortAccess::Requests),
+            ("old", "tcp/80", PortAccess::Any),
+            ("backup", "tcp/5432", PortAccess::Any),
+            ("backup", "udp/5432", PortAccess::Denied),
+            ("unknown", "tcp/80", PortAccess::Denied),
+            (EXTERNAL_CLIENT, "tcp/80", PortAccess::Requests),
         ] {
             assert_eq!(
                 decided.evaluate(caller, place, decided.callers.contains(caller)),
@@ -508,14 +508,14 @@ mod tests {
             );
         }
         let watched = example_policy(&["old"], true);
-        assert_eq!(watched.access("old", "tcp/80"), Access::Audited);
-        assert_eq!(watched.access("unknown", "tcp/80"), Access::Denied);
+        assert_eq!(watched.access("old", "tcp/80"), PortAccess::Audited);
+        assert_eq!(watched.access("unknown", "tcp/80"), PortAccess::Denied);
         assert_eq!(
             InboundPolicy::default().external_access("tcp/80"),
-            Access::Any,
+            PortAccess::Any,
             "a published port is open to all clients"
         );
-        assert_eq!(watched.external_access("tcp/80"), Access::Audited);
+        assert_eq!(watched.external_access("tcp/80"), PortAccess::Audited);
         for (caller, would) in [
             ("old", true),
             ("web", false),

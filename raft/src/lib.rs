@@ -23,7 +23,7 @@ mod type_config;
 
 pub use membership::Members;
 pub use replica::{
-    FatalReplicaError, LeadershipStatus, MembershipError, ProposeError, ReadError, ReconcileProgress,
+    FatalReplicaError, LeadershipStatus, MembershipError, ProposeError, RaftReadError, ReconcileProgress,
     Replica, ReplicaConfig, StartError,
 };
 pub use state_machine::{Raft, Snapshot, StateMachine, StateSnapshotBuilder};

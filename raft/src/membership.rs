@@ -44,7 +44,7 @@ const MAX_PROMOTION_LAG: u64 = 64;
 
 /// A single membership change.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Step {
+pub(crate) enum MembershipStep {
     /// Finish a joint consensus by switching to the new configuration.
     Flatten,
     /// Promote a learner that has caught up to a voter.
@@ -55,9 +55,9 @@ pub(crate) enum Step {
 
 /// Returns the next change to the Raft membership. Returns `None` if the voters already match the desired
 /// set, or if no change is safe yet.
-pub(crate) fn next_step(members: &Members, desired: &BTreeSet<u64>) -> Option<Step> {
+pub(crate) fn next_step(members: &Members, desired: &BTreeSet<u64>) -> Option<MembershipStep> {
     if members.joint {
-        return Some(Step::Flatten);
+        return Some(MembershipStep::Flatten);
     }
     let voters = &members.voters;
     let is_ready = |id: &&u64| members.nodes.contains_key(id) && has_caught_up(members, **id);
@@ -66,7 +66,7 @@ pub(crate) fn next_step(members: &Members, desired: &BTreeSet<u64>) -> Option<St
     if let Some(id) = promote
         && !(surplus && is_injected(Bug::RemovesBeforeAdding))
     {
-        return Some(Step::Promote(*id));
+        return Some(MembershipStep::Promote(*id));
     }
     // While a desired voter is not promoted yet, a removal could leave fewer voters than both the old and the
     // new configuration have. The last voter is never removed.
@@ -79,7 +79,7 @@ pub(crate) fn next_step(members: &Members, desired: &BTreeSet<u64>) -> Option<St
     // Remove the leader last, because it drives the changes.
     let to_remove = voters.difference(desired).copied();
     let next = to_remove.min_by_key(|id| Some(*id) == members.leader);
-    next.map(Step::Remove)
+    next.map(MembershipStep::Remove)
 }
 
 /// Returns whether a Raft member has replicated nearly all of the leader's log.
@@ -113,7 +113,12 @@ mod tests {
         }
     }
 
-    fn check(configs: &[&[u64]], learners: &[(u64, Option<u64>)], desired: &[u64], expected: Option<Step>) {
+    fn check(
+        configs: &[&[u64]],
+        learners: &[(u64, Option<u64>)],
+        desired: &[u64],
+        expected: Option<MembershipStep>,
+    ) {
         let desired_ids = desired.iter().copied().collect();
         assert_eq!(
             next_step(&members(configs, learners), &desired_ids),
@@ -126,35 +131,35 @@ mod tests {
     fn membership_planner_makes_one_safe_voter_change_at_a_time() {
         let caught_up = Some(990);
         check(&[&[1, 2, 3]], &[], &[1, 2, 3], None);
-        check(&[&[1], &[1, 2]], &[], &[1], Some(Step::Flatten));
+        check(&[&[1], &[1, 2]], &[], &[1], Some(MembershipStep::Flatten));
         check(
             &[&[1]],
             &[(2, caught_up), (3, caught_up)],
             &[1, 2, 3],
-            Some(Step::Promote(2)),
+            Some(MembershipStep::Promote(2)),
         );
         check(
             &[&[1]],
             &[(2, Some(5)), (3, caught_up)],
             &[1, 2, 3],
-            Some(Step::Promote(3)),
+            Some(MembershipStep::Promote(3)),
         );
         // Wait for a learner that is lagging, has never responded, or is not a member yet.
         check(&[&[1]], &[(2, Some(5))], &[1, 2], None);
         check(&[&[1]], &[(2, None)], &[1, 2], None);
         check(&[&[1]], &[], &[1, 2], None);
-        check(&[&[1, 2, 3]], &[], &[1, 2], Some(Step::Remove(3)));
-        check(&[&[1, 2, 3]], &[], &[2, 3], Some(Step::Remove(1)));
-        check(&[&[1, 2, 3]], &[], &[2], Some(Step::Remove(3)));
+        check(&[&[1, 2, 3]], &[], &[1, 2], Some(MembershipStep::Remove(3)));
+        check(&[&[1, 2, 3]], &[], &[2, 3], Some(MembershipStep::Remove(1)));
+        check(&[&[1, 2, 3]], &[], &[2], Some(MembershipStep::Remove(3)));
         // To replace member 3 with member 4, member 4 is promoted first.
         check(
             &[&[1, 2, 3]],
             &[(4, caught_up)],
             &[1, 2, 4],
-            Some(Step::Promote(4)),
+            Some(MembershipStep::Promote(4)),
         );
         check(&[&[1, 2, 3]], &[(4, Some(1))], &[1, 2, 4], None);
-        check(&[&[1, 2, 3, 4]], &[], &[1, 2, 4], Some(Step::Remove(3)));
+        check(&[&[1, 2, 3, 4]], &[], &[1, 2, 4], Some(MembershipStep::Remove(3)));
         // No desired voter is a member, so no voter is removed.
         check(&[&[1, 2, 3]], &[], &[], None);
         check(&[&[1]], &[], &[7], None);
@@ -170,9 +175,9 @@ mod tests {
                 let learners: Vec<_> = learners.map(|id| (id, Some(1_000))).collect();
                 let ids: Vec<u64> = voters.iter().copied().collect();
                 match next_step(&members(&[&ids], &learners), &wanted) {
-                    Some(Step::Promote(id)) => assert!(voters.insert(id)),
-                    Some(Step::Remove(id)) => assert!(voters.remove(&id)),
-                    Some(Step::Flatten) => unreachable!("the configuration is not joint"),
+                    Some(MembershipStep::Promote(id)) => assert!(voters.insert(id)),
+                    Some(MembershipStep::Remove(id)) => assert!(voters.remove(&id)),
+                    Some(MembershipStep::Flatten) => unreachable!("the configuration is not joint"),
                     None => break,
                 }
             }

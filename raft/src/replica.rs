@@ -28,7 +28,7 @@ use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
 
 use crate::log_store::LogStore;
-use crate::membership::{Members, Step, has_caught_up, next_step};
+use crate::membership::{Members, MembershipStep, has_caught_up, next_step};
 use crate::runtime::watch::{Receiver, Sender};
 use crate::runtime::{Runtime, seeded};
 use crate::state::{CompactedError, Event, State};
@@ -83,7 +83,7 @@ pub enum ProposeError {
 
 /// An error from [`Replica::read_index`].
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum ReadError {
+pub enum RaftReadError {
     /// This manager is not the leader.
     #[error("this manager is not the leader")]
     NotLeader,
@@ -347,20 +347,24 @@ impl Replica {
     /// (ReadIndex).
     ///
     /// # Errors
-    /// See [`ReadError`].
-    pub async fn read_index(&self) -> Result<u64, ReadError> {
+    /// See [`RaftReadError`].
+    pub async fn read_index(&self) -> Result<u64, RaftReadError> {
         if is_injected(Bug::ReadsWithoutQuorum) && self.members().leader == Some(self.0.member) {
             return Ok(self.index());
         }
         let request = self.0.raft.get_read_log_id(ReadPolicy::ReadIndex);
         let response = timeout(self.freshness(), request).await;
-        match response.map_err(|_| ReadError::NoQuorum)? {
+        match response.map_err(|_| RaftReadError::NoQuorum)? {
             Ok((read, _)) if is_injected(Bug::UsesStaleReadIndex) => Ok(read.index().saturating_sub(3)),
             Ok((read, _)) => Ok(read.index()),
-            Err(RaftError::APIError(LinearizableReadError::QuorumNotEnough(_))) => Err(ReadError::NoQuorum),
+            Err(RaftError::APIError(LinearizableReadError::QuorumNotEnough(_))) => {
+                Err(RaftReadError::NoQuorum)
+            }
             Err(RaftError::APIError(_)) if is_injected(Bug::ReadsAtFollower) => Ok(self.index()),
-            Err(RaftError::APIError(LinearizableReadError::ForwardToLeader(_))) => Err(ReadError::NotLeader),
-            Err(RaftError::Fatal(_)) => Err(ReadError::Stopped),
+            Err(RaftError::APIError(LinearizableReadError::ForwardToLeader(_))) => {
+                Err(RaftReadError::NotLeader)
+            }
+            Err(RaftError::Fatal(_)) => Err(RaftReadError::Stopped),
         }
     }
 
@@ -447,9 +451,9 @@ impl Replica {
     ) -> Result<ReconcileProgress, MembershipError> {
         let (change, keep_as_learner) = match next_step(&self.members_if_leader()?, desired) {
             None => return Ok(ReconcileProgress::Settled),
-            Some(Step::Flatten) => (ChangeMembers::AddVoterIds(BTreeSet::new()), true),
-            Some(Step::Promote(id)) => (ChangeMembers::AddVoterIds(BTreeSet::from([id])), true),
-            Some(Step::Remove(id)) => (ChangeMembers::RemoveVoters(BTreeSet::from([id])), false),
+            Some(MembershipStep::Flatten) => (ChangeMembers::AddVoterIds(BTreeSet::new()), true),
+            Some(MembershipStep::Promote(id)) => (ChangeMembers::AddVoterIds(BTreeSet::from([id])), true),
+            Some(MembershipStep::Remove(id)) => (ChangeMembers::RemoveVoters(BTreeSet::from([id])), false),
         };
         self.change_members(change, keep_as_learner).await?;
         Ok(ReconcileProgress::Moved)

@@ -15,7 +15,7 @@ use zeroize::Zeroizing;
 use crate::encoding::{MalformedRaftMessageError, from_head, to_head};
 use crate::encryption::{Frame, FrameError, FramePosition, HEADER_BYTES, RaftStoreSection};
 use crate::file_system::{File, OpenMode};
-use crate::state::{Decoder, State, chunks};
+use crate::state::{SnapshotDecoder, State, chunks};
 use crate::store_config::Store;
 use crate::type_config::SnapshotMeta;
 use bulkhead_proto::mutants::{Bug, is_injected};
@@ -128,7 +128,7 @@ impl SnapshotReader<'_> {
     fn read(&mut self) -> Result<(SnapshotMeta, State), SnapshotLoadError> {
         let head = SnapshotHead::decode(&**self.read_frame()?).map_err(MalformedRaftMessageError::from)?;
         let (_, meta) = to_head(head)?;
-        let mut decoder = Decoder::new(&self.read_frame()?)?;
+        let mut decoder = SnapshotDecoder::new(&self.read_frame()?)?;
         loop {
             let number = self.next.number;
             let chunk = self.read_frame()?;

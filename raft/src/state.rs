@@ -29,7 +29,7 @@ pub use apply::{ApplyResult, FEATURE_VERSION, FatalApplyError};
 pub use audit::AuditLog;
 use events::RecentChanges;
 pub use events::{CompactedError, Event, EventRing, ObjectChange};
-pub use snapshot::{Decoder, SnapshotError, chunks};
+pub use snapshot::{SnapshotDecoder, SnapshotError, chunks};
 
 /// The replicated cluster state: all objects at one commit index. A clone is an immutable snapshot.
 #[derive(Clone, Default, Debug)]

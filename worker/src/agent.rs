@@ -14,6 +14,6 @@ pub(crate) mod task_state;
 
 pub use assignment::{Assignment, Image, Layer};
 pub use assignments::{AssignmentError, Assignments, ClusterPosition};
-pub use plan::{Action, AgentState, Plan, plan};
+pub use plan::{AgentAction, AgentPlan, AgentState, plan};
 pub use reporter::TaskStatusReporter;
 pub use run::{Agent, AgentError, AgentInput, AgentOutput, AgentSummary, BlobFetcher};

@@ -23,7 +23,7 @@ use bulkhead_platform::backoff::BackoffPolicy;
 use bulkhead_platform::environment::{Clock, Entropy};
 use bulkhead_proto::status_error::error_status;
 use bulkhead_proto::{Code, Role, wire};
-use local_api::{Command, NodePhase, ProgressSender};
+use local_api::{LocalApiCommand, NodePhase, ProgressSender};
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
@@ -128,7 +128,7 @@ async fn run_node(
     mut node: NodeContext,
     events: mpsc::Receiver<Event>,
     phase: &watch::Sender<NodePhase>,
-    mut commands: mpsc::Receiver<Command>,
+    mut commands: mpsc::Receiver<LocalApiCommand>,
 ) -> Result<(), WorkerError> {
     let config = &node.config;
     node.description = describe_node(&node.runtime.probe().await?);
@@ -193,7 +193,7 @@ async fn remove_all_tasks(runtime: &LauncherClient) -> Result<(), CleanupError> 
 async fn wait_for_join(
     node: &NodeContext,
     phase: &watch::Sender<NodePhase>,
-    commands: &mut mpsc::Receiver<Command>,
+    commands: &mut mpsc::Receiver<LocalApiCommand>,
 ) -> Result<(KeyStore, Option<ProgressSender>), WorkerError> {
     let config = &node.config;
     tracing::info!(socket = %config.socket().display(), "not in a cluster; waiting for `bulkhead cluster join` on the local socket");
@@ -210,7 +210,7 @@ async fn wait_for_join(
             command = commands.recv() => command.ok_or(WorkerError::ComponentExited(None))?,
             key_store = &mut automatic_join => return Ok((key_store?, None)),
         };
-        let Command::Join { request, steps } = command else {
+        let LocalApiCommand::Join { request, steps } = command else {
             let message = "this worker is not in a cluster";
             let hint = "no action is needed; only a node in a cluster can leave it";
             command.reject(Code::NotMember, message, hint).await;
@@ -229,7 +229,7 @@ async fn wait_for_join(
 }
 
 /// Rejects all commands while a join is in progress.
-async fn reject_commands(commands: &mut mpsc::Receiver<Command>) {
+async fn reject_commands(commands: &mut mpsc::Receiver<LocalApiCommand>) {
     let message = "this worker is already joining a cluster";
     let hint = "wait for the join to finish; if it awaits approval, run `bulkhead node approve` or `node reject` \
          against the cluster";

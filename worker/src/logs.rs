@@ -5,7 +5,7 @@ pub mod forward;
 
 use bulkhead_launcher_client::{LauncherClient, RuntimeError, launcher_task_id};
 use bulkhead_launcher_protocol::log_file::{
-    CorruptLogError, Decoder, HEADER_BYTES, LogRecordKind, file_number,
+    CorruptLogError, HEADER_BYTES, LogRecordKind, TaskLogDecoder, file_number,
 };
 use bulkhead_proto::wire::{LogLine, LogRequest};
 use bulkhead_proto::{TaskId, limits};
@@ -100,7 +100,7 @@ pub(crate) enum LogReadState {
 pub(crate) struct LogReader {
     files: VecDeque<(u64, File)>,
     offset: u64,
-    decoder: Decoder,
+    decoder: TaskLogDecoder,
     next_number: Option<u64>,
     lines: LineBuffer,
 }
@@ -110,7 +110,7 @@ impl LogReader {
     pub(crate) fn open(&mut self, files: Vec<File>) -> Result<(), LogError> {
         self.files.clear();
         self.offset = 0;
-        self.decoder = Decoder::default();
+        self.decoder = TaskLogDecoder::default();
         for file in files {
             let mut header = [0; HEADER_BYTES];
             file.read_exact_at(&mut header, 0)?;
@@ -167,7 +167,7 @@ impl LogReader {
                     self.files.pop_front();
                     self.next_number = Some(number + 1);
                     self.offset = 0;
-                    self.decoder = Decoder::default();
+                    self.decoder = TaskLogDecoder::default();
                     return Ok((LogReadState::More, self.lines.take()));
                 }
                 LogRecordKind::End => {

@@ -24,7 +24,7 @@ use tokio::sync::{mpsc, watch};
 use tokio::task::JoinHandle;
 
 /// A running session loop. The test plays the agent's role.
-struct Worker {
+struct WorkerUnderTest {
     identity: Identity,
     managers: watch::Receiver<wire::Managers>,
     connected: watch::Receiver<Option<ManagerConnection>>,
@@ -35,26 +35,26 @@ struct Worker {
     running: JoinHandle<()>,
 }
 
-impl Drop for Worker {
+impl Drop for WorkerUnderTest {
     fn drop(&mut self) {
         self.running.abort();
     }
 }
 
-impl Worker {
-    fn start(cluster: &Cluster, managers: &[&Manager], known: AgentSummary) -> Worker {
-        Worker::with(cluster, managers.iter().map(|m| address(m)).collect(), known)
+impl WorkerUnderTest {
+    fn start(cluster: &Cluster, managers: &[&Manager], known: AgentSummary) -> WorkerUnderTest {
+        WorkerUnderTest::with(cluster, managers.iter().map(|m| address(m)).collect(), known)
     }
 
-    fn start_at(cluster: &Cluster, addresses: Vec<String>) -> Worker {
+    fn start_at(cluster: &Cluster, addresses: Vec<String>) -> WorkerUnderTest {
         let addresses = addresses.into_iter().map(|address| wire::ManagerAddress {
             address,
             ..Default::default()
         });
-        Worker::with(cluster, addresses.collect(), AgentSummary::default())
+        WorkerUnderTest::with(cluster, addresses.collect(), AgentSummary::default())
     }
 
-    fn with(cluster: &Cluster, addresses: Vec<wire::ManagerAddress>, known: AgentSummary) -> Worker {
+    fn with(cluster: &Cluster, addresses: Vec<wire::ManagerAddress>, known: AgentSummary) -> WorkerUnderTest {
         let identity = cluster.identity(NodeId::from_bytes(random()), Role::Worker, one_day_validity());
         let (managers_sender, managers_receiver) = watch::channel(wire::Managers {
             managers: addresses,
@@ -80,7 +80,7 @@ impl Worker {
             outputs: from_agent,
             clock: Arc::new(SystemClock::start()),
         };
-        Worker {
+        WorkerUnderTest {
             identity,
             managers: managers_receiver,
             connected: connected_seen,
@@ -151,7 +151,7 @@ async fn first_session_message_carries_node_identity_and_state() {
         tasks: vec![task],
         ..AgentSummary::default()
     };
-    let mut worker = Worker::start(&cluster, &[&manager], known);
+    let mut worker = WorkerUnderTest::start(&cluster, &[&manager], known);
     let mut session = manager.session().await;
     assert_eq!(session.node, worker.identity.subject().node);
     assert_eq!((session.hello.seen_epoch, session.hello.seen_index), (1, 5));
@@ -192,7 +192,7 @@ async fn first_session_message_carries_node_identity_and_state() {
 async fn gap_in_assignment_sequence_starts_new_session_with_full_state() {
     let cluster = Cluster::new();
     let mut manager = Manager::start(&cluster).await;
-    let mut worker = Worker::start(&cluster, &[&manager], AgentSummary::default());
+    let mut worker = WorkerUnderTest::start(&cluster, &[&manager], AgentSummary::default());
     // Validate the updates with the agent's own logic.
     let mut state = Assignments::new(ClusterPosition::default());
     let first = manager.session().await;
@@ -229,7 +229,7 @@ async fn worker_rejects_a_manager_that_is_behind_and_tries_another() {
         seen: ClusterPosition { epoch: 2, index: 50 },
         ..AgentSummary::default()
     };
-    let mut worker = Worker::start(&cluster, &[&old, &new], known);
+    let mut worker = WorkerUnderTest::start(&cluster, &[&old, &new], known);
     let rejections = async {
         // An older epoch, and an older index in the same epoch. Neither reaches the agent.
         for (epoch, index) in [(1, 99), (2, 49)] {
@@ -265,7 +265,7 @@ async fn worker_rejects_a_manager_that_is_behind_and_tries_another() {
 async fn worker_rejects_welcome_message_addressed_to_another_node() {
     let cluster = Cluster::new();
     let mut manager = Manager::start(&cluster).await;
-    let mut worker = Worker::start(&cluster, &[&manager], AgentSummary::default());
+    let mut worker = WorkerUnderTest::start(&cluster, &[&manager], AgentSummary::default());
     let session = manager.session().await;
     session.welcome_as(NodeId::from_bytes([9; 16]), 1, 1).await;
     session.wait_closed().await;
@@ -276,7 +276,7 @@ async fn worker_rejects_welcome_message_addressed_to_another_node() {
 async fn worker_sends_no_session_data_to_a_manager_of_another_cluster() {
     let (cluster, foreign) = (Cluster::new(), Cluster::new());
     let (mut manager, mut foreign_manager) = (Manager::start(&cluster).await, Manager::start(&foreign).await);
-    let mut worker = Worker::start(&cluster, &[&foreign_manager, &manager], AgentSummary::default());
+    let mut worker = WorkerUnderTest::start(&cluster, &[&foreign_manager, &manager], AgentSummary::default());
     let session = manager.session().await;
     session.welcome(1, 1).await;
     worker.expect_welcome().await;
@@ -287,7 +287,7 @@ async fn worker_sends_no_session_data_to_a_manager_of_another_cluster() {
 async fn manager_session_without_heartbeats_times_out() {
     let cluster = Cluster::new();
     let mut manager = Manager::start(&cluster).await;
-    let mut worker = Worker::start(&cluster, &[&manager], AgentSummary::default());
+    let mut worker = WorkerUnderTest::start(&cluster, &[&manager], AgentSummary::default());
     let first = manager.session().await;
     first.welcome(1, 1).await;
     worker.expect_welcome().await;
@@ -302,7 +302,7 @@ async fn manager_session_without_heartbeats_times_out() {
 async fn updated_manager_list_is_used_for_reconnect() {
     let cluster = Cluster::new();
     let (mut one, mut two) = (Manager::start(&cluster).await, Manager::start(&cluster).await);
-    let mut worker = Worker::start(&cluster, &[&one], AgentSummary::default());
+    let mut worker = WorkerUnderTest::start(&cluster, &[&one], AgentSummary::default());
     let session = one.session().await;
     session.welcome(1, 1).await;
     worker.expect_welcome().await;
@@ -340,7 +340,8 @@ async fn worker_starts_a_new_manager_session_after_its_certificate_is_renewed() 
             held.push(stream);
         }
     });
-    let mut worker = Worker::start_at(&cluster, vec![manager.address.to_string(), address.to_string()]);
+    let mut worker =
+        WorkerUnderTest::start_at(&cluster, vec![manager.address.to_string(), address.to_string()]);
     let first = manager.session().await;
     first.welcome(1, 1).await;
     worker.expect_welcome().await;
@@ -363,7 +364,7 @@ async fn worker_starts_a_new_manager_session_after_its_certificate_is_renewed() 
 async fn certificate_renewal_during_session_setup_starts_a_new_manager_session() {
     let cluster = Cluster::new();
     let mut manager = Manager::start(&cluster).await;
-    let worker = Worker::start(&cluster, &[&manager], AgentSummary::default());
+    let worker = WorkerUnderTest::start(&cluster, &[&manager], AgentSummary::default());
     let first = manager.session().await;
     let new = worker.renew_certificate(&cluster);
     first.welcome(1, 1).await;
@@ -376,7 +377,7 @@ async fn certificate_renewal_during_session_setup_starts_a_new_manager_session()
 async fn interrupted_blob_download_resumes() {
     let cluster = Cluster::new();
     let mut manager = Manager::start(&cluster).await;
-    let worker = Worker::start(&cluster, &[&manager], AgentSummary::default());
+    let worker = WorkerUnderTest::start(&cluster, &[&manager], AgentSummary::default());
     let directory = tempfile::tempdir().unwrap();
     let blobs = BlobStore::open(directory.path(), 1 << 20).unwrap();
     let bytes: Vec<u8> = (0..300_000u32).map(|n| n.to_le_bytes()[1]).collect();

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 use bulkhead_proto::limits;
-use bulkhead_proto::policy::{self, Access, InboundPolicy};
+use bulkhead_proto::policy::{self, InboundPolicy, PortAccess};
 use bulkhead_proto::wire::{AccessPolicy, ListItem, Permission, Service, ServiceSpec, TrafficStats};
 use clap::{Args, Subcommand};
 use serde::{Deserialize, Serialize};
@@ -326,7 +326,7 @@ fn verdict(inbound: &InboundPolicy, caller: &str, request: &PolicyRequestArgs) -
     let denied = |why: String| (Exit::Denied, format!("denied{why}"));
     if !inbound.has_permissions_for(caller) {
         return match access {
-            Access::Denied => denied(format!(": '{caller}' may not connect to it")),
+            PortAccess::Denied => denied(format!(": '{caller}' may not connect to it")),
             _ if caller == policy::EXTERNAL_CLIENT => {
                 allowed(": no permission restricts clients of a published port".into())
             }
@@ -344,14 +344,14 @@ fn verdict(inbound: &InboundPolicy, caller: &str, request: &PolicyRequestArgs) -
         .and_then(|path| inbound.find_permission(caller, method, path));
     let ports = inbound.connect_resources(caller).join(", ");
     match (access, by, resource) {
-        (Access::Audited, Some(by), _) => {
+        (PortAccess::Audited, Some(by), _) => {
             allowed(format!(" by permission {}; the policy is in audit mode", by + 1))
         }
-        (Access::Audited, None, _) => {
+        (PortAccess::Audited, None, _) => {
             allowed(" while the policy is in audit mode; no permission matches".into())
         }
         (_, Some(by), _) => allowed(format!(" by permission {}", by + 1)),
-        (Access::Any, None, _) => allowed(format!(": '{caller}' may send anything on {port_resource}")),
+        (PortAccess::Any, None, _) => allowed(format!(": '{caller}' may send anything on {port_resource}")),
         (_, None, Err(error)) => denied(format!(": the request cannot be evaluated, {error}")),
         (..) if !whole && port.is_none() && !ports.is_empty() => denied(format!(
             ", except on {ports}, where '{caller}' may send anything; use --port to check one"

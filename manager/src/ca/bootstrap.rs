@@ -10,7 +10,7 @@ use bulkhead_proto::wire::{
 use bulkhead_proto::{ClusterId, NodeId, Role, limits};
 use bulkhead_raft::state::{FEATURE_VERSION, State, create};
 
-use super::{CaError, Validity, issue_locally, names, node_template};
+use super::{CaError, CertificateValidity, issue_locally, names, node_template};
 use crate::keys::autolock::{self, AutolockError};
 use crate::keys::key_ring::{KeyRing, KeyRingError};
 
@@ -117,7 +117,13 @@ impl InitialMembers {
         now_ms: i64,
     ) -> Result<Vec<Node>, BootstrapError> {
         let admit = |node, role, name, key| {
-            let template = node_template(cluster, node, role, key, Validity::of_role(role, cluster, now_ms))?;
+            let template = node_template(
+                cluster,
+                node,
+                role,
+                key,
+                CertificateValidity::of_role(role, cluster, now_ms),
+            )?;
             let signed = issue_locally(&self.ring, cluster, &template)?;
             Ok::<_, CaError>(record(node, role, name, signed, now_ms))
         };

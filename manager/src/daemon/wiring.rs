@@ -17,7 +17,7 @@ use crate::ca::external_signer::{self, SignerClient};
 use crate::ca::{self, Ca, EnrollmentService};
 use crate::context::Context;
 use crate::controllers::leader::{self, WorkerHeartbeats};
-use crate::dispatcher::{self, DispatcherService, ReportCommitter, Sessions};
+use crate::dispatcher::{self, DispatcherService, ReportCommitter, WorkerSessionTable};
 use crate::images::{self, Registry};
 use crate::keys::key_ring::KeyRing;
 use crate::replication::freshness::{self, FreshnessMonitor};
@@ -68,7 +68,7 @@ impl ManagerComponents {
         let entropy = environment.entropy.clone();
         let proposer = Proposer::new(peers.clone(), clock.clone(), entropy.clone(), node);
         let (reports, committer) = dispatcher::reports(proposer.clone());
-        let sessions = Sessions::default();
+        let sessions = WorkerSessionTable::default();
         sessions.set_peers(peers.clone());
         let signers = SignerClient::new(identity.clone(), clock.clone());
         let common = Self {

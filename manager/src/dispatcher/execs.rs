@@ -15,7 +15,7 @@ use tokio::time::timeout;
 use tokio_util::sync::{CancellationToken, DropGuard};
 use tonic::{Status, Streaming};
 
-use super::Sessions;
+use super::WorkerSessionTable;
 use super::assignments::to_assigned_task;
 use super::secrets::load_value;
 use crate::keys::key_ring::KeyRing;
@@ -91,7 +91,7 @@ fn build_request(
     })
 }
 
-impl Sessions {
+impl WorkerSessionTable {
     /// Asks a worker to run a command in a task, or to copy files of a volume. Dropping the output closes the
     /// input and terminates the command.
     ///

@@ -42,7 +42,7 @@ const MAX_LOG_STREAMS: usize = 1_024;
 
 /// The table of this manager's sessions. Clones share the table.
 #[derive(Clone, Default)]
-pub struct Sessions(Arc<SessionTableState>);
+pub struct WorkerSessionTable(Arc<SessionTableState>);
 
 #[derive(Default)]
 struct SessionTableState {
@@ -72,9 +72,9 @@ struct LogStream {
     parts: mpsc::Sender<LogUp>,
 }
 
-impl fmt::Debug for Sessions {
+impl fmt::Debug for WorkerSessionTable {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Sessions")
+        f.debug_struct("WorkerSessionTable")
             .field("open", &self.open().len())
             .finish_non_exhaustive()
     }
@@ -82,7 +82,7 @@ impl fmt::Debug for Sessions {
 
 /// A session's registration in the table. Dropping it removes the entry.
 pub(super) struct SessionEntry {
-    sessions: Sessions,
+    sessions: WorkerSessionTable,
     node: NodeId,
     pub(super) link: Arc<SharedSessionState>,
     pub(super) requests: mpsc::Receiver<Down>,
@@ -110,7 +110,7 @@ impl Drop for SessionEntry {
     }
 }
 
-impl Sessions {
+impl WorkerSessionTable {
     /// Registers a worker's session. A worker has only one session, so the previous one is closed.
     pub(super) fn register(&self, node: NodeId) -> SessionEntry {
         let (sender, requests) = mpsc::channel(REQUEST_QUEUE_CAPACITY);
@@ -303,7 +303,7 @@ fn affected_workers<'a>(difference: &ObjectDifference<'a>) -> Vec<&'a [u8]> {
 }
 
 /// Guard that keeps a requested log or exec stream registered.
-pub(super) struct StreamRegistrationGuard(Sessions, u64);
+pub(super) struct StreamRegistrationGuard(WorkerSessionTable, u64);
 
 impl Drop for StreamRegistrationGuard {
     fn drop(&mut self) {

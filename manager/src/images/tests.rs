@@ -23,17 +23,17 @@ impl Peers for TestPeers {
     }
 }
 
-struct Manager {
+struct TestRegistryManager {
     registry: Registry,
     others: Arc<TestPeers>,
     directory: TempDir,
 }
 
-fn manager() -> Manager {
+fn manager() -> TestRegistryManager {
     let directory = tempfile::tempdir().expect("a temporary directory");
     let others = Arc::new(TestPeers::default());
     let registry = Registry::open(directory.path(), others.clone()).expect("a store");
-    Manager {
+    TestRegistryManager {
         registry,
         others,
         directory,
@@ -70,7 +70,7 @@ async fn stored(registry: &Registry, content: &[u8]) -> Digest {
     digest
 }
 
-fn files(manager: &Manager) -> Vec<String> {
+fn files(manager: &TestRegistryManager) -> Vec<String> {
     let mut names = Vec::new();
     for directory in ["blobs/sha256", "incoming"] {
         for entry in std::fs::read_dir(manager.directory.path().join(directory)).expect("a directory") {
@@ -261,7 +261,7 @@ impl Peer for BlobOnlyPeer {
 }
 
 /// Serves the manager's blobs on loopback until the test's runtime ends.
-async fn serve(manager: &Manager) -> Channel {
+async fn serve(manager: &TestRegistryManager) -> Channel {
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0")
         .await
         .expect("a port");
@@ -283,7 +283,7 @@ fn dead() -> Channel {
     Endpoint::from_static("http://127.0.0.1:1").connect_lazy()
 }
 
-fn join(manager: &Manager, member: u64, channel: Channel) {
+fn join(manager: &TestRegistryManager, member: u64, channel: Channel) {
     manager
         .others
         .0

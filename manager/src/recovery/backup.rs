@@ -9,7 +9,7 @@ use bulkhead_identity::backup::{BackupDecryptor, BackupEncryptor, BackupError, S
 use bulkhead_identity::keys::recovery_key::RecoveryKey;
 use bulkhead_platform::environment::Entropy;
 use bulkhead_proto::wire::{BackupHeader, BackupKey, BackupManifest, Cluster};
-use bulkhead_raft::state::{self, Decoder, SnapshotError, State};
+use bulkhead_raft::state::{self, SnapshotDecoder, SnapshotError, State};
 use prost::Message as _;
 use zeroize::{Zeroize as _, Zeroizing};
 
@@ -116,7 +116,7 @@ pub(crate) enum ReadBackupError {
 pub(crate) struct BackupReader<'k> {
     opener: BackupDecryptor<'k>,
     keys: Option<Vec<(u32, EpochKey)>>,
-    decoder: Option<Decoder>,
+    decoder: Option<SnapshotDecoder>,
 }
 
 impl<'k> BackupReader<'k> {
@@ -137,7 +137,7 @@ impl<'k> BackupReader<'k> {
         for chunk in self.opener.push(bytes)? {
             match (&self.keys, &mut self.decoder) {
                 (None, _) => self.keys = Some(keys(&chunk)?),
-                (Some(_), None) => self.decoder = Some(Decoder::new(&chunk)?),
+                (Some(_), None) => self.decoder = Some(SnapshotDecoder::new(&chunk)?),
                 (Some(_), Some(decoder)) => decoder.push(&chunk)?,
             }
         }

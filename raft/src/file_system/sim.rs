@@ -47,8 +47,8 @@ pub struct SimFileSystem {
 
 #[derive(Default, Clone)]
 struct SimDisk {
-    inodes: Vec<Inode>,
-    directories: BTreeMap<PathBuf, Directory>,
+    inodes: Vec<SimInode>,
+    directories: BTreeMap<PathBuf, SimDirectory>,
     /// A directory is locked while its [`SimOpenMarker`] lives.
     locked: BTreeMap<PathBuf, Weak<SimOpenMarker>>,
     fault: Fault,
@@ -65,7 +65,7 @@ struct SimOpenMarker;
 impl DirectoryLock for Arc<SimOpenMarker> {}
 
 #[derive(Default, Clone)]
-struct Inode {
+struct SimInode {
     durable: Vec<u8>,
     current: Vec<u8>,
     /// The writes that were not synced yet.
@@ -115,7 +115,7 @@ impl Write {
 }
 
 #[derive(Default, Clone)]
-struct Directory {
+struct SimDirectory {
     durable: BTreeMap<String, usize>,
     current: BTreeMap<String, usize>,
     pending: Vec<DirectoryEntryChange>,
@@ -239,7 +239,7 @@ impl SimFileSystem {
     }
 }
 
-impl Inode {
+impl SimInode {
     /// Simulates a power loss for this file: keeps any subset of the unsynced writes, each cut to a range of
     /// whole sectors.
     fn crash(&mut self, choose: CrashOutcomeChooser<'_>) {
@@ -267,7 +267,7 @@ impl SimDisk {
         self.delayed_fault = None;
     }
 
-    fn directory(&mut self, path: &Path) -> io::Result<&mut Directory> {
+    fn directory(&mut self, path: &Path) -> io::Result<&mut SimDirectory> {
         Ok(self.directories.get_mut(path).ok_or(io::ErrorKind::NotFound)?)
     }
 
@@ -297,7 +297,7 @@ impl SimDisk {
         }
         for (at, inode) in self.inodes.iter_mut().enumerate() {
             if !named.contains(&at) && inode.open.strong_count() == 0 {
-                *inode = Inode::default();
+                *inode = SimInode::default();
             }
         }
     }
@@ -351,7 +351,7 @@ impl FileSystem for SimFileSystem {
             (Err(error), OpenMode::CreateNew) if error.kind() == io::ErrorKind::NotFound => {
                 let inode = disk.inodes.len();
                 disk.change_name(inode, None, Some(path))?;
-                disk.inodes.push(Inode::default());
+                disk.inodes.push(SimInode::default());
                 inode
             }
             (Err(error), _) => return Err(error),

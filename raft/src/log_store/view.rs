@@ -17,7 +17,7 @@ use bulkhead_proto::mutants::{Bug, is_injected};
 
 /// The Raft log's current vote, and its committed, purged and last entry ids.
 #[derive(Debug, Clone, Copy, PartialEq, Default)]
-pub(crate) struct Checkpoint {
+pub(crate) struct LogCheckpoint {
     pub(crate) vote: Option<Vote>,
     /// The last entry known to be committed.
     pub(crate) committed: Option<LogId>,
@@ -69,7 +69,7 @@ pub(super) fn index_after(last: Option<LogId>) -> u64 {
 /// The log as openraft sees it: changes are visible here before they are on disk.
 #[derive(Debug, Default)]
 pub(super) struct LogView {
-    pub(super) now: Checkpoint,
+    pub(super) now: LogCheckpoint,
     /// The frames on disk, in ascending order. They cover at least the live entries before `cache`.
     frames: VecDeque<FrameRef>,
     /// The newest entries, up to the last one. Includes every entry that is not on disk yet.

@@ -21,7 +21,7 @@ use tokio::sync::Notify;
 
 use super::disk::LogDiskWriter;
 use super::files::SpareSegments;
-use super::view::{Checkpoint, FrameRef, LogView, ReadBudget, entry_size, index_after};
+use super::view::{FrameRef, LogCheckpoint, LogView, ReadBudget, entry_size, index_after};
 use super::{Delay, DurableWatermark, FlushMode, LogStore, WriteError};
 use crate::encoding::{MalformedRaftMessageError, from_entry, from_id, from_vote, to_entry};
 use crate::encryption::{Frame, RaftStoreSection};
@@ -178,7 +178,7 @@ fn run_job(spares: &SpareSegments, job: SegmentFileJob) {
 
 impl LogStore {
     /// Returns the current log state, including changes that are not durable yet.
-    pub(crate) fn checkpoint(&self) -> Checkpoint {
+    pub(crate) fn checkpoint(&self) -> LogCheckpoint {
         lock(&self.shared().queue).view.now
     }
 

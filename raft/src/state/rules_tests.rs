@@ -9,7 +9,7 @@ use bulkhead_proto::wire::{
 };
 use prost::Message as _;
 
-use super::{Decoder, Key, State, chunks, object};
+use super::{Key, SnapshotDecoder, State, chunks, object};
 
 fn object(any: Any) -> Object {
     Object { object: Some(any) }
@@ -250,7 +250,7 @@ fn snapshot_format_matches_golden_bytes() {
             )
         ]
     );
-    let mut decoder = Decoder::new(&parts[0]).expect("a header");
+    let mut decoder = SnapshotDecoder::new(&parts[0]).expect("a header");
     parts[1..]
         .iter()
         .for_each(|part| decoder.push(part).expect("a chunk"));

@@ -51,10 +51,10 @@ fn pack_into_chunks<M: Message>(mut messages: impl Iterator<Item = Arc<M>>) -> i
     })
 }
 
-/// A decoder that builds a state from chunks. The state is not available until [`Decoder::finish`] has
+/// A decoder that builds a state from chunks. The state is not available until [`SnapshotDecoder::finish`] has
 /// verified it.
 #[derive(Debug)]
-pub struct Decoder {
+pub struct SnapshotDecoder {
     state: State,
     audit: AuditLog,
     /// Number of objects that the snapshot has yet to deliver. The audit records follow them.
@@ -63,7 +63,7 @@ pub struct Decoder {
     digest: [u8; 32],
 }
 
-impl Decoder {
+impl SnapshotDecoder {
     /// Creates a decoder from the header chunk.
     pub fn new(header: &[u8]) -> Result<Self, SnapshotError> {
         let header = StateHeader::decode(header).map_err(|_| SnapshotError::Header)?;

@@ -11,7 +11,7 @@ use proptest::prelude::*;
 use prost::Message as _;
 
 use super::events::RecentChanges;
-use super::{Decoder, EventRing, FatalApplyError, Key, State, chunks};
+use super::{EventRing, FatalApplyError, Key, SnapshotDecoder, State, chunks};
 
 fn id(n: u8) -> Vec<u8> {
     vec![n; 16]
@@ -132,7 +132,7 @@ fn late_duplicate_request_does_not_recreate_deleted_object() {
     let mut decoder = None;
     for chunk in chunks(&state) {
         match &mut decoder {
-            None => decoder = Some(Decoder::new(&chunk).expect("a header")),
+            None => decoder = Some(SnapshotDecoder::new(&chunk).expect("a header")),
             Some(decoder) => decoder.push(&chunk).expect("a chunk"),
         }
     }
@@ -446,10 +446,15 @@ fn corrupt_snapshot_is_rejected() {
     let mut state = State::default();
     assert_eq!(apply(&mut state, 1, vec![Step::Create(secret(1, "db"))]), None);
     let mut parts: Vec<_> = chunks(&state).collect();
-    assert!(Decoder::new(&parts[0]).expect("a header").finish().is_err());
+    assert!(
+        SnapshotDecoder::new(&parts[0])
+            .expect("a header")
+            .finish()
+            .is_err()
+    );
     let last = parts[1].len() - 1;
     parts[1][last] ^= 1;
-    let mut decoder = Decoder::new(&parts[0]).expect("a header");
+    let mut decoder = SnapshotDecoder::new(&parts[0]).expect("a header");
     assert!(decoder.push(&parts[1]).and_then(|()| decoder.finish()).is_err());
 }
 
@@ -498,7 +503,7 @@ proptest! {
             prop_assert_eq!(one.digest(), other.digest());
         }
         let mut parts = chunks(&one);
-        let mut decoder = Decoder::new(&parts.next().expect("a header")).expect("the encoded header decodes");
+        let mut decoder = SnapshotDecoder::new(&parts.next().expect("a header")).expect("the encoded header decodes");
         for part in parts {
             decoder.push(&part).expect("the encoded chunk decodes");
         }

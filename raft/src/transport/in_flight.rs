@@ -73,12 +73,12 @@ impl AcknowledgedEntries {
 pub(super) struct InFlightAppends {
     member: u64,
     acknowledged: AcknowledgedEntries,
-    state: Mutex<State>,
+    state: Mutex<InFlightState>,
     more: Notify,
 }
 
 #[derive(Debug, Default)]
-struct State {
+struct InFlightState {
     pending: VecDeque<PendingAppend>,
     /// Whether openraft has received a response and not polled for the next one yet.
     delivering: bool,
@@ -96,7 +96,7 @@ impl InFlightAppends {
         }
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
+    fn state(&self) -> MutexGuard<'_, InFlightState> {
         lock(&self.state)
     }
 

@@ -112,10 +112,10 @@ impl Network {
 }
 
 impl RaftNetworkFactory<TypeConfig> for Network {
-    type Network = Peer;
+    type Network = RaftPeerClient;
 
-    async fn new_client(&mut self, target: u64, member: &Member) -> Peer {
-        Peer {
+    async fn new_client(&mut self, target: u64, member: &Member) -> RaftPeerClient {
+        RaftPeerClient {
             network: self.clone(),
             target,
             member: member.clone(),
@@ -125,7 +125,7 @@ impl RaftNetworkFactory<TypeConfig> for Network {
 
 /// The client for one other member.
 #[derive(Debug)]
-pub struct Peer {
+pub struct RaftPeerClient {
     network: Network,
     target: u64,
     member: Member,
@@ -135,7 +135,7 @@ type RpcResult<T> = Result<T, RPCError<TypeConfig>>;
 type RaftVoteRequest = VoteRequest<TypeConfig>;
 type RaftVoteResponse = VoteResponse<TypeConfig>;
 
-impl Peer {
+impl RaftPeerClient {
     async fn call(&self, method: Method, requests: Requests) -> RpcResult<Messages> {
         let transport = &self.network.transport;
         let calling = transport.call(self.target, &self.member, method, requests);
@@ -250,7 +250,7 @@ fn to_rpc_error(status: Status) -> RPCError<TypeConfig> {
     }
 }
 
-impl RaftNetworkV2<TypeConfig> for Peer {
+impl RaftNetworkV2<TypeConfig> for RaftPeerClient {
     type SnapshotData = State;
 
     /// Always fails. openraft never calls this method, because it uses `stream_append`.

@@ -21,7 +21,7 @@ use super::{
     votes,
 };
 use crate::encoding::{MalformedRaftMessageError, from_vote, to_head};
-use crate::state::Decoder;
+use crate::state::SnapshotDecoder;
 use crate::state_machine::Snapshot;
 use crate::{Raft, TypeConfig};
 
@@ -212,7 +212,8 @@ impl RaftService {
         let from = head.from;
         let (vote, meta) = to_head(read(head.payload)?).map_err(malformed)?;
         self.require_valid(from, PlausibilityLimits::now().check_snapshot(from, &vote, &meta))?;
-        let mut decoder = Decoder::new(&next().await?.ok_or_else(missing)?.payload).map_err(invalid)?;
+        let mut decoder =
+            SnapshotDecoder::new(&next().await?.ok_or_else(missing)?.payload).map_err(invalid)?;
         let mut bytes = 0_usize;
         while let Some(chunk) = next().await? {
             bytes += chunk.payload.len();

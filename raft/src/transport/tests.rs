@@ -58,14 +58,14 @@ impl MemberDialer for PlaintextDialer {
     }
 }
 
-struct Manager {
+struct TestRaftMember {
     replica: Replica,
     member: Member,
     stop: CancellationToken,
     server: tokio::task::JoinHandle<()>,
 }
 
-impl Manager {
+impl TestRaftMember {
     async fn start(id: u64, timing: RaftTiming) -> Self {
         Self::start_with(id, timing, RollbackDetector::default()).await
     }
@@ -177,8 +177,8 @@ async fn learner_catches_up_by_snapshot_becomes_voter_and_takes_leadership() {
         ..timing()
     };
     let (one, two) = (
-        Manager::start(1, timing.clone()).await,
-        Manager::start(2, timing.clone()).await,
+        TestRaftMember::start(1, timing.clone()).await,
+        TestRaftMember::start(2, timing.clone()).await,
     );
     one.replica
         .initialize(one.member.clone())
@@ -252,7 +252,7 @@ async fn learner_catches_up_by_snapshot_becomes_voter_and_takes_leadership() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn misaddressed_or_spoofed_raft_message_is_rejected() {
-    let manager = Manager::start(1, timing()).await;
+    let manager = TestRaftMember::start(1, timing()).await;
     let channel = PlaintextDialer.channel(1, &manager.member).expect("an address");
     let mut client = raft_client::RaftClient::new(channel);
     let good = message_from(2, &from_vote_request(&VoteRequest::new(Vote::new(9, 2), None)));
@@ -320,7 +320,7 @@ async fn member_with_rolled_back_store_rejects_all_raft_messages_and_reports_rol
         detector
     };
     let detector = store(8);
-    let manager = Manager::start_with(1, timing(), detector.clone()).await;
+    let manager = TestRaftMember::start_with(1, timing(), detector.clone()).await;
     let channel = PlaintextDialer.channel(1, &manager.member).expect("an address");
     let mut client = raft_client::RaftClient::new(channel);
     let mut message = message_from(2, &from_vote_request(&VoteRequest::new(Vote::new(9, 2), None)));
@@ -347,7 +347,7 @@ async fn member_with_rolled_back_store_rejects_all_raft_messages_and_reports_rol
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn every_append_in_stream_is_authenticated() {
-    let manager = Manager::start(1, timing()).await;
+    let manager = TestRaftMember::start(1, timing()).await;
     let channel = PlaintextDialer.channel(1, &manager.member).expect("an address");
     let mut client = raft_client::RaftClient::new(channel);
     let append = || {
@@ -378,7 +378,7 @@ async fn every_append_in_stream_is_authenticated() {
 /// An implausible term or index would be persisted and prevent elections permanently.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn implausible_term_or_index_is_rejected_and_not_stored() {
-    let manager = Manager::start(1, timing()).await;
+    let manager = TestRaftMember::start(1, timing()).await;
     let channel = PlaintextDialer.channel(1, &manager.member).expect("an address");
     let mut client = raft_client::RaftClient::new(channel);
     for (term, last) in [
@@ -429,7 +429,7 @@ async fn implausible_term_or_index_is_rejected_and_not_stored() {
 /// A leader may continue a stream after it has purged the next entries.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn append_with_gap_is_rejected_and_replica_keeps_running() {
-    let manager = Manager::start(1, timing()).await;
+    let manager = TestRaftMember::start(1, timing()).await;
     let channel = PlaintextDialer.channel(1, &manager.member).expect("an address");
     let mut client = raft_client::RaftClient::new(channel);
     let entry = |index| Entry {

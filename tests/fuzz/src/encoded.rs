@@ -323,7 +323,7 @@ pub(crate) fn layers() -> Vec<Vec<u8>> {
 }
 
 pub(crate) fn task_log(bytes: &[u8]) {
-    let mut decoder = log_file::Decoder::default();
+    let mut decoder = log_file::TaskLogDecoder::default();
     let mut records = 0;
     for piece in bytes.chunks(64) {
         match decoder.push(piece) {

@@ -8,7 +8,7 @@ mod encoded;
 mod text;
 
 use bulkhead_raft::encryption::{Frame, RaftStoreSection};
-use bulkhead_raft::state::{Decoder, State, chunks};
+use bulkhead_raft::state::{SnapshotDecoder, State, chunks};
 
 /// A fuzz target.
 #[derive(Debug)]
@@ -83,7 +83,7 @@ fn snapshot(bytes: &[u8]) {
         return;
     };
     let (header, rest) = rest.split_at(usize::from(*length).min(rest.len()));
-    let Ok(mut decoder) = Decoder::new(header) else {
+    let Ok(mut decoder) = SnapshotDecoder::new(header) else {
         return;
     };
     if rest

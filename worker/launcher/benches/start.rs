@@ -13,7 +13,7 @@
 #[path = "../tests/support/mod.rs"]
 mod support;
 
-use bulkhead_launcher_protocol::message::{Destination, Network};
+use bulkhead_launcher_protocol::message::{Network, NetworkDestination};
 use std::net::Ipv4Addr;
 use std::time::{Duration, Instant};
 use support::{Layer, Node, cargo_build, is_root, task};
@@ -82,7 +82,7 @@ fn network() -> Network {
         address: Ipv4Addr::new(10, 64, 0, 7),
         dns_server: Ipv4Addr::new(10, 64, 0, 1),
         names: vec![("api".to_owned(), api)],
-        open: vec![Destination {
+        open: vec![NetworkDestination {
             address: api,
             port: 80,
         }],

@@ -4,8 +4,8 @@
 mod support;
 
 use bulkhead_launcher_protocol::message::{
-    Destination, ExitCause, FileOwner, LauncherErrorCode, Network, Reply, Request, Sandbox, SecretFile,
-    TaskSpec, Tmpfs, Volume, WORKLOAD_API_PATH,
+    ExitCause, FileOwner, LauncherErrorCode, Network, NetworkDestination, Reply, Request, Sandbox,
+    SecretFile, TaskSpec, Tmpfs, Volume, WORKLOAD_API_PATH,
 };
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
@@ -594,7 +594,7 @@ fn task_connects_only_to_allowed_destinations() {
         return;
     }
     let mut node = Node::start();
-    let at = |last: u8, port: u16| Destination {
+    let at = |last: u8, port: u16| NetworkDestination {
         address: Ipv4Addr::new(10, 72, 0, last),
         port,
     };
@@ -652,7 +652,7 @@ fn task_connects_only_to_allowed_destinations() {
             entries.sort();
             let once = |address: [u8; 4], port| {
                 let address = address.into();
-                (Destination { address, port }, false, 1)
+                (NetworkDestination { address, port }, false, 1)
             };
             let expected = [
                 once([8, 8, 8, 8], 53),

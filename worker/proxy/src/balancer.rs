@@ -15,7 +15,7 @@ pub(crate) struct Backend {
 }
 
 #[derive(Debug)]
-struct Replica {
+struct BackendReplica {
     backend: Backend,
     open: usize,
     /// The sequence number of the load balancing decision at which this backend was last chosen or last
@@ -33,7 +33,7 @@ const FAILURE_PENALTY_PICKS: u64 = 16;
 /// A load balancer that counts the open connections of each replica.
 #[derive(Debug, Default)]
 pub(crate) struct Balancer {
-    replicas: Vec<Replica>,
+    replicas: Vec<BackendReplica>,
     picks: u64,
 }
 
@@ -44,7 +44,7 @@ impl Balancer {
             .retain(|replica| backends.contains(&replica.backend));
         for &backend in backends {
             if self.find(backend).is_none() {
-                self.replicas.push(Replica {
+                self.replicas.push(BackendReplica {
                     backend,
                     open: 0,
                     last_picked: 0,
@@ -90,7 +90,7 @@ impl Balancer {
         }
     }
 
-    fn find(&mut self, backend: Backend) -> Option<&mut Replica> {
+    fn find(&mut self, backend: Backend) -> Option<&mut BackendReplica> {
         self.replicas
             .iter_mut()
             .find(|replica| replica.backend == backend)

@@ -9,7 +9,7 @@ use crate::stats::{self, ServiceGraphEdge};
 use bulkhead_platform::environment::{SystemEntropy, random};
 use bulkhead_platform::net::DuplexIo;
 use bulkhead_platform::sync::lock;
-use bulkhead_proto::policy::{self, Access};
+use bulkhead_proto::policy::{self, PortAccess};
 use bulkhead_proto::text;
 use bytes::Bytes;
 use futures::future::BoxFuture;
@@ -229,13 +229,13 @@ impl HttpProxy {
             .with_request(stats::request_pattern(&method, &resource));
         let listed = ambiguity.is_none() && self.authorizer.would_allow(&method, &resource);
         match (self.authorizer.access(), ambiguity) {
-            (Access::Any | Access::Audited, _) => {}
-            (Access::Requests, None) if listed => {}
-            (Access::Requests, Some(reason)) => {
+            (PortAccess::Any | PortAccess::Audited, _) => {}
+            (PortAccess::Requests, None) if listed => {}
+            (PortAccess::Requests, Some(reason)) => {
                 self.authorizer.stats.record_denied(&edge, 1, "");
                 return Ok(error_response(StatusCode::BAD_REQUEST, &reason));
             }
-            (Access::Requests | Access::Denied, _) => return Ok(self.deny(&edge, &method, &resource)),
+            (PortAccess::Requests | PortAccess::Denied, _) => return Ok(self.deny(&edge, &method, &resource)),
         }
         let authorizer = self.authorizer.clone();
         let open = self.authorizer.stats.record_allowed(edge, listed);
@@ -344,7 +344,7 @@ fn is_web_socket(headers: &HeaderMap) -> bool {
 
 /// The connection to the application, which uses the same HTTP version as the client.
 struct UpstreamConnection {
-    sender: Sender,
+    sender: UpstreamRequestSender,
     _driver: AbortOnDropHandle<()>,
     /// Canceled when the application closes the connection.
     closed: CancellationToken,
@@ -352,7 +352,7 @@ struct UpstreamConnection {
     upgrading: Arc<AtomicBool>,
 }
 
-enum Sender {
+enum UpstreamRequestSender {
     /// Sends requests one at a time, in order.
     Http1(tokio::sync::Mutex<http1::SendRequest<Incoming>>),
     Http2(http2::SendRequest<Incoming>),
@@ -376,12 +376,12 @@ impl UpstreamConnection {
         let (sender, driver) = if is_http2 {
             let (sender, connection) = http2::handshake(TokioExecutor::new(), stream).await?;
             let driver = tokio::spawn(async move { end(connection.await) });
-            (Sender::Http2(sender), driver)
+            (UpstreamRequestSender::Http2(sender), driver)
         } else {
             let mut builder = http1::Builder::new();
             let (sender, connection) = builder.preserve_header_case(true).handshake(stream).await?;
             let driver = tokio::spawn(async move { end(connection.with_upgrades().await) });
-            (Sender::Http1(sender.into()), driver)
+            (UpstreamRequestSender::Http1(sender.into()), driver)
         };
         Ok(Self {
             sender,
@@ -397,7 +397,7 @@ impl UpstreamConnection {
         wants_upgrade: bool,
     ) -> Result<Response<Incoming>, ForwardError> {
         match &self.sender {
-            Sender::Http1(sender) => {
+            UpstreamRequestSender::Http1(sender) => {
                 let mut sender = sender.lock().await;
                 self.upgrading.store(wants_upgrade, Ordering::Relaxed);
                 sender.ready().await.map_err(io::Error::other)?;
@@ -407,7 +407,7 @@ impl UpstreamConnection {
                 }
                 Ok(response)
             }
-            Sender::Http2(sender) => {
+            UpstreamRequestSender::Http2(sender) => {
                 let mut sender = sender.clone();
                 if request.uri().authority().is_none() {
                     *request.version_mut() = Version::HTTP_11; // makes hyper accept a request with only a `host` header

@@ -19,7 +19,7 @@ use crate::stats::TrafficCounters;
 use crate::tunnel;
 use bulkhead_identity::x509::workload;
 use bulkhead_launcher_client::{LauncherClient, RuntimeError, launcher_task_id};
-use bulkhead_launcher_protocol::message::{Destination, LauncherErrorCode, Request};
+use bulkhead_launcher_protocol::message::{LauncherErrorCode, NetworkDestination, Request};
 use bulkhead_platform::error::error_chain;
 use bulkhead_platform::sync::lock;
 use bulkhead_platform::sync::send_if_changed;
@@ -144,7 +144,7 @@ impl Mesh {
 struct OutboundListener {
     serving: AbortOnDropHandle<()>,
     /// The allowed destinations that were last installed in the kernel, or `None` if unknown.
-    open: Option<Vec<Destination>>,
+    open: Option<Vec<NetworkDestination>>,
 }
 
 /// Runs the mesh of this node. Tunnels from other nodes are accepted on `listen_address`.

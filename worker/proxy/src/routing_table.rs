@@ -4,11 +4,11 @@
 use crate::address;
 use crate::balancer::Backend;
 use bulkhead_identity::tls::ingress_cert::IngressCertificate;
-use bulkhead_launcher_protocol::message::{Destination, MAX_DESTINATIONS};
+use bulkhead_launcher_protocol::message::{MAX_DESTINATIONS, NetworkDestination};
 use bulkhead_proto::TaskId;
 use bulkhead_proto::egress::{Egress, Host};
 use bulkhead_proto::mutants::{Bug, is_injected};
-use bulkhead_proto::policy::{self, Access, InboundPolicy};
+use bulkhead_proto::policy::{self, InboundPolicy, PortAccess};
 use bulkhead_proto::port::HostPort;
 use bulkhead_proto::wire::{
     PortCertificate, ProxyConfig, ProxyTask, PublishMode, ServiceAliases, ServiceEndpoints, ServiceSpec,
@@ -209,8 +209,8 @@ impl TaskRoutes {
 
     /// Returns the destinations that the kernel should currently allow. An egress rule that matches many
     /// hosts allows every address here, and the proxy then authorizes each connection.
-    pub fn allowed_destinations(&self, services: &Services) -> Vec<Destination> {
-        let at = |address, port| Destination { address, port };
+    pub fn allowed_destinations(&self, services: &Services) -> Vec<NetworkDestination> {
+        let at = |address, port| NetworkDestination { address, port };
         let discovery = self
             .has_discovery_access
             .then(|| at(self.names[DISCOVERY_API.0], DISCOVERY_API.1));
@@ -410,18 +410,20 @@ impl RoutingTable {
 
     /// Returns the access that a service, or [`bulkhead_proto::policy::EXTERNAL_CLIENT`], has to a port of a local task. The port is
     /// formatted by [`bulkhead_proto::policy::port_resource`].
-    pub(crate) fn access(&self, source: &str, destination: TaskId, port_resource: &str) -> Access {
+    pub(crate) fn access(&self, source: &str, destination: TaskId, port_resource: &str) -> PortAccess {
         if !self.local_tasks.contains_key(&destination) {
-            return Access::Denied;
+            return PortAccess::Denied;
         }
         if is_injected(Bug::SkipsInboundPolicy) {
-            return Access::Any;
+            return PortAccess::Any;
         }
         match (source, self.inbound_policy(destination)) {
             (policy::EXTERNAL_CLIENT, inbound) => {
-                inbound.map_or(Access::Any, |rules| rules.external_access(port_resource))
+                inbound.map_or(PortAccess::Any, |rules| rules.external_access(port_resource))
             }
-            (source, inbound) => inbound.map_or(Access::Denied, |rules| rules.access(source, port_resource)),
+            (source, inbound) => {
+                inbound.map_or(PortAccess::Denied, |rules| rules.access(source, port_resource))
+            }
         }
     }
 
@@ -573,7 +575,7 @@ mod tests {
         }
         let api = SocketAddrV4::new(web.names["api"], 8_080);
         assert_eq!(table.resolve_target(task(2), api), None);
-        let place = |address, port| Destination { address, port };
+        let place = |address, port| NetworkDestination { address, port };
         let open = [
             place(web.names["a.org"], 443),
             place(Ipv4Addr::UNSPECIFIED, 80),
@@ -638,12 +640,12 @@ mod tests {
     fn task_accepts_allowed_services_and_external_clients() {
         let table = table();
         for (caller, peer, access) in [
-            ("web", 2, Access::Any),
-            ("db", 2, Access::Denied),
-            ("web", 1, Access::Denied),
-            ("web", 3, Access::Denied),
-            (policy::EXTERNAL_CLIENT, 2, Access::Any),
-            (policy::EXTERNAL_CLIENT, 3, Access::Denied),
+            ("web", 2, PortAccess::Any),
+            ("db", 2, PortAccess::Denied),
+            ("web", 1, PortAccess::Denied),
+            ("web", 3, PortAccess::Denied),
+            (policy::EXTERNAL_CLIENT, 2, PortAccess::Any),
+            (policy::EXTERNAL_CLIENT, 3, PortAccess::Denied),
         ] {
             assert_eq!(
                 table.access(caller, task(peer), "tcp/80"),

@@ -2,7 +2,7 @@
 //! destination, count and duration.
 
 use crate::routing_table::TaskRoutes;
-use bulkhead_launcher_protocol::message::{DeniedTraffic, Destination};
+use bulkhead_launcher_protocol::message::{DeniedTraffic, NetworkDestination};
 use bulkhead_platform::sync::lock;
 use bulkhead_proto::wire::TrafficStats;
 use bulkhead_proto::{TaskId, limits, policy};
@@ -59,7 +59,7 @@ struct EdgeCounters {
 }
 
 /// Number of connections of one task that the kernel denied, by destination and by whether they were UDP.
-type KernelDenials = BTreeMap<(Destination, bool), u64>;
+type KernelDenials = BTreeMap<(NetworkDestination, bool), u64>;
 
 /// The traffic counters of this node. Clones share them.
 #[derive(Debug, Clone, Default)]
@@ -274,7 +274,7 @@ mod tests {
         let counters = TrafficCounters::default();
         let task_routes = TaskRoutes::new("web", &ServiceSpec::default(), &Default::default());
         let denial = |count| DeniedTraffic {
-            destination: Destination {
+            destination: NetworkDestination {
                 address: [8, 8, 8, 8].into(),
                 port: 443,
             },

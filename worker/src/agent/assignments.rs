@@ -2,7 +2,7 @@
 //! is older than the last one seen is rejected.
 
 use super::assignment::{Assignment, Image, Layer, MalformedAssignmentError, id};
-use crate::agent::secrets::Secrets;
+use crate::agent::secrets::TaskSecretStore;
 use bulkhead_launcher_protocol::message::TaskId as LaunchId;
 use bulkhead_proto::{ImageId, SecretId, TaskId, VolumeId, limits, wire};
 use bulkhead_proxy::{Services, parse_services};
@@ -56,7 +56,7 @@ pub struct Assignments {
     tasks: BTreeMap<TaskId, Assignment>,
     images: BTreeMap<ImageId, Image>,
     /// The secrets of the assigned tasks.
-    pub(super) secrets: Secrets,
+    pub(super) secrets: TaskSecretStore,
     /// Volumes of this node that are to be deleted with their content.
     pub(super) dropped: BTreeSet<VolumeId>,
     /// The services that local tasks connect to or belong to.

@@ -17,7 +17,7 @@ use std::time::Duration;
 
 /// An action for the agent to perform. An action that is in flight is not planned again.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Action {
+pub enum AgentAction {
     /// Kill a task that this node should not run.
     Kill(LaunchId),
     /// Stop a task gracefully. The launcher kills it when the grace period expires.
@@ -55,7 +55,7 @@ pub struct AgentState {
     /// Layers that are unpacked, by the digest of their archive.
     pub layers: BTreeSet<Digest>,
     /// Actions that are still running or waiting to be retried.
-    pub in_flight: BTreeSet<Action>,
+    pub in_flight: BTreeSet<AgentAction>,
     /// Whether the host is shutting down. A task that is assigned now starts after the boot, or on another node.
     pub host_shutting_down: bool,
     /// Unix time in milliseconds.
@@ -88,9 +88,9 @@ impl AgentState {
 
 /// The actions and events that result from one comparison of the node's assignments with its actual tasks.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub struct Plan {
+pub struct AgentPlan {
     /// Actions to perform, in any order.
-    pub actions: Vec<Action>,
+    pub actions: Vec<AgentAction>,
     /// Events to record and report.
     pub events: Vec<(TaskId, Event)>,
     /// The time at which the next restart delay expires and planning must run again.
@@ -98,8 +98,8 @@ pub struct Plan {
 }
 
 /// Compares the desired state with the observed state and returns the resulting actions and events.
-pub fn plan(agent_state: &AgentState) -> Plan {
-    let mut plan = Plan::default();
+pub fn plan(agent_state: &AgentState) -> AgentPlan {
+    let mut plan = AgentPlan::default();
     let mut assigned: BTreeMap<TaskId, &TaskStatus> = BTreeMap::new();
     let mut has_orphans = false;
     for status in &agent_state.launched {
@@ -110,8 +110,8 @@ pub fn plan(agent_state: &AgentState) -> Plan {
             None => {
                 has_orphans = true;
                 plan.actions.push(match status.state {
-                    TaskState::Starting | TaskState::Running => Action::Kill(status.task.clone()),
-                    TaskState::Exited(_) => Action::Remove(status.task.clone()),
+                    TaskState::Starting | TaskState::Running => AgentAction::Kill(status.task.clone()),
+                    TaskState::Exited(_) => AgentAction::Remove(status.task.clone()),
                 });
             }
         }
@@ -123,7 +123,7 @@ pub fn plan(agent_state: &AgentState) -> Plan {
         }
     }
     let dropped = agent_state.assignments.dropped.iter().copied();
-    plan.actions.extend(dropped.map(Action::DropVolume));
+    plan.actions.extend(dropped.map(AgentAction::DropVolume));
     plan.actions.sort();
     plan.actions.dedup(); // two tasks of one image need the same layers
     plan.actions
@@ -145,7 +145,7 @@ fn plan_launched_task(
     agent_state: &AgentState,
     assignment: &Assignment,
     status: &TaskStatus,
-    plan: &mut Plan,
+    plan: &mut AgentPlan,
 ) {
     let stop = assignment.desired >= DesiredState::Shutdown;
     let task = assignment.task;
@@ -159,14 +159,14 @@ fn plan_launched_task(
     match &status.state {
         TaskState::Starting => {}
         // Wait for the result of the start action, which includes the sandbox profile.
-        TaskState::Running if agent_state.in_flight.contains(&Action::Start(task)) => {}
+        TaskState::Running if agent_state.in_flight.contains(&AgentAction::Start(task)) => {}
         TaskState::Running => {
             if check.is_none() || health.passed() {
                 plan.events.push((task, Event::Running { pid: status.pid }));
             }
             match (check, &given_up) {
-                (_, Some(_)) => plan.actions.push(Action::Stop(status.task.clone())),
-                (Some(_), None) if !stop => plan.actions.push(Action::Check(task)),
+                (_, Some(_)) => plan.actions.push(AgentAction::Stop(status.task.clone())),
+                (Some(_), None) if !stop => plan.actions.push(AgentAction::Check(task)),
                 _ => {}
             }
         }
@@ -183,16 +183,21 @@ fn plan_launched_task(
         }
     }
     if stop {
-        plan.actions.push(Action::Stop(status.task.clone()));
+        plan.actions.push(AgentAction::Stop(status.task.clone()));
     }
 }
 
 /// Plans for a task that the launcher does not have: prepares and starts it, unless it was started before.
-fn plan_absent_task(agent_state: &AgentState, assignment: &Assignment, has_orphans: bool, plan: &mut Plan) {
+fn plan_absent_task(
+    agent_state: &AgentState,
+    assignment: &Assignment,
+    has_orphans: bool,
+    plan: &mut AgentPlan,
+) {
     let task = assignment.task;
     match agent_state.state_of(task) {
         State::Complete | State::Shutdown | State::Failed | State::Rejected | State::Lost => {}
-        State::Starting if agent_state.in_flight.contains(&Action::Start(task)) => {}
+        State::Starting if agent_state.in_flight.contains(&AgentAction::Start(task)) => {}
         State::Starting | State::Running => plan.events.push((task, Event::Vanished)),
         _ if assignment.desired >= DesiredState::Shutdown => {
             plan.events.push((task, Event::Canceled));
@@ -202,14 +207,14 @@ fn plan_absent_task(agent_state: &AgentState, assignment: &Assignment, has_orpha
                 && !has_orphans
                 && can_start(agent_state, assignment, plan)
             {
-                plan.actions.push(Action::Start(task));
+                plan.actions.push(AgentAction::Start(task));
             }
         }
     }
 }
 
 /// Plans the fetching and unpacking of missing layers. Returns whether all layers are unpacked.
-fn prepare_layers(agent_state: &AgentState, assignment: &Assignment, plan: &mut Plan) -> bool {
+fn prepare_layers(agent_state: &AgentState, assignment: &Assignment, plan: &mut AgentPlan) -> bool {
     let Some(image) = agent_state.assignments.merged_image(assignment) else {
         let reason = "the image was not sent with the assignment; the managers no longer have it".into();
         plan.events.push((assignment.task, Event::Rejected { reason }));
@@ -223,9 +228,9 @@ fn prepare_layers(agent_state: &AgentState, assignment: &Assignment, plan: &mut 
     {
         ready = false;
         plan.actions.push(if agent_state.blobs.contains(&layer.blob) {
-            Action::Unpack(*layer)
+            AgentAction::Unpack(*layer)
         } else {
-            Action::Fetch(*layer)
+            AgentAction::Fetch(*layer)
         });
     }
     if !ready {
@@ -236,7 +241,7 @@ fn prepare_layers(agent_state: &AgentState, assignment: &Assignment, plan: &mut 
 
 /// Returns whether the task may start now: its desired state is running, its restart delay has expired, and
 /// its secrets are available.
-fn can_start(agent_state: &AgentState, assignment: &Assignment, plan: &mut Plan) -> bool {
+fn can_start(agent_state: &AgentState, assignment: &Assignment, plan: &mut AgentPlan) -> bool {
     if assignment.desired != DesiredState::Running || agent_state.host_shutting_down {
         return false;
     }

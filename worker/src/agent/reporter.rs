@@ -154,19 +154,19 @@ mod tests {
     }
 
     #[derive(Debug, Clone)]
-    enum Step {
+    enum ReporterTestStep {
         Note(u8, usize),
         Send,
         Arrive,
         Break,
     }
 
-    fn any_step() -> impl Strategy<Value = Step> {
+    fn any_step() -> impl Strategy<Value = ReporterTestStep> {
         prop_oneof![
-            (0..3u8, 0..STATES.len()).prop_map(|(n, state)| Step::Note(n, state)),
-            Just(Step::Send),
-            Just(Step::Arrive),
-            Just(Step::Break),
+            (0..3u8, 0..STATES.len()).prop_map(|(n, state)| ReporterTestStep::Note(n, state)),
+            Just(ReporterTestStep::Send),
+            Just(ReporterTestStep::Arrive),
+            Just(ReporterTestStep::Break),
         ]
     }
 
@@ -188,7 +188,7 @@ mod tests {
             };
             for step in steps {
                 match step {
-                    Step::Note(n, state) => {
+                    ReporterTestStep::Note(n, state) => {
                         let state = STATES[state];
                         let number = i32::from(state);
                         let known = truth.entry(n).or_default();
@@ -197,12 +197,12 @@ mod tests {
                             reporter.enqueue(task(n), observed(state));
                         }
                     }
-                    Step::Send => wire.extend(reporter.next_batch()),
-                    Step::Arrive => if let Some(batch) = wire.pop_front() {
+                    ReporterTestStep::Send => wire.extend(reporter.next_batch()),
+                    ReporterTestStep::Arrive => if let Some(batch) = wire.pop_front() {
                         let sequence = arrive(batch, &mut manager);
                         reporter.acknowledge(sequence);
                     },
-                    Step::Break => {
+                    ReporterTestStep::Break => {
                         wire.clear();
                         reporter.restart();
                     }

@@ -8,7 +8,7 @@ mod operations;
 use super::assignment::{diff_id, volume};
 use super::assignments::{AssignmentError, Assignments, ClusterPosition};
 use super::health::probe::run_probe;
-use super::plan::{Action, AgentState, plan};
+use super::plan::{AgentAction, AgentState, plan};
 use super::reporter::TaskStatusReporter;
 use super::start::{expand_template, has_network, task_spec};
 use super::{Assignment, Layer};
@@ -110,7 +110,7 @@ pub struct Agent<F, N> {
     now_ms: N,
     world: AgentState,
     reporter: TaskStatusReporter,
-    operations: JoinSet<(Action, Result<AgentActionOutcome, AgentActionError>)>,
+    operations: JoinSet<(AgentAction, Result<AgentActionOutcome, AgentActionError>)>,
     unused_blobs: ImageIndex,
     unused_layers: ImageIndex,
     /// State for the first message of a session.
@@ -313,7 +313,7 @@ impl<F: BlobFetcher, N: Fn() -> i64> Agent<F, N> {
 
     /// Deletes blobs that have been unused for the grace period, and adds removals of such layers to
     /// `actions`.
-    fn collect_garbage(&mut self, actions: &mut Vec<Action>) -> io::Result<()> {
+    fn collect_garbage(&mut self, actions: &mut Vec<AgentAction>) -> io::Result<()> {
         let blobs = &self.world.blobs;
         let layers = &self.world.layers;
         let now_ms = self.world.now_ms;
@@ -326,7 +326,7 @@ impl<F: BlobFetcher, N: Fn() -> i64> Agent<F, N> {
             self.blobs.remove(blob)?;
         }
         let expired = self.unused_layers.expired(layers, &needed_layers, now_ms);
-        let removals = expired.into_iter().map(Action::RemoveLayer);
+        let removals = expired.into_iter().map(AgentAction::RemoveLayer);
         actions.extend(removals.filter(|action| !self.world.in_flight.contains(action)));
         Ok(())
     }
@@ -415,8 +415,7 @@ impl<F: BlobFetcher, N: Fn() -> i64> Agent<F, N> {
         let world = &mut self.world;
         let alive = || world.launched.iter().filter(|status| status.is_alive());
         let has_exited = |id: &LaunchId| !alive().any(|status| status.task == *id);
-        let is_over =
-            |action: &Action| matches!(action, Action::Stop(id) | Action::Kill(id) if has_exited(id));
+        let is_over = |action: &AgentAction| matches!(action, AgentAction::Stop(id) | AgentAction::Kill(id) if has_exited(id));
         world.in_flight.retain(|action| !is_over(action));
         if !world.assignments.has_full_set {
             return Ok(());
@@ -455,14 +454,14 @@ impl<F: BlobFetcher, N: Fn() -> i64> Agent<F, N> {
 
     /// Runs an action in the background. Before a task is started, that fact is persisted, so that a crash in between
     /// cannot start a task twice.
-    fn spawn_action(&mut self, action: Action) -> io::Result<()> {
+    fn spawn_action(&mut self, action: AgentAction) -> io::Result<()> {
         let (runtime, blobs) = (self.runtime.clone(), self.blobs.clone());
         let operation = match action.clone() {
-            Action::Kill(task) => {
+            AgentAction::Kill(task) => {
                 let signal = TaskSignal::Kill;
                 send_request(runtime, Request::Signal { task, signal }).boxed()
             }
-            Action::Stop(task) => {
+            AgentAction::Stop(task) => {
                 let signal = TaskSignal::Term;
                 let receives_traffic = self.receives_traffic(&task);
                 let stop = send_request(runtime, Request::Signal { task, signal });
@@ -473,24 +472,24 @@ impl<F: BlobFetcher, N: Fn() -> i64> Agent<F, N> {
                     stop.boxed()
                 }
             }
-            Action::Remove(task) => send_request(runtime, Request::Remove { task }).boxed(),
-            Action::RemoveLayer(diff) => {
+            AgentAction::Remove(task) => send_request(runtime, Request::Remove { task }).boxed(),
+            AgentAction::RemoveLayer(diff) => {
                 let diff_id = diff_id(diff);
                 send_request(runtime, Request::RemoveLayer { diff_id }).boxed()
             }
-            Action::DropVolume(id) => {
+            AgentAction::DropVolume(id) => {
                 send_request(runtime, Request::RemoveVolume { volume: volume(id) }).boxed()
             }
-            Action::Fetch(layer) => fetch_blob(blobs, self.fetch.clone(), layer).boxed(),
-            Action::Unpack(layer) => unpack(runtime, blobs, layer).boxed(),
-            Action::Start(task) => match self.start_request(task) {
+            AgentAction::Fetch(layer) => fetch_blob(blobs, self.fetch.clone(), layer).boxed(),
+            AgentAction::Unpack(layer) => unpack(runtime, blobs, layer).boxed(),
+            AgentAction::Start(task) => match self.start_request(task) {
                 Ok((spec, values)) => {
                     self.observe(task, &Event::Starting)?;
                     start_task(runtime, spec, values).boxed()
                 }
                 Err(reason) => return self.observe(task, &Event::Rejected { reason }),
             },
-            Action::Check(task) => match self.next_health_check(task) {
+            AgentAction::Check(task) => match self.next_health_check(task) {
                 Some(check) => check,
                 None => return Ok(()), // the task no longer has a health check
             },
@@ -558,7 +557,7 @@ impl<F: BlobFetcher, N: Fn() -> i64> Agent<F, N> {
 
     /// Schedules a retry after a transient failure, and reports the reason in the status of the waiting
     /// tasks. The action stays in flight until the retry delay expires.
-    fn schedule_retry(&mut self, action: &Action, reason: &str) -> io::Result<()> {
+    fn schedule_retry(&mut self, action: &AgentAction, reason: &str) -> io::Result<()> {
         tracing::warn!(
             ?action,
             reason,
@@ -583,10 +582,10 @@ impl<F: BlobFetcher, N: Fn() -> i64> Agent<F, N> {
     }
 
     /// Returns the tasks that cannot start until `action` succeeds.
-    fn waiting_for(&self, action: &Action) -> Vec<TaskId> {
+    fn waiting_for(&self, action: &AgentAction) -> Vec<TaskId> {
         let layer = match action {
-            Action::Start(task) => return vec![*task],
-            Action::Fetch(layer) | Action::Unpack(layer) => layer,
+            AgentAction::Start(task) => return vec![*task],
+            AgentAction::Fetch(layer) | AgentAction::Unpack(layer) => layer,
             _ => return vec![],
         };
         let uses = |assignment: &Assignment| {
@@ -602,22 +601,22 @@ impl<F: BlobFetcher, N: Fn() -> i64> Agent<F, N> {
 
     fn handle_action_result(
         &mut self,
-        action: &Action,
+        action: &AgentAction,
         result: Result<AgentActionOutcome, AgentActionError>,
     ) -> io::Result<()> {
         match (result, action) {
             (Err(AgentActionError::Transient(reason)), _) => return self.schedule_retry(action, &reason),
-            (Ok(AgentActionOutcome::Done), Action::Stop(_) | Action::Kill(_)) => return Ok(()), // in flight until the task exits
+            (Ok(AgentActionOutcome::Done), AgentAction::Stop(_) | AgentAction::Kill(_)) => return Ok(()), // in flight until the task exits
             (Err(AgentActionError::Permanent(reason)), _) => {
                 for task in self.waiting_for(action) {
                     let reason = reason.clone();
                     self.observe(task, &Event::Rejected { reason })?;
                 }
             }
-            (Ok(AgentActionOutcome::Started { pid, profile }), Action::Start(task)) => {
+            (Ok(AgentActionOutcome::Started { pid, profile }), AgentAction::Start(task)) => {
                 self.record_started(*task, pid, profile)?
             }
-            (Ok(AgentActionOutcome::Checked(outcome)), Action::Check(task)) => {
+            (Ok(AgentActionOutcome::Checked(outcome)), AgentAction::Check(task)) => {
                 if let Err(reason) = &outcome {
                     tracing::debug!(task.id = %task, reason, "health check failed");
                 }
@@ -625,7 +624,7 @@ impl<F: BlobFetcher, N: Fn() -> i64> Agent<F, N> {
                 health.record(outcome);
                 self.world.health.insert(*task, health);
             }
-            (Ok(AgentActionOutcome::Done), Action::DropVolume(volume)) => {
+            (Ok(AgentActionOutcome::Done), AgentAction::DropVolume(volume)) => {
                 self.world.assignments.dropped.remove(volume);
                 self.removed_volumes.push(*volume);
             }

@@ -8,9 +8,9 @@ use zeroize::Zeroizing;
 
 /// Secret values by ID. The type is not `Clone`, and its `Debug` output omits the values.
 #[derive(Default)]
-pub(crate) struct Secrets(BTreeMap<SecretId, Zeroizing<Vec<u8>>>);
+pub(crate) struct TaskSecretStore(BTreeMap<SecretId, Zeroizing<Vec<u8>>>);
 
-impl Secrets {
+impl TaskSecretStore {
     /// Stores a value, replacing any previous one.
     pub(crate) fn put(&mut self, id: SecretId, value: Zeroizing<Vec<u8>>) {
         self.0.insert(id, value);
@@ -33,7 +33,7 @@ impl Secrets {
     }
 }
 
-impl fmt::Debug for Secrets {
+impl fmt::Debug for TaskSecretStore {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_set().entries(self.0.keys()).finish()
     }

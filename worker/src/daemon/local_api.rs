@@ -32,7 +32,7 @@ pub(crate) enum NodePhase {
 
 /// A command from the local API to the worker's main loop.
 #[derive(Debug)]
-pub(crate) enum Command {
+pub(crate) enum LocalApiCommand {
     /// Join a cluster.
     Join {
         /// The join token and the managers' addresses.
@@ -49,13 +49,13 @@ pub(crate) enum Command {
     },
 }
 
-impl Command {
+impl LocalApiCommand {
     /// Responds to the command with an error. The client may have disconnected.
     pub(crate) async fn reject(self, code: Code, message: &str, hint: &str) {
         let status = error_status(code, tonic::Code::FailedPrecondition, message, hint);
         match self {
-            Command::Join { steps, .. } => drop(steps.send(Err(status)).await),
-            Command::Leave {
+            LocalApiCommand::Join { steps, .. } => drop(steps.send(Err(status)).await),
+            LocalApiCommand::Leave {
                 reply: reply_sender, ..
             } => drop(reply_sender.send(Err(status))),
         }
@@ -71,7 +71,7 @@ type RpcResult<T> = Result<Response<T>, Status>;
 #[derive(Debug)]
 struct LocalApi {
     phase: watch::Receiver<NodePhase>,
-    commands: mpsc::Sender<Command>,
+    commands: mpsc::Sender<LocalApiCommand>,
 }
 
 /// Returns a future that serves the socket until `stop` completes, and the receiver of the commands.
@@ -81,7 +81,7 @@ pub(crate) fn serve<F: Future<Output = ()> + Send + 'static>(
     stop: F,
 ) -> io::Result<(
     impl Future<Output = Result<(), tonic::transport::Error>> + use<F>,
-    mpsc::Receiver<Command>,
+    mpsc::Receiver<LocalApiCommand>,
 )> {
     let (commands, receiver) = mpsc::channel(COMMAND_QUEUE_CAPACITY);
     let incoming = bulkhead_identity::listen_local(path, DaemonKind::Worker)?;
@@ -98,7 +98,7 @@ pub(crate) fn serve<F: Future<Output = ()> + Send + 'static>(
 }
 
 impl LocalApi {
-    async fn send_command(&self, command: Command) -> Result<(), Status> {
+    async fn send_command(&self, command: LocalApiCommand) -> Result<(), Status> {
         self.commands.send(command).await.map_err(|_| shutting_down())
     }
 }
@@ -139,14 +139,15 @@ impl local_server::Local for LocalApi {
     async fn join(&self, request: Request<wire::JoinRequest>) -> RpcResult<Self::JoinStream> {
         let (steps, progress) = mpsc::channel(PROGRESS_QUEUE_CAPACITY);
         let request = request.into_inner();
-        self.send_command(Command::Join { request, steps }).await?;
+        self.send_command(LocalApiCommand::Join { request, steps })
+            .await?;
         Ok(Response::new(ReceiverStream::new(progress)))
     }
 
     async fn leave(&self, request: Request<wire::LeaveRequest>) -> RpcResult<wire::LeaveResponse> {
         let (reply_sender, response) = oneshot::channel();
         let force = request.into_inner().force;
-        self.send_command(Command::Leave {
+        self.send_command(LocalApiCommand::Leave {
             force,
             reply: reply_sender,
         })

@@ -6,7 +6,7 @@ use crate::agent::AgentError;
 use crate::agent::records::TaskRecords;
 use crate::daemon::cert_renewal;
 use crate::daemon::key_store::KeyStore;
-use crate::daemon::local_api::{Command, NodePhase, ProgressSender};
+use crate::daemon::local_api::{LocalApiCommand, NodePhase, ProgressSender};
 use crate::daemon::proxy_client;
 use crate::daemon::{NodeContext, WorkerError, remove_all_tasks};
 use crate::images::BlobStore;
@@ -57,7 +57,7 @@ pub(crate) async fn run(
     key_store: KeyStore,
     events: mpsc::Receiver<Event>,
     phase: &watch::Sender<NodePhase>,
-    commands: &mut mpsc::Receiver<Command>,
+    commands: &mut mpsc::Receiver<LocalApiCommand>,
     joined: Option<ProgressSender>,
 ) -> Result<(), WorkerError> {
     let member = Arc::new(Member {
@@ -83,7 +83,7 @@ pub(crate) async fn run(
             command = commands.recv() => command.ok_or(WorkerError::ComponentExited(None))?,
         };
         let name = member.key_store.name.clone();
-        let Command::Leave { force, reply } = command else {
+        let LocalApiCommand::Leave { force, reply } = command else {
             let message = format!("this worker is already in a cluster, as node '{name}'");
             let hint = "to join another cluster, run `bulkhead cluster leave` on it first";
             command.reject(Code::AlreadyMember, &message, hint).await;

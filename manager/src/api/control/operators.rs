@@ -10,7 +10,7 @@ use tonic::Status;
 
 use super::change::{Plan, cluster, new_id, plan_if_retry};
 use super::check;
-use crate::ca::{self, Ca, Validity, bootstrap};
+use crate::ca::{self, Ca, CertificateValidity, bootstrap};
 
 /// Returns the public key of the certificate signing request.
 pub(super) fn key(request: &IssueOperatorRequest) -> Result<PublicKey, Status> {
@@ -49,7 +49,7 @@ pub(super) async fn issue(
         ));
     }
     let node = NodeId::from_bytes(id);
-    let validity = Validity::from_now(now_ms, validity);
+    let validity = CertificateValidity::from_now(now_ms, validity);
     let signed = ca.issue(cluster, node, Role::Operator, key, validity).await;
     let signed = signed.map_err(|error| ca::signing_error_status("cannot sign certificates", &error))?;
     let record = bootstrap::record(node, Role::Operator, request.name.clone(), signed, now_ms);

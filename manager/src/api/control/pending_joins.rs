@@ -12,7 +12,7 @@ use tonic::Status;
 
 use super::change::{Plan, cluster};
 use super::object::{ambiguous, labelled, machines};
-use crate::ca::{Ca, Validity, admission, signing_error_status};
+use crate::ca::{Ca, CertificateValidity, admission, signing_error_status};
 use crate::status_error::{failed_precondition, internal};
 
 /// Approves a pending join: issues a certificate and plans the creation of the node.
@@ -31,7 +31,7 @@ pub(super) async fn approve(
     let new = new.map_err(|error| failed_precondition(error.code(), error.to_string(), error.hint()))?;
     let key = csr::public_key(&pending.csr)
         .map_err(|error| internal("has stored an invalid certificate request", &error))?;
-    let validity = Validity::of_role(new.role, cluster, now_ms);
+    let validity = CertificateValidity::of_role(new.role, cluster, now_ms);
     let signed = ca
         .issue(cluster, new.node, new.role, &key, validity)
         .await

@@ -20,7 +20,7 @@ use tokio_rustls::TlsAcceptor;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::*;
-use crate::ca::Validity;
+use crate::ca::CertificateValidity;
 
 const CLUSTER: ClusterId = ClusterId::from_bytes([7; 16]);
 const YEAR_MS: i64 = 365 * 86_400_000;
@@ -52,7 +52,7 @@ fn template(what: CertificateKind, from: i64, to: i64) -> CertificateTemplate {
 
 /// Returns the template of a worker certificate issued now.
 fn worker_template(key: &PublicKey) -> CertificateTemplate {
-    let validity = Validity::from_now(now_ms(), Duration::from_secs(3_600));
+    let validity = CertificateValidity::from_now(now_ms(), Duration::from_secs(3_600));
     let what = CertificateKind::Leaf {
         subject: subject(Role::Worker),
         key: key.clone(),
@@ -78,13 +78,13 @@ fn manager(cluster: &Authority) -> Identity {
 
 /// A server that responds to each request with the bytes that a callback returns, or hangs if it returns
 /// `None`.
-struct Server {
+struct FakeSignerServer {
     address: SocketAddr,
     ca: Vec<u8>,
     _serving: AbortOnDropHandle<()>,
 }
 
-impl Server {
+impl FakeSignerServer {
     async fn start(
         trusts: &Authority,
         respond: impl Fn(&str, &Value) -> Option<Vec<u8>> + Send + Sync + 'static,
@@ -126,7 +126,7 @@ impl Server {
                 }
             }
         });
-        Server {
+        FakeSignerServer {
             address,
             ca: server_certificate.to_vec(),
             _serving: AbortOnDropHandle::new(serving),
@@ -183,7 +183,7 @@ async fn sign_with_response(
     response: Vec<u8>,
 ) -> (Result<Vec<u8>, SignerError>, SignerClient) {
     let cluster = root();
-    let server = Server::start(&cluster, move |_, _| Some(response.clone())).await;
+    let server = FakeSignerServer::start(&cluster, move |_, _| Some(response.clone())).await;
     let signers = signers(&cluster);
     let result = signers
         .sign(&server.signer(), external_root.root_der(), wanted)
@@ -209,7 +209,7 @@ async fn external_signer_request_follows_protocol_and_returned_certificate_is_ac
         "public_key": BASE64.encode(key.spki_der()),
     });
     let (cluster, response) = (root(), ok_response(&der));
-    let server = Server::start(&cluster, move |line, body| {
+    let server = FakeSignerServer::start(&cluster, move |line, body| {
         assert_eq!((line, body), ("post /sign http/1.1", &expected));
         Some(response.clone())
     })
@@ -362,7 +362,7 @@ async fn malformed_external_signer_response_is_rejected() {
 async fn unresponsive_signer_times_out_and_recovers() {
     let (cluster, external_root, key) = (root(), root(), public());
     let wanted = worker_template(&key);
-    let silent = Server::start(&cluster, |_, _| None).await;
+    let silent = FakeSignerServer::start(&cluster, |_, _| None).await;
     let short_timeout = Duration::from_millis(200);
     let signers = SignerClient {
         request_timeout: short_timeout,
@@ -375,7 +375,7 @@ async fn unresponsive_signer_times_out_and_recovers() {
     assert!(!signers.is_healthy(id));
 
     let der = external_root.sign(&wanted).expect("signed");
-    let responsive = Server::start(&cluster, move |_, _| Some(ok_response(&der))).await;
+    let responsive = FakeSignerServer::start(&cluster, move |_, _| Some(ok_response(&der))).await;
     // The first attempt may time out on a busy machine.
     while sign(responsive.signer()).await.is_err() {}
     assert!(signers.is_healthy(id));
@@ -393,14 +393,14 @@ async fn signer_and_manager_authenticate_each_other() {
     let wanted = worker_template(&key);
     let der = external_root.sign(&wanted).expect("signed");
     let response = ok_response(&der);
-    let server = Server::start(&cluster, move |_, _| Some(response.clone())).await;
+    let server = FakeSignerServer::start(&cluster, move |_, _| Some(response.clone())).await;
     let sign = async |signers: &SignerClient, signer: ExternalSigner| {
         signers.sign(&signer, external_root.root_der(), &wanted).await
     };
     let ours = signers(&cluster);
     sign(&ours, server.signer()).await.expect("signed");
     let mut other_ca = server.signer();
-    other_ca.ca = Server::start(&cluster, |_, _| None).await.ca;
+    other_ca.ca = FakeSignerServer::start(&cluster, |_, _| None).await.ca;
     let mut other_name = server.signer();
     other_name.url = format!("https://[::ffff:127.0.0.1]:{}/", server.address.port());
     let mut unreachable = server.signer();

@@ -17,7 +17,7 @@ use tonic::transport::Channel;
 use super::*;
 use crate::auth::audit;
 use crate::controllers::orchestrator::revision;
-use crate::dispatcher::{self, Sessions};
+use crate::dispatcher::{self, WorkerSessionTable};
 use crate::replication::peers::{ManagerDialer, Peers};
 use crate::{FreshnessMonitor, Proposer, testing};
 use bulkhead_proto::wire::Role;
@@ -85,7 +85,7 @@ impl TestLeader {
             node,
             fresh: FreshnessMonitor::new(replica.clone(), clock.clone()),
             key_ring: testing::ring(8),
-            sessions: Sessions::default(),
+            sessions: WorkerSessionTable::default(),
             heartbeats: WorkerHeartbeats::default(),
             reports: dispatcher::reports(proposer.clone()).0,
             notes: audit::AuditBuffer::default(),

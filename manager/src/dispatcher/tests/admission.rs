@@ -46,7 +46,7 @@ async fn worker_reenrolls_after_restore_with_key_newer_than_backup() {
     let cluster = state.cluster().expect("initialized").clone();
     // A key and certificate that were issued after the backup was taken.
     let (node_key, public) = generate_key();
-    let validity = Validity {
+    let validity = CertificateValidity {
         not_before: listed.not_before_ms() + 30_000,
         not_after: listed.not_after_ms(),
     };
@@ -252,7 +252,10 @@ async fn single_use_join_token_admits_one_key_idempotently() {
         .into_inner();
     let renewed = crate::testing::identity(renewed_key, &renewed.certificate, &manager.bundle);
     assert_eq!(renewed.subject(), worker.subject());
-    Worker::connect(&manager, &renewed).await.assignments().await;
+    TestWorkerClient::connect(&manager, &renewed)
+        .await
+        .assignments()
+        .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

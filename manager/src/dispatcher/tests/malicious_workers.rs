@@ -45,7 +45,7 @@ async fn push_log_lines(
     attacker: &bulkhead_identity::Identity,
     parts: Vec<Vec<LogLine>>,
 ) -> (Result<(), Status>, Vec<LogsResponse>) {
-    let mut worker = Worker::connect(manager, attacker).await;
+    let mut worker = TestWorkerClient::connect(manager, attacker).await;
     worker.assignments().await;
     let request = LogsRequest {
         task: TaskId::from_bytes([ATTACKER_TASK; 16]).to_string(),
@@ -127,20 +127,21 @@ async fn worker_cannot_advertise_another_workers_address() {
             .node(identity.subject().node)
             .map(|node| node.address.clone())
     };
-    let _honest = Worker::connect_with_hello(&manager, &other, hello("192.0.2.7")).await;
+    let _honest = TestWorkerClient::connect_with_hello(&manager, &other, hello("192.0.2.7")).await;
     wait_until(|| address(&other).as_deref() == Some("192.0.2.7")).await;
-    let attacker_session = Worker::connect_with_hello(&manager, &attacker, hello("192.0.2.7")).await;
+    let attacker_session =
+        TestWorkerClient::connect_with_hello(&manager, &attacker, hello("192.0.2.7")).await;
     wait_until(|| address(&attacker).as_deref() == Some("127.0.0.1")).await;
     // A worker may advertise an unused address.
     drop(attacker_session);
-    let _moved = Worker::connect_with_hello(&manager, &attacker, hello("192.0.2.8")).await;
+    let _moved = TestWorkerClient::connect_with_hello(&manager, &attacker, hello("192.0.2.8")).await;
     wait_until(|| address(&attacker).as_deref() == Some("192.0.2.8")).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn only_the_tasks_worker_can_serve_exec() {
     let (manager, other, owner) = start_cluster().await;
-    let mut worker = Worker::connect(&manager, &owner).await;
+    let mut worker = TestWorkerClient::connect(&manager, &owner).await;
     worker.assignments().await;
     let start = exec_input::Message::Start(ExecStart {
         task: TaskId::from_bytes([FOREIGN_TASK; 16]).to_string(),

@@ -295,7 +295,7 @@ mod tests {
                         // is silent do not matter.
                         let senders = &others[..others.len() - silent];
                         for order in orders(senders, skewed_count) {
-                            let cluster = Cluster {
+                            let cluster = SkewTestCluster {
                                 managers,
                                 skewed_count,
                                 step,
@@ -330,14 +330,14 @@ mod tests {
 
     /// A cluster in which the clocks `0..wrong` are `step` ms ahead and the rest agree.
     #[derive(Debug)]
-    struct Cluster {
+    struct SkewTestCluster {
         managers: usize,
         skewed_count: usize,
         step: i64,
         leader: usize,
     }
 
-    impl Cluster {
+    impl SkewTestCluster {
         /// Records samples in this order for several rounds and checks each result. Returns how many results
         /// reported skew.
         fn check_all(&self, order: &[usize]) -> usize {

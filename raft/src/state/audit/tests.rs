@@ -12,7 +12,7 @@ use bulkhead_proto::wire::{
 use proptest::prelude::*;
 use prost::Message as _;
 
-use super::super::{Decoder, IntoObject, Key, State, chunks};
+use super::super::{IntoObject, Key, SnapshotDecoder, State, chunks};
 
 const HOUR: i64 = 3_600_000;
 

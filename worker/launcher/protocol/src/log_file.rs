@@ -73,13 +73,13 @@ pub fn file_number(header: &[u8; HEADER_BYTES]) -> Result<u64, CorruptLogError> 
 
 /// An incremental decoder for the records of one task log file.
 #[derive(Debug, Default)]
-pub struct Decoder {
+pub struct TaskLogDecoder {
     buffer: Vec<u8>,
     /// The file's sequence number, once the header has been read.
     pub number: Option<u64>,
 }
 
-impl Decoder {
+impl TaskLogDecoder {
     /// Appends `bytes` to the input and returns the records that are now complete.
     pub fn push(&mut self, bytes: &[u8]) -> Result<Vec<Record>, CorruptLogError> {
         self.buffer.extend_from_slice(bytes);
@@ -212,7 +212,7 @@ mod tests {
     use std::fs;
 
     fn records(path: &std::path::Path) -> (u64, Vec<Record>) {
-        let mut decoder = Decoder::default();
+        let mut decoder = TaskLogDecoder::default();
         let bytes = fs::read(path).expect("log file");
         let mut records = Vec::new();
         for piece in bytes.chunks(7) {
@@ -267,9 +267,9 @@ mod tests {
 
     #[test]
     fn log_file_with_corrupt_header_or_record_length_is_rejected() {
-        let mut decoder = Decoder::default();
+        let mut decoder = TaskLogDecoder::default();
         assert_eq!(decoder.push(&[0; 16]), Err(CorruptLogError));
-        let mut decoder = Decoder::default();
+        let mut decoder = TaskLogDecoder::default();
         decoder.push(&MAGIC).expect("part of a header");
         let mut bytes = vec![0; 8];
         bytes.extend(Record::encode(LogRecordKind::Output, 0, b"x"));

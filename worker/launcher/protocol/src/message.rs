@@ -26,7 +26,7 @@ pub use exec::{CopyOperation, ExecEvent, ExecSpec, WindowSize};
 pub use host::{AllowedPath, HostInfo, Resource};
 pub use id::{DiffId, InvalidIdError, TaskId, VolumeId};
 pub use layer::{LayerRecord, UnpackLayer};
-pub use network::{DeniedTraffic, Destination, Network, WORKLOAD_API_PATH};
+pub use network::{DeniedTraffic, Network, NetworkDestination, WORKLOAD_API_PATH};
 use serde::{Deserialize, Serialize};
 pub use spec::{BindMount, FileOwner, Limits, Options, Sandbox, SecretFile, TaskSpec, Tmpfs, Ulimit, Volume};
 pub use status::{ExitCause, ExitRecord, Profile, TaskState, TaskStatus};
@@ -145,7 +145,7 @@ pub enum Request {
         /// The task's id.
         task: TaskId,
         /// The complete list of allowed destinations, at most [`MAX_DESTINATIONS`].
-        open: Vec<Destination>,
+        open: Vec<NetworkDestination>,
     },
     /// Queries the task's traffic that the kernel has denied since the task started. Reply:
     /// [`Reply::DeniedTraffic`].

@@ -31,7 +31,7 @@ const LEAF: &str = "launcher";
 
 /// The cgroup version of a hierarchy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum Version {
+pub(crate) enum CgroupVersion {
     /// One hierarchy per controller.
     V1,
     /// The unified hierarchy.
@@ -41,7 +41,7 @@ pub(crate) enum Version {
 /// A cgroup in one hierarchy.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 struct Cgroup {
-    version: Version,
+    version: CgroupVersion,
     controllers: Vec<String>,
     directory: PathBuf,
 }
@@ -86,7 +86,7 @@ impl CgroupSet {
     /// enforces the limits and cgroup v2 is used only to kill processes.
     pub(crate) fn kind(&self) -> &'static str {
         let of = |version| self.0.iter().find(|group| group.version == version);
-        match (of(Version::V1), of(Version::V2)) {
+        match (of(CgroupVersion::V1), of(CgroupVersion::V2)) {
             (Some(_), Some(_)) => "hybrid",
             (Some(_), None) => "v1",
             (None, Some(unified)) if !unified.controllers.is_empty() => "v2",
@@ -152,13 +152,13 @@ impl CgroupSet {
     /// Returns the mount points and sources of the cgroup directories that a task sees: the unified cgroup
     /// itself, or one directory per controller.
     pub(crate) fn task_mounts(&self) -> Vec<(String, &Path)> {
-        let several = self.0.iter().any(|group| group.version == Version::V1);
+        let several = self.0.iter().any(|group| group.version == CgroupVersion::V1);
         let mut mounts = Vec::new();
         for group in self.0.iter().filter(|group| !group.controllers.is_empty()) {
             let mount_points = match group.version {
-                Version::V2 if several => vec![format!("{CGROUP_MOUNT_PATH}/unified")],
-                Version::V2 => vec![CGROUP_MOUNT_PATH.to_owned()],
-                Version::V1 => {
+                CgroupVersion::V2 if several => vec![format!("{CGROUP_MOUNT_PATH}/unified")],
+                CgroupVersion::V2 => vec![CGROUP_MOUNT_PATH.to_owned()],
+                CgroupVersion::V1 => {
                     let each = group.controllers.iter();
                     each.map(|name| format!("{CGROUP_MOUNT_PATH}/{name}")).collect()
                 }
@@ -176,8 +176,8 @@ impl CgroupSet {
     pub(crate) fn memory_events(&self) -> Option<PathBuf> {
         let group = self.find_by_controller("memory")?;
         Some(group.directory.join(match group.version {
-            Version::V1 => "memory.oom_control",
-            Version::V2 => "memory.events",
+            CgroupVersion::V1 => "memory.oom_control",
+            CgroupVersion::V2 => "memory.events",
         }))
     }
 
@@ -281,7 +281,7 @@ pub(crate) fn counter(text: &str, name: &str) -> u64 {
 /// In cgroup v2, a cgroup that enables controllers for its children cannot contain processes, so they move to a leaf.
 pub(crate) fn prepare_leaves(hierarchies: &[CgroupHierarchy]) -> io::Result<Vec<PathBuf>> {
     let prepare_leaf = |hierarchy: &CgroupHierarchy| {
-        if hierarchy.version == Version::V1 || hierarchy.controllers.is_empty() {
+        if hierarchy.version == CgroupVersion::V1 || hierarchy.controllers.is_empty() {
             return Ok(hierarchy.own_cgroup.clone());
         }
         let leaf = delegate(hierarchy)?.join(LEAF);
@@ -299,7 +299,7 @@ pub(crate) fn move_process(pid: u32, cgroups: &[PathBuf]) -> io::Result<()> {
 
 /// Creates a launcher's parent cgroup for tasks in one hierarchy.
 fn create_parent_cgroup(hierarchy: &CgroupHierarchy, name: &str) -> io::Result<PathBuf> {
-    let enforces = hierarchy.version == Version::V2 && !hierarchy.controllers.is_empty();
+    let enforces = hierarchy.version == CgroupVersion::V2 && !hierarchy.controllers.is_empty();
     let parent = if enforces {
         delegate(hierarchy)?
     } else {
@@ -373,7 +373,7 @@ mod tests {
         fs::create_dir(&own_cgroup).expect("create the cgroup");
         fs::write(own_cgroup.join("cgroup.procs"), "41\n42\n").expect("write cgroup.procs");
         let one = CgroupHierarchy {
-            version: Version::V2,
+            version: CgroupVersion::V2,
             controllers: LIMIT_CONTROLLERS.map(str::to_owned).to_vec(),
             mount: tree.path().to_owned(),
             own_cgroup: own_cgroup.clone(),
@@ -409,9 +409,9 @@ mod tests {
         fs::create_dir(&unit).expect("cgroup");
         fs::write(unit.join("cgroup.procs"), "").expect("write cgroup.procs");
         for (version, controllers, expected) in [
-            (Version::V1, vec!["memory".to_owned()], unit.clone()),
-            (Version::V2, vec![], unit.clone()),
-            (Version::V2, vec!["memory".to_owned()], unit.join(LEAF)),
+            (CgroupVersion::V1, vec!["memory".to_owned()], unit.clone()),
+            (CgroupVersion::V2, vec![], unit.clone()),
+            (CgroupVersion::V2, vec!["memory".to_owned()], unit.join(LEAF)),
         ] {
             let hierarchy = CgroupHierarchy {
                 version,

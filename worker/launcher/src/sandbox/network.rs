@@ -12,7 +12,7 @@ pub(crate) use netlink::bring_up_loopback;
 
 use super::sys::{self, MappedBpfArray};
 use crate::error::StepContext;
-use bulkhead_launcher_protocol::message::{DeniedTraffic, Destination, LauncherError, Network};
+use bulkhead_launcher_protocol::message::{DeniedTraffic, LauncherError, Network, NetworkDestination};
 use nix::sys::socket::setsockopt;
 use nix::sys::socket::sockopt::{Ipv4OrigDstAddr, Ipv6OrigDstAddr};
 use rustix::net::{AddressFamily, SocketFlags, SocketType, bind, ipproto, listen, socket_with, sockopt};
@@ -35,7 +35,7 @@ pub(crate) struct TaskNetwork {
     sockets: Vec<OwnedFd>,
     allowed: MappedBpfArray,
     /// The address of the DNS server, which is always allowed.
-    dns_server: Destination,
+    dns_server: NetworkDestination,
     /// Keeps the BPF program attached.
     _link: OwnedFd,
 }
@@ -52,7 +52,7 @@ impl TaskNetwork {
         let (allowed, link) =
             attach_bpf_program(config.address, &sockets[..2]).step("attach the task's BPF program")?;
         sockets.extend(workload_api);
-        let dns_server = Destination {
+        let dns_server = NetworkDestination {
             address: config.dns_server,
             port: 53,
         };
@@ -67,7 +67,7 @@ impl TaskNetwork {
     }
 
     /// Replaces the set of allowed destinations.
-    pub(crate) fn set_allowed(&self, destinations: &[Destination]) {
+    pub(crate) fn set_allowed(&self, destinations: &[NetworkDestination]) {
         self.allowed
             .set(&bpf::build_bitmap(destinations.iter().chain([&self.dns_server])));
     }

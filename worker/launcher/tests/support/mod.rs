@@ -9,7 +9,7 @@
 pub mod rootless;
 
 use bulkhead_launcher_protocol::connection::Connection;
-use bulkhead_launcher_protocol::log_file::{Decoder, LogRecordKind};
+use bulkhead_launcher_protocol::log_file::{LogRecordKind, TaskLogDecoder};
 use bulkhead_launcher_protocol::message::{
     Compression, DiffId, Event, ExitRecord, HostInfo, LauncherError, LauncherMessage, LayerRecord, Limits,
     Reply, Request, RequestEnvelope, SecretFile, TaskId, TaskSignal, TaskSpec, TaskState, TaskStatus,
@@ -450,7 +450,7 @@ impl Node {
         for file in files {
             let mut bytes = Vec::new();
             File::from(file).read_to_end(&mut bytes).unwrap();
-            for record in Decoder::default().push(&bytes).unwrap() {
+            for record in TaskLogDecoder::default().push(&bytes).unwrap() {
                 match record.stream {
                     LogRecordKind::Output => output.extend(record.content),
                     LogRecordKind::Error => error.extend(record.content),

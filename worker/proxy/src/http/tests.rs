@@ -62,7 +62,7 @@ impl HttpProxyFixture {
         };
         tokio::spawn(async move {
             match authorizer.access() {
-                Access::Audited => proxy_audited(ours, server, authorizer).await,
+                PortAccess::Audited => proxy_audited(ours, server, authorizer).await,
                 _ => proxy_enforced(ours, server, authorizer).await,
             }
         });

@@ -9,7 +9,7 @@ use crate::udp;
 use bulkhead_identity::tls::ingress_cert::IngressCertificate;
 use bulkhead_proto::TaskId;
 use bulkhead_proto::limits::HANDSHAKE_TIMEOUT;
-use bulkhead_proto::policy::{self, Access};
+use bulkhead_proto::policy::{self, PortAccess};
 use futures::FutureExt as _;
 use std::io;
 use std::sync::Arc;
@@ -34,11 +34,11 @@ pub(crate) struct InboundAuthorizer {
 
 impl InboundAuthorizer {
     /// Returns the access that the destination's current inbound policy grants to the source.
-    pub(crate) fn access(&self) -> Access {
+    pub(crate) fn access(&self) -> PortAccess {
         self.access_in(&self.table.borrow())
     }
 
-    fn access_in(&self, table: &RoutingTable) -> Access {
+    fn access_in(&self, table: &RoutingTable) -> PortAccess {
         table.access(&self.source, self.destination, &self.port_resource)
     }
 
@@ -60,16 +60,16 @@ impl InboundAuthorizer {
     /// Waits until the policy no longer allows uninspected traffic.
     pub(crate) async fn connection_revoked(&self) {
         let is_revoked =
-            |table: &RoutingTable| matches!(self.access_in(table), Access::Denied | Access::Requests);
+            |table: &RoutingTable| matches!(self.access_in(table), PortAccess::Denied | PortAccess::Requests);
         wait_for_table(self.table.clone(), is_revoked).await;
     }
 
     /// Waits until the policy no longer allows this request.
     pub(crate) async fn request_revoked(&self, method: &str, resource: &[u8]) {
         let is_forbidden = |table: &RoutingTable| match self.access_in(table) {
-            Access::Denied => true,
-            Access::Any | Access::Audited => false,
-            Access::Requests => !self.would_allow_in(table, method, resource),
+            PortAccess::Denied => true,
+            PortAccess::Any | PortAccess::Audited => false,
+            PortAccess::Requests => !self.would_allow_in(table, method, resource),
         };
         wait_for_table(self.table.clone(), is_forbidden).await;
     }
@@ -139,9 +139,9 @@ impl Mesh {
             },
         };
         match authorizer.access() {
-            Access::Any | Access::Audited => {}
-            Access::Requests if !S::UDP => {}
-            Access::Requests | Access::Denied => {
+            PortAccess::Any | PortAccess::Audited => {}
+            PortAccess::Requests if !S::UDP => {}
+            PortAccess::Requests | PortAccess::Denied => {
                 // Denials for tasks are counted on the source node, once for all replicas that were tried.
                 if caller.is_none() {
                     self.stats.record_denied(&authorizer.edge, 1, "");
@@ -205,13 +205,13 @@ impl InboundConnection<TcpStream> {
         let mut server = self.server;
         let authorizer = self.authorizer;
         match authorizer.access() {
-            Access::Denied => client.reset(),
-            Access::Any => {
+            PortAccess::Denied => client.reset(),
+            PortAccess::Any => {
                 let _open = authorizer.stats.record_allowed(authorizer.edge.clone(), true);
                 connect::relay(&mut client, &mut server, authorizer.connection_revoked()).await;
             }
-            Access::Audited => http::proxy_audited(client, server, authorizer).boxed().await,
-            Access::Requests => http::proxy_enforced(client, server, authorizer).boxed().await,
+            PortAccess::Audited => http::proxy_audited(client, server, authorizer).boxed().await,
+            PortAccess::Requests => http::proxy_enforced(client, server, authorizer).boxed().await,
         }
     }
 }

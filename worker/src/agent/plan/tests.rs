@@ -44,7 +44,7 @@ impl AgentState {
         self
     }
 
-    fn plan(&self) -> Plan {
+    fn plan(&self) -> AgentPlan {
         plan(self)
     }
 }
@@ -71,7 +71,7 @@ fn exited() -> TaskState {
 fn task_image_is_fetched_and_unpacked_and_then_the_task_is_started() {
     let mut agent_state = AgentState::with(&[(1, Wanted::Running), (2, Wanted::Running)]);
     let first = agent_state.plan();
-    let [Action::Fetch(layer)] = first.actions[..] else {
+    let [AgentAction::Fetch(layer)] = first.actions[..] else {
         panic!("one fetch for both: {first:?}")
     };
     assert_eq!(
@@ -79,17 +79,17 @@ fn task_image_is_fetched_and_unpacked_and_then_the_task_is_started() {
         [(id(1), Event::Preparing), (id(2), Event::Preparing)]
     );
 
-    agent_state.in_flight.insert(Action::Fetch(layer));
+    agent_state.in_flight.insert(AgentAction::Fetch(layer));
     assert_eq!(agent_state.plan().actions, [], "the fetch is in flight");
 
     agent_state.in_flight.clear();
     agent_state.blobs.insert(layer.blob);
-    assert_eq!(agent_state.plan().actions, [Action::Unpack(layer)]);
+    assert_eq!(agent_state.plan().actions, [AgentAction::Unpack(layer)]);
 
     agent_state.layers.insert(layer.diff);
     assert_eq!(
         agent_state.plan().actions,
-        [Action::Start(id(1)), Action::Start(id(2))]
+        [AgentAction::Start(id(1)), AgentAction::Start(id(2))]
     );
 }
 
@@ -97,7 +97,7 @@ fn task_image_is_fetched_and_unpacked_and_then_the_task_is_started() {
 fn no_task_starts_while_the_host_shuts_down() {
     let mut agent_state = AgentState::with(&[(1, Wanted::Running)]).ready();
     agent_state.host_shutting_down = true;
-    assert_eq!(agent_state.plan(), Plan::default());
+    assert_eq!(agent_state.plan(), AgentPlan::default());
 }
 
 #[test]
@@ -110,7 +110,7 @@ fn assigned_task_that_is_already_running_is_adopted() {
     assert_eq!(plan.events, [(id(1), Event::Running { pid: 4 })]);
     assert_eq!(
         agent_state.with_observed(1, State::Running).plan(),
-        Plan::default(),
+        AgentPlan::default(),
         "nothing is left to report"
     );
 }
@@ -119,12 +119,12 @@ fn assigned_task_that_is_already_running_is_adopted() {
 fn orphaned_tasks_are_removed_before_any_task_starts() {
     let agent_state = AgentState::with(&[(1, Wanted::Running)]).ready();
     let running = agent_state.launched(8, 1, TaskState::Running);
-    assert_eq!(running.plan().actions, [Action::Kill(launch(8))]);
+    assert_eq!(running.plan().actions, [AgentAction::Kill(launch(8))]);
     let mut ended = running;
     ended.launched[0].state = exited();
-    assert_eq!(ended.plan().actions, [Action::Remove(launch(8))]);
+    assert_eq!(ended.plan().actions, [AgentAction::Remove(launch(8))]);
     ended.launched.clear();
-    assert_eq!(ended.plan().actions, [Action::Start(id(1))]);
+    assert_eq!(ended.plan().actions, [AgentAction::Start(id(1))]);
 }
 
 #[test]
@@ -132,13 +132,13 @@ fn task_with_stale_fencing_epoch_is_killed() {
     let agent_state = AgentState::with(&[(1, Wanted::Running)])
         .ready()
         .launched(1, 77, TaskState::Running);
-    assert_eq!(agent_state.plan().actions, [Action::Kill(launch(1))]);
+    assert_eq!(agent_state.plan().actions, [AgentAction::Kill(launch(1))]);
 }
 
 #[test]
 fn no_task_is_killed_before_first_assignments() {
     let agent_state = AgentState::default().launched(1, 1, TaskState::Running);
-    assert_eq!(agent_state.plan(), Plan::default());
+    assert_eq!(agent_state.plan(), AgentPlan::default());
 }
 
 #[test]
@@ -147,8 +147,8 @@ fn task_stop_is_requested_once_and_the_resulting_exit_is_not_a_failure() {
         .ready()
         .with_observed(1, State::Running)
         .launched(1, 1, TaskState::Running);
-    assert_eq!(agent_state.plan().actions, [Action::Stop(launch(1))]);
-    agent_state.in_flight.insert(Action::Stop(launch(1)));
+    assert_eq!(agent_state.plan().actions, [AgentAction::Stop(launch(1))]);
+    agent_state.in_flight.insert(AgentAction::Stop(launch(1)));
     assert_eq!(agent_state.plan().actions, []);
     agent_state.launched[0].state = exited();
     let [(_, event)] = &agent_state.plan().events[..] else {
@@ -167,7 +167,7 @@ fn exited_task_is_not_removed_while_it_is_still_assigned_to_the_node() {
         let plan = ended(&[(1, given_up)]).with_observed(1, State::Shutdown).plan();
         assert_eq!((plan.actions, plan.events), (vec![], vec![]));
     }
-    assert_eq!(ended(&[]).plan().actions, [Action::Remove(launch(1))]);
+    assert_eq!(ended(&[]).plan().actions, [AgentAction::Remove(launch(1))]);
 }
 
 #[test]
@@ -185,10 +185,10 @@ fn task_that_may_have_run_is_never_started_again() {
     let mut agent_state = AgentState::with(&[(1, Wanted::Running)])
         .ready()
         .with_observed(1, State::Starting);
-    agent_state.in_flight.insert(Action::Start(id(1)));
+    agent_state.in_flight.insert(AgentAction::Start(id(1)));
     assert_eq!(
         agent_state.plan(),
-        Plan::default(),
+        AgentPlan::default(),
         "the start is still in flight"
     );
 }
@@ -207,9 +207,9 @@ fn task_start_waits_for_desired_state_restart_delay_and_secrets() {
         .expect("assignments");
     assert_eq!(
         agent_state.plan(),
-        Plan {
+        AgentPlan {
             wake_at_ms: Some(101),
-            ..Plan::default()
+            ..AgentPlan::default()
         }
     );
 
@@ -268,20 +268,20 @@ proptest! {
             let has_orphans = agent_state.launched.iter().any(|status| find_assignment(&agent_state.assignments, status).is_none());
             for action in plan.actions {
                 match action {
-                    Action::Kill(id) | Action::Stop(id) => {
+                    AgentAction::Kill(id) | AgentAction::Stop(id) => {
                         agent_state.launched.iter_mut().find(|t| t.task == id).expect("the task exists").state = exited();
                     }
-                    Action::Remove(id) => {
+                    AgentAction::Remove(id) => {
                         let at = agent_state.launched.iter().position(|t| t.task == id).expect("the task exists");
                         let removed = agent_state.launched.remove(at);
                         prop_assert!(matches!(removed.state, TaskState::Exited(_)));
                     }
-                    Action::Fetch(layer) => { agent_state.blobs.insert(layer.blob); }
-                    Action::Unpack(layer) => { agent_state.layers.insert(layer.diff); }
-                    Action::DropVolume(_) => unreachable!("no volume was removed"),
-                    Action::Check(_) => unreachable!("no task has a health check"),
-                    Action::RemoveLayer(_) => unreachable!("only the agent loop removes layers"),
-                    Action::Start(id) => {
+                    AgentAction::Fetch(layer) => { agent_state.blobs.insert(layer.blob); }
+                    AgentAction::Unpack(layer) => { agent_state.layers.insert(layer.diff); }
+                    AgentAction::DropVolume(_) => unreachable!("no volume was removed"),
+                    AgentAction::Check(_) => unreachable!("no task has a health check"),
+                    AgentAction::RemoveLayer(_) => unreachable!("only the agent loop removes layers"),
+                    AgentAction::Start(id) => {
                         prop_assert!(!has_orphans);
                         let seen = agent_state.observed.entry(id).or_insert_with(|| task_state::assigned(0));
                         *seen = task_state::apply_event(seen, &Event::Starting, 100).expect("never started before");
@@ -297,7 +297,7 @@ proptest! {
                 }
             }
         }
-        prop_assert_eq!(agent_state.plan(), Plan::default());
+        prop_assert_eq!(agent_state.plan(), AgentPlan::default());
         for status in &agent_state.launched {
             let assignment = find_assignment(&agent_state.assignments, status).expect("no orphan is left");
             let running = matches!(status.state, TaskState::Running);
@@ -324,7 +324,7 @@ fn task_is_running_only_after_its_health_check_passes_and_is_stopped_when_unheal
     let first = agent_state.plan();
     assert_eq!(
         (first.actions, first.events),
-        (vec![Action::Check(id(1))], vec![])
+        (vec![AgentAction::Check(id(1))], vec![])
     );
 
     let mut health = TaskHealthState::default();
@@ -335,7 +335,7 @@ fn task_is_running_only_after_its_health_check_passes_and_is_stopped_when_unheal
         health.record(Err("refused".into()));
     }
     agent_state.health.insert(id(1), health);
-    assert_eq!(agent_state.plan().actions, [Action::Stop(launch(1))]);
+    assert_eq!(agent_state.plan().actions, [AgentAction::Stop(launch(1))]);
     agent_state.launched[0].state = exited();
     let ended = agent_state.plan().events;
     assert!(

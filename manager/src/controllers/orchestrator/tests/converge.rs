@@ -12,7 +12,7 @@ use crate::controllers::scheduler::{self, SchedulerCache};
 use crate::plan::Step;
 
 #[derive(Debug, Clone)]
-enum Event {
+enum ScenarioEvent {
     Scale(u32),
     Update(u8),
     UpdateToBad,
@@ -37,27 +37,27 @@ enum Event {
     Commit,
 }
 
-fn event() -> impl Strategy<Value = Event> {
+fn event() -> impl Strategy<Value = ScenarioEvent> {
     let node = 1u8..=4;
     prop_oneof![
-        1 => (0u32..6).prop_map(Event::Scale),
-        1 => any::<u8>().prop_map(Event::Update),
-        1 => Just(Event::UpdateToBad),
-        1 => node.clone().prop_map(Event::Drain),
-        1 => node.clone().prop_map(Event::Pause),
-        1 => node.clone().prop_map(Event::Activate),
-        1 => node.clone().prop_map(Event::Disconnect),
-        1 => node.prop_map(Event::Reconnect),
-        1 => (0usize..8).prop_map(Event::Move),
-        2 => (0usize..8).prop_map(Event::Fail),
-        1 => (0usize..8).prop_map(Event::Complete),
-        2 => (0i64..8_000).prop_map(Event::Wait),
-        6 => Just(Event::Work),
-        6 => Just(Event::Pass),
-        2 => Just(Event::HalfPass),
-        1 => Just(Event::Place),
-        2 => Just(Event::Propose),
-        2 => Just(Event::Commit),
+        1 => (0u32..6).prop_map(ScenarioEvent::Scale),
+        1 => any::<u8>().prop_map(ScenarioEvent::Update),
+        1 => Just(ScenarioEvent::UpdateToBad),
+        1 => node.clone().prop_map(ScenarioEvent::Drain),
+        1 => node.clone().prop_map(ScenarioEvent::Pause),
+        1 => node.clone().prop_map(ScenarioEvent::Activate),
+        1 => node.clone().prop_map(ScenarioEvent::Disconnect),
+        1 => node.prop_map(ScenarioEvent::Reconnect),
+        1 => (0usize..8).prop_map(ScenarioEvent::Move),
+        2 => (0usize..8).prop_map(ScenarioEvent::Fail),
+        1 => (0usize..8).prop_map(ScenarioEvent::Complete),
+        2 => (0i64..8_000).prop_map(ScenarioEvent::Wait),
+        6 => Just(ScenarioEvent::Work),
+        6 => Just(ScenarioEvent::Pass),
+        2 => Just(ScenarioEvent::HalfPass),
+        1 => Just(ScenarioEvent::Place),
+        2 => Just(ScenarioEvent::Propose),
+        2 => Just(ScenarioEvent::Commit),
     ]
 }
 
@@ -97,29 +97,29 @@ struct ConvergenceScenario {
     in_flight: Vec<Step>,
 }
 
-fn apply_event(cluster: &mut TestCluster, event: &Event, scenario: &mut ConvergenceScenario) {
+fn apply_event(cluster: &mut TestCluster, event: &ScenarioEvent, scenario: &mut ConvergenceScenario) {
     match event {
-        Event::Scale(count) => scenario.replicas = *count,
-        Event::Update(number) => scenario.user = format!("good-{number}"),
-        Event::UpdateToBad => scenario.user = "bad".into(),
+        ScenarioEvent::Scale(count) => scenario.replicas = *count,
+        ScenarioEvent::Update(number) => scenario.user = format!("good-{number}"),
+        ScenarioEvent::UpdateToBad => scenario.user = "bad".into(),
         _ => {}
     }
     match event {
-        Event::Scale(_) | Event::Update(_) | Event::UpdateToBad => {
+        ScenarioEvent::Scale(_) | ScenarioEvent::Update(_) | ScenarioEvent::UpdateToBad => {
             cluster.revise(spec(scenario.replicas, &scenario.user, scenario.start_first));
         }
-        Event::Drain(node) => {
+        ScenarioEvent::Drain(node) => {
             cluster.change_node(*node, |node| node.availability = Availability::Drain.into())
         }
-        Event::Pause(node) => {
+        ScenarioEvent::Pause(node) => {
             cluster.change_node(*node, |node| node.availability = Availability::Pause.into())
         }
-        Event::Activate(node) => {
+        ScenarioEvent::Activate(node) => {
             cluster.change_node(*node, |node| node.availability = Availability::Active.into());
         }
-        Event::Disconnect(node) => cluster.disconnect_node(*node),
-        Event::Reconnect(node) => cluster.reconnect_node(*node),
-        Event::Move(pick) => {
+        ScenarioEvent::Disconnect(node) => cluster.disconnect_node(*node),
+        ScenarioEvent::Reconnect(node) => cluster.reconnect_node(*node),
+        ScenarioEvent::Move(pick) => {
             let runs =
                 |task: &Task| task.state() == TaskState::Running && task.desired() == DesiredState::Running;
             let running = cluster.tasks().into_iter().filter(runs).nth(*pick);
@@ -128,14 +128,14 @@ fn apply_event(cluster: &mut TestCluster, event: &Event, scenario: &mut Converge
                 cluster.commit(|step| step.replace(moved));
             }
         }
-        Event::Fail(pick) => terminate(cluster, *pick, TaskState::Failed),
-        Event::Complete(pick) => terminate(cluster, *pick, TaskState::Complete),
-        Event::Wait(ms) => cluster.now_ms += ms,
-        Event::Work => cluster.advance_workers(),
-        Event::Pass => {
+        ScenarioEvent::Fail(pick) => terminate(cluster, *pick, TaskState::Failed),
+        ScenarioEvent::Complete(pick) => terminate(cluster, *pick, TaskState::Complete),
+        ScenarioEvent::Wait(ms) => cluster.now_ms += ms,
+        ScenarioEvent::Work => cluster.advance_workers(),
+        ScenarioEvent::Pass => {
             cluster.pass();
         }
-        Event::HalfPass => {
+        ScenarioEvent::HalfPass => {
             let mut steps = cluster.plan();
             steps.truncate(steps.len().div_ceil(2));
             for batch in pack(steps) {
@@ -143,17 +143,17 @@ fn apply_event(cluster: &mut TestCluster, event: &Event, scenario: &mut Converge
             }
             cluster.queue = WorkQueue::default();
         }
-        Event::Place => {
+        ScenarioEvent::Place => {
             cluster.place();
         }
-        Event::Propose => {
+        ScenarioEvent::Propose => {
             scenario.in_flight = cluster.plan();
             let cache = SchedulerCache::of(cluster.state.clone());
             scenario
                 .in_flight
                 .extend(scheduler::plan(&cache, cluster.now_ms).steps);
         }
-        Event::Commit => {
+        ScenarioEvent::Commit => {
             // Apply each step separately, so that a rejected one does not mask the others.
             for step in scenario.in_flight.drain(..) {
                 for batch in pack(vec![step]) {

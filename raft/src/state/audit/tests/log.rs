@@ -12,7 +12,7 @@ fn verify_chain(state: &State) -> AuditChainHead {
 
 fn restored(state: &State) -> Result<State, crate::state::SnapshotError> {
     let mut parts = chunks(state);
-    let mut decoder = Decoder::new(&parts.next().expect("a header"))?;
+    let mut decoder = SnapshotDecoder::new(&parts.next().expect("a header"))?;
     for part in parts {
         decoder.push(&part)?;
     }
@@ -70,7 +70,7 @@ fn corrupt_audit_record_in_snapshot_is_detected() {
     for bit in 0..records.len() * 8 {
         let mut corrupt = records.clone();
         corrupt[bit / 8] ^= 1 << (bit % 8);
-        let mut decoder = Decoder::new(&parts[0]).expect("a header");
+        let mut decoder = SnapshotDecoder::new(&parts[0]).expect("a header");
         let taken = parts[1..parts.len() - 1]
             .iter()
             .map(Vec::as_slice)
@@ -87,7 +87,7 @@ fn corrupt_audit_record_in_snapshot_is_detected() {
             assert!(same, "bit {bit}");
         }
     }
-    let mut decoder = Decoder::new(&parts[0]).expect("a header");
+    let mut decoder = SnapshotDecoder::new(&parts[0]).expect("a header");
     parts[1..parts.len() - 1]
         .iter()
         .for_each(|part| decoder.push(part).expect("objects"));

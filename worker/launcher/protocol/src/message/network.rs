@@ -19,7 +19,7 @@ pub struct Network {
     /// The DNS names and addresses of the task's upstreams, which are the services that it connects to.
     pub names: Vec<(String, Ipv4Addr)>,
     /// The destinations, in the cluster or external, that are reachable when the task starts.
-    pub open: Vec<Destination>,
+    pub open: Vec<NetworkDestination>,
     /// Whether the task needs the service mesh to start, for example because it connects to other services.
     /// The mesh needs a kernel with BPF. Without BPF, a task that does not need the mesh starts with only a
     /// loopback interface. That task sees loopback addresses instead of its clients' addresses.
@@ -31,7 +31,7 @@ pub struct Network {
 /// An address and a port. 0.0.0.0 matches all addresses, and 0 matches all ports.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Destination {
+pub struct NetworkDestination {
     /// The address.
     pub address: Ipv4Addr,
     /// The port.
@@ -43,7 +43,7 @@ pub struct Destination {
 #[serde(deny_unknown_fields)]
 pub struct DeniedTraffic {
     /// The destination.
-    pub destination: Destination,
+    pub destination: NetworkDestination,
     /// Whether the traffic was UDP datagrams rather than TCP connections.
     pub datagrams: bool,
     /// The number of denied connections or datagrams.

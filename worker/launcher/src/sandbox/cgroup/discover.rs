@@ -1,6 +1,6 @@
 //! Finds the cgroups of a process by parsing files from `/proc`. It does no I/O.
 
-use super::Version;
+use super::CgroupVersion;
 use std::path::{Path, PathBuf};
 
 /// The controllers that enforce limits.
@@ -13,7 +13,7 @@ const AUXILIARY_CONTROLLERS: [&str; 2] = ["cpuset", "cpuacct"];
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct CgroupHierarchy {
     /// The cgroup version.
-    pub version: Version,
+    pub version: CgroupVersion,
     /// The relevant controllers of this hierarchy.
     pub controllers: Vec<String>,
     /// The mount point.
@@ -37,8 +37,8 @@ pub(crate) fn discover(
             continue;
         };
         let version = match names {
-            "" => Version::V2,
-            _ => Version::V1,
+            "" => CgroupVersion::V2,
+            _ => CgroupVersion::V1,
         };
         let Some((root, mount)) = find_mount(mountinfo, version, names) else {
             continue;
@@ -47,15 +47,16 @@ pub(crate) fn discover(
         let below = path.strip_prefix(root).unwrap_or(path).trim_start_matches('/');
         let own_cgroup: PathBuf = mount.join(below).components().collect();
         let listed = match version {
-            Version::V1 => names.replace(',', " "),
-            Version::V2 => controllers_of(&own_cgroup),
+            CgroupVersion::V1 => names.replace(',', " "),
+            CgroupVersion::V2 => controllers_of(&own_cgroup),
         };
         let is_used = |name: &&str| {
-            LIMIT_CONTROLLERS.contains(name) || version == Version::V1 && AUXILIARY_CONTROLLERS.contains(name)
+            LIMIT_CONTROLLERS.contains(name)
+                || version == CgroupVersion::V1 && AUXILIARY_CONTROLLERS.contains(name)
         };
         let used = listed.split_whitespace().filter(is_used);
         let controllers: Vec<String> = used.map(str::to_owned).collect();
-        if version == Version::V1 && controllers.is_empty() {
+        if version == CgroupVersion::V1 && controllers.is_empty() {
             continue;
         }
         found.push(CgroupHierarchy {
@@ -69,7 +70,7 @@ pub(crate) fn discover(
 }
 
 /// Returns the root and the mount point of the hierarchy that has the first controller in `names`.
-fn find_mount<'a>(mountinfo: &'a str, version: Version, names: &str) -> Option<(&'a str, PathBuf)> {
+fn find_mount<'a>(mountinfo: &'a str, version: CgroupVersion, names: &str) -> Option<(&'a str, PathBuf)> {
     let first = names.split(',').next()?;
     mountinfo.lines().find_map(|line| {
         let (left, right) = line.split_once(" - ")?;
@@ -78,8 +79,8 @@ fn find_mount<'a>(mountinfo: &'a str, version: Version, names: &str) -> Option<(
         let mut right = right.split(' ');
         let (kind, options) = (right.next()?, right.nth(1)?);
         let fits = match version {
-            Version::V1 => kind == "cgroup" && options.split(',').any(|option| option == first),
-            Version::V2 => kind == "cgroup2",
+            CgroupVersion::V1 => kind == "cgroup" && options.split(',').any(|option| option == first),
+            CgroupVersion::V2 => kind == "cgroup2",
         };
         fits.then(|| (root.trim_end_matches('/'), PathBuf::from(point)))
     })

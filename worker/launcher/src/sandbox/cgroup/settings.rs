@@ -1,6 +1,6 @@
 //! Translates a task's limits into the files and values of cgroups v1 and v2. It does no I/O.
 
-use super::Version;
+use super::CgroupVersion;
 use bulkhead_launcher_protocol::message::Limits;
 
 /// The CFS bandwidth period, which is the kernel's default. A shorter period smooths latency but costs more
@@ -14,7 +14,11 @@ pub(super) struct CgroupSetting {
     pub(super) optional: bool,
 }
 
-pub(super) fn settings(version: Version, controllers: &[String], limits: &Limits) -> Vec<CgroupSetting> {
+pub(super) fn settings(
+    version: CgroupVersion,
+    controllers: &[String],
+    limits: &Limits,
+) -> Vec<CgroupSetting> {
     let set = |file, value, optional| CgroupSetting {
         file,
         value,
@@ -29,17 +33,17 @@ pub(super) fn settings(version: Version, controllers: &[String], limits: &Limits
         match (version, controller.as_str()) {
             // Set memory before memory plus swap: the kernel requires that the first does not exceed the
             // second.
-            (Version::V1, "memory") => all.extend([
+            (CgroupVersion::V1, "memory") => all.extend([
                 set("memory.limit_in_bytes", memory.clone(), false),
                 set("memory.memsw.limit_in_bytes", memory.clone(), true),
             ]),
-            (Version::V2, "memory") => all.extend([
+            (CgroupVersion::V2, "memory") => all.extend([
                 set("memory.max", memory.clone(), false),
                 set("memory.swap.max", "0".to_owned(), true),
                 set("memory.oom.group", "1".to_owned(), false),
             ]),
             (_, "pids") => all.push(set("pids.max", limits.pids.to_string(), false)),
-            (Version::V1, "cpu") => {
+            (CgroupVersion::V1, "cpu") => {
                 let shares = u64::from(limits.cpu_weight) * 1_024 / 100;
                 let limit = quota.map_or("-1".to_owned(), |quota| quota.to_string());
                 all.extend([
@@ -48,7 +52,7 @@ pub(super) fn settings(version: Version, controllers: &[String], limits: &Limits
                     set("cpu.cfs_quota_us", limit, quota.is_none()),
                 ]);
             }
-            (Version::V2, "cpu") => {
+            (CgroupVersion::V2, "cpu") => {
                 let limit = quota.map_or("max".to_owned(), |quota| quota.to_string());
                 all.extend([
                     set("cpu.weight", limits.cpu_weight.to_string(), false),
@@ -67,7 +71,7 @@ mod tests {
 
     const WANTED: [&str; 3] = ["memory", "pids", "cpu"];
 
-    fn values(version: Version, limits: &Limits) -> Vec<String> {
+    fn values(version: CgroupVersion, limits: &Limits) -> Vec<String> {
         let controllers = WANTED.map(str::to_owned);
         settings(version, &controllers, limits)
             .iter()
@@ -83,7 +87,7 @@ mod tests {
             ..Limits::default()
         };
         assert_eq!(
-            values(Version::V1, &limits),
+            values(CgroupVersion::V1, &limits),
             [
                 "memory.limit_in_bytes=268435456",
                 "memory.memsw.limit_in_bytes=268435456",
@@ -94,7 +98,7 @@ mod tests {
             ]
         );
         assert_eq!(
-            values(Version::V2, &limits),
+            values(CgroupVersion::V2, &limits),
             [
                 "memory.max=268435456",
                 "memory.swap.max=0",

@@ -17,7 +17,7 @@ use assembler::BpfOperand::{Imm, Reg};
 use assembler::BpfRegister::{self, FramePointer, R0, R1, R2, R3, R4, R6, R7, R8};
 use assembler::{BpfAssembler, BpfHelper};
 use bulkhead_launcher_protocol::ipv6;
-use bulkhead_launcher_protocol::message::{DeniedTraffic, Destination};
+use bulkhead_launcher_protocol::message::{DeniedTraffic, NetworkDestination};
 use std::io;
 use std::net::Ipv4Addr;
 use std::os::fd::{BorrowedFd, OwnedFd};
@@ -301,7 +301,7 @@ fn network_word(octets: [u8; 4]) -> u32 {
 }
 
 /// Returns the bitmap that allows `destinations`.
-pub(super) fn build_bitmap<'a>(destinations: impl Iterator<Item = &'a Destination>) -> Vec<u8> {
+pub(super) fn build_bitmap<'a>(destinations: impl Iterator<Item = &'a NetworkDestination>) -> Vec<u8> {
     let mut bitmap = vec![0; BITMAP_BYTES];
     for destination in destinations {
         let bit = bit_index(destination);
@@ -310,7 +310,7 @@ pub(super) fn build_bitmap<'a>(destinations: impl Iterator<Item = &'a Destinatio
     bitmap
 }
 
-fn bit_index(destination: &Destination) -> usize {
+fn bit_index(destination: &NetworkDestination) -> usize {
     let port = u32::from(destination.port).wrapping_mul(HASH_FACTORS[0]);
     let hash = (network_word(destination.address.octets()) ^ port).wrapping_mul(HASH_FACTORS[1]);
     (hash >> (u32::BITS - BITMAP_BITS.ilog2())) as usize
@@ -324,7 +324,7 @@ pub(super) fn parse_denied_table(slots: &[u8]) -> Vec<DeniedTraffic> {
         let port = u32::from_ne_bytes(port);
         let count = u64::from_ne_bytes(*rest.first_chunk()?);
         (count > 0).then(|| DeniedTraffic {
-            destination: Destination {
+            destination: NetworkDestination {
                 address: address.into(),
                 port: u16::try_from(port & 0xffff).expect("two bytes"),
             },

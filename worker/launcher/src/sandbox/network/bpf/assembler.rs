@@ -82,7 +82,7 @@ pub(super) enum BpfHelper {
 }
 
 /// The kernel's `struct bpf_insn`.
-struct Instruction {
+struct BpfInstruction {
     opcode: u8,
     destination: u8,
     source: u8,
@@ -90,7 +90,7 @@ struct Instruction {
     immediate: u32,
 }
 
-impl Instruction {
+impl BpfInstruction {
     fn encode(&self) -> u64 {
         let registers = self.destination | self.source << 4;
         let [offset_0, offset_1] = self.offset.to_ne_bytes();
@@ -101,7 +101,7 @@ impl Instruction {
 
 /// A BPF program under construction. Its jump targets are labels of type `L`, and all jumps go forward.
 pub(super) struct BpfAssembler<L> {
-    code: Vec<Instruction>,
+    code: Vec<BpfInstruction>,
     /// The jumps whose label has not been placed yet, by index in `code`.
     unresolved_jumps: Vec<(usize, L)>,
 }
@@ -117,7 +117,7 @@ impl<L: PartialEq> BpfAssembler<L> {
     /// Returns the encoded program.
     pub(super) fn finish(self) -> Vec<u64> {
         assert!(self.unresolved_jumps.is_empty(), "every label follows its jumps");
-        self.code.iter().map(Instruction::encode).collect()
+        self.code.iter().map(BpfInstruction::encode).collect()
     }
 
     /// Makes the next instruction the target of the earlier jumps to `label`.
@@ -273,7 +273,7 @@ impl<L: PartialEq> BpfAssembler<L> {
     }
 
     fn emit(&mut self, opcode: u8, destination: u8, source: u8, offset: i16, immediate: u32) {
-        self.code.push(Instruction {
+        self.code.push(BpfInstruction {
             opcode,
             destination,
             source,
