@@ -12,5 +12,6 @@ mod commands;
 mod error;
 mod output;
 mod resource;
+mod view;
 
 pub use error::{CliError, Code, Exit};

@@ -7,9 +7,9 @@ use serde_json::json;
 
 use crate::app::App;
 use crate::client::connection::Control;
-use crate::commands::task;
 use crate::error::{CliError, CliResultExt as _, Code, Exit};
 use crate::output::{Format, json_line, lines, text};
+use crate::view::task;
 
 /// Flags of `events`.
 #[derive(Debug, Args)]

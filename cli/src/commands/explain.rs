@@ -5,12 +5,11 @@ use serde_json::{Value, json};
 
 use crate::app::App;
 use crate::client::connection::Control;
-use crate::commands::policy;
-use crate::commands::service::value::format_service_port;
-use crate::commands::task;
 use crate::error::CliError;
 use crate::output::{lines, table, text};
 use crate::resource::Printable as _;
+use crate::view::spec::format_service_port;
+use crate::view::{policy_file, task};
 
 /// Explains the scheduling of a service or a task. Exactly one of `service` and `task` is non-empty.
 pub(crate) async fn run(app: &mut App<'_>, service: String, task: String) -> Result<(), CliError> {
@@ -105,7 +104,7 @@ fn json(response: &ExplainResponse) -> Value {
         })).collect::<Vec<_>>(),
         "upstreams": response.upstreams.iter().map(|check| json!({
             "service": check.service, "port": check.port, "ready_tasks": check.ready_tasks, "denial_reason": check.denial_reason, "fix": check.fix,
-            "permissions": policy::json(&check.permissions),
+            "permissions": policy_file::json(&check.permissions),
         })).collect::<Vec<_>>(),
         "pending": response.pending.iter().filter_map(|item| Some(item.of::<Task>()?.json(item))).collect::<Vec<_>>(),
     })

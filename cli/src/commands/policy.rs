@@ -10,14 +10,14 @@ use bulkhead_proto::limits;
 use bulkhead_proto::policy::{self, InboundPolicy, PortAccess};
 use bulkhead_proto::wire::{AccessPolicy, ListItem, Permission, Service, ServiceSpec, TrafficStats};
 use clap::{Args, Subcommand};
-use serde::{Deserialize, Serialize};
-use serde_json::{Value, json};
+use serde_json::json;
 
 use crate::app::App;
 use crate::args::input;
 use crate::commands::{service, traffic};
 use crate::error::{CliError, Code, Exit};
 use crate::output::{FilterArgs, Listing, Row, text};
+use crate::view::policy_file::PolicyFileEntry;
 
 /// Subcommands of `policy`.
 #[derive(Debug, Subcommand)]
@@ -178,30 +178,6 @@ fn set(spec: &mut ServiceSpec, permissions: Option<Vec<Permission>>, audit: bool
     Ok(())
 }
 
-#[derive(Debug, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-struct PolicyFileEntry {
-    permission: RequestPattern,
-    allow: Vec<String>,
-}
-
-impl PolicyFileEntry {
-    fn of(permission: &Permission) -> Self {
-        let (method, resource) = (permission.method.clone(), permission.resource.clone());
-        Self {
-            permission: RequestPattern { method, resource },
-            allow: permission.allow.clone(),
-        }
-    }
-}
-
-#[derive(Debug, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-struct RequestPattern {
-    method: String,
-    resource: String,
-}
-
 fn read(file: &str) -> Result<Vec<Permission>, CliError> {
     let text = input::read_required(Path::new(file), limits::MAX_SPEC_BYTES)?;
     let text = String::from_utf8(text);
@@ -236,14 +212,6 @@ fn parse(subject: &str, text: &str) -> Result<Vec<Permission>, CliError> {
         allow: entry.allow,
     };
     Ok(entries.into_iter().map(permission).collect())
-}
-
-/// Returns permissions as JSON, in the format of a policy file.
-pub(crate) fn json(permissions: &[Permission]) -> Value {
-    permissions
-        .iter()
-        .map(|permission| json!(PolicyFileEntry::of(permission)))
-        .collect()
 }
 
 /// Formats permissions as a policy file, one per line.

@@ -25,9 +25,9 @@ use crate::commands::{explain, image, task};
 use crate::error::{CliError, Code, Exit};
 use crate::output::{FilterArgs, Listing, Row, text};
 use crate::resource::{self, Printable};
+use crate::view::spec::spec_json;
 
 pub(crate) use crate::client::wait::WaitOptions;
-pub(crate) use settings::{health_json, json as spec_json};
 
 /// Maximum number of attempts to update a service. An attempt fails if a manager changes the service at the
 /// same time.

@@ -24,11 +24,11 @@ use crate::app::App;
 use crate::args::input::{self, chunks};
 use crate::args::parsers::image_name;
 use crate::client::connection::{Control, RequestEffect, RequestTimeouts};
-use crate::commands::service;
 use crate::error::{CliError, CliResultExt as _, Code};
 use crate::output::new_file::parent_directory;
 use crate::output::{FilterArgs, Progress, lines, text};
 use crate::resource::{self, Printable, RemovalOutput, SelectorArgs};
+use crate::view::spec::health_json;
 
 /// Maximum size of a binary to pack; it is held in memory.
 const MAX_BINARY_BYTES: usize = 512 << 20;
@@ -304,7 +304,7 @@ impl Printable for Image {
                 "entrypoint": config.entrypoint, "command": config.command, "environment": config.environment,
                 "user": config.user, "working_dir": config.working_dir,
                 "volumes": config.volumes, "exposed_ports": config.exposed_ports,
-                "health": config.health.as_ref().map(service::health_json),
+                "health": config.health.as_ref().map(health_json),
                 "stop_signal": match config.stop_signal { 0 => 15, signal => signal },
             },
             "created_at": text::time(resource::created_at(self)),

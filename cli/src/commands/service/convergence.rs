@@ -13,9 +13,10 @@ use tokio::time::Instant;
 use super::crash_loop::{self, LastExit, ReplicaOutcome};
 use crate::client::connection::{Connection, Control};
 use crate::client::wait;
-use crate::commands::{explain, task};
+use crate::commands::explain;
 use crate::error::{CliError, Code, Exit};
 use crate::output::Progress;
+use crate::view::task;
 
 /// Interval at which the CLI asks the cluster why a pending service replica has not been scheduled.
 const EXPLAIN_INTERVAL: Duration = Duration::from_secs(1);

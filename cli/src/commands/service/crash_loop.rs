@@ -9,9 +9,9 @@ use bulkhead_proto::wire::{ListItem, LogsRequest, ServiceSpec, Task, TaskState};
 use tokio::time::timeout;
 
 use crate::client::connection::{Connection, Control};
-use crate::commands::task;
 use crate::error::{CliError, Code};
 use crate::output::{Progress, text};
+use crate::view::task;
 
 /// Number of exits after which a replica is considered to be in a crash loop.
 const CRASH_LOOP_EXITS: usize = 3;

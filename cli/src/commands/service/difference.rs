@@ -3,9 +3,9 @@
 use bulkhead_proto::wire::{Service, ServiceSpec, ServiceVersion};
 use serde_json::Value;
 
-use super::spec_json;
 use crate::app::App;
 use crate::error::{CliError, Code, Exit};
+use crate::view::spec::spec_json;
 
 /// Prints the differences between two specs of a service. The exit code is 11 if there are any.
 pub(super) fn print(

@@ -1,13 +1,11 @@
-//! Parses and formats a service's secret and config references:
+//! Parses a service's secret and config references:
 //! `NAME,target=/etc/app.conf,uid=33,gid=33,mode=0440`.
 
 use bulkhead_compose::value::file::{SECRETS_DIR, file_mode, owned_by_root, secret_reference};
 use bulkhead_proto::wire::{ConfigReference, FileOwner, SecretReference};
-use serde_json::{Value, json};
 
 use crate::args::field::validate_mount_path;
 use crate::args::parsers::file_name;
-use crate::output::text;
 
 const OPTIONS_HINT: &str = "expected target=PATH, uid=, gid=, mode= or, for secrets, tls=PORT after the name";
 
@@ -89,27 +87,6 @@ pub(super) fn config(text: &str) -> Result<ConfigReference, String> {
 fn path(text: &str) -> Result<String, String> {
     let help = "expected an absolute path, like /etc/app.conf";
     validate_mount_path("target", text, help).map_err(|error| error.one_line())
-}
-
-fn owner(file_owner: FileOwner) -> Value {
-    json!({ "uid": file_owner.uid, "gid": file_owner.gid, "mode": format!("{:04o}", file_owner.mode) })
-}
-
-/// Returns the JSON representation of a secret reference.
-pub(super) fn secret_json(reference: &SecretReference) -> Value {
-    let path = match reference.path.as_str() {
-        "" => format!("{SECRETS_DIR}{}", reference.name),
-        path => path.to_owned(),
-    };
-    json!({
-        "name": reference.name, "id": text::id(&reference.secret_id), "tls_port": (reference.tls_port > 0).then_some(reference.tls_port),
-        "path": (reference.tls_port == 0).then_some(path), "owner": reference.owner.map(owner),
-    })
-}
-
-/// Returns the JSON representation of a config reference.
-pub(super) fn config_json(reference: &ConfigReference) -> Value {
-    json!({ "name": reference.name, "id": text::id(&reference.config_id), "path": reference.path, "owner": reference.owner.map(owner) })
 }
 
 #[cfg(test)]

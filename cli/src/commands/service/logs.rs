@@ -13,9 +13,9 @@ use serde_json::json;
 use crate::app::App;
 use crate::args::quantity::{Since, since};
 use crate::client::connection::{Connection, Control, RequestEffect, RequestTimeouts};
-use crate::commands::task;
 use crate::error::{CliError, Exit, from_status};
 use crate::output::{Format, json_line, text};
+use crate::view::task;
 
 /// Flags of `service logs`.
 #[derive(Debug, Args)]

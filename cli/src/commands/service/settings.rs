@@ -1,22 +1,16 @@
-//! The settings that `service create` and `service update` share: their flags, how each changes a spec, and how `inspect` and `diff`
-//! show a spec.
+//! The settings that `service create` and `service update` share: their flags, and how each flag changes a spec.
 //!
-//! A new setting gets its flag in one of the groups, a line in that group's `apply`, and a line in [`json`]. A flag that is left out
-//! keeps what the spec has.
+//! A new setting needs a flag in one of the groups, a line in that group's `apply`, and a line in
+//! [`spec_json`](crate::view::spec::spec_json). An omitted flag leaves its field of the spec unchanged.
 
 use bulkhead_proto::wire::{
-    GenericResource, HealthCheck, HttpCheck, PublishMode, PublishedPort, RestartCondition, Schedule,
-    ServiceSpec, Sysctl, Ulimit, UpdatePolicy,
+    GenericResource, HttpCheck, RestartCondition, Schedule, ServiceSpec, Sysctl, Ulimit, UpdatePolicy,
 };
-use bulkhead_proto::{constraint, limits};
 use clap::Args;
-use serde_json::{Value, json};
 
-use super::{file_refs, value};
+use super::value;
 use crate::args::field::{FAILURE_ACTION, OVERLAP, RESTART_CONDITION, SANDBOX, UPDATE_ORDER, clap_parser};
-use crate::args::quantity::{cpus, millis, nonzero, size};
-use crate::commands::policy;
-use crate::output::text;
+use crate::args::quantity::{cpus, millis, size};
 
 /// All groups of settings.
 #[derive(Debug, Args)]
@@ -390,132 +384,6 @@ fn replace<T: Clone>(list: &mut Vec<T>, values: &[T]) {
     if !values.is_empty() {
         *list = values.to_vec();
     }
-}
-
-/// Returns a spec's JSON representation. Values that the cluster fills in are marked as defaults.
-pub(crate) fn json(spec: &ServiceSpec) -> Value {
-    let limit = spec.limit.unwrap_or_default();
-    let reservation = spec.reservation.unwrap_or_default();
-    let restart = spec.restart.unwrap_or_default();
-    let or_default = |value: u64, default: u64| match value {
-        0 => json!({ "value": default, "default": true }),
-        value => json!({ "value": value, "default": false }),
-    };
-    let bound = |limit: u64| (limit != u64::MAX).then_some(limit);
-    // The object is built in two halves, because `json!` cannot take more keys.
-    let mut all = json!({
-        "name": spec.name,
-        "stack": spec.stack,
-        "labels": text::labels(&spec.labels),
-        "mode": if spec.global { "global" } else { "replicated" },
-        "replicas": spec.replicas,
-        "image": spec.image_name,
-        "image_digest": (!spec.image_digest.is_empty())
-            .then(|| format!("sha256:{}", crate::output::text::hex(&spec.image_digest))),
-        "command": spec.command,
-        "arguments": spec.arguments,
-        "environment": spec.environment,
-        "user": spec.user,
-        "sandbox": (spec.sandbox != 0).then(|| SANDBOX.word(spec.sandbox)),
-        "read_only": spec.read_only,
-        "tmpfs": list(&spec.tmpfs, |mount| json!({ "path": mount.path, "size_bytes": mount.size_bytes })),
-        "volumes": list(&spec.volumes, |mount| json!({ "source": mount.source, "path": mount.path, "read_only": mount.read_only })),
-        "bind_mounts": list(&spec.bind_mounts, |mount| json!({ "source": mount.source, "path": mount.path, "read_only": mount.read_only })),
-        "secrets": list(&spec.secrets, file_refs::secret_json),
-        "configs": list(&spec.configs, file_refs::config_json),
-        "health": spec.health.as_ref().map(health_json),
-        "process": {
-            "working_dir": spec.working_dir,
-            "stop_signal": nonzero(spec.stop_signal),
-            "init": spec.init,
-            "ulimits": list(&spec.ulimits, |ulimit| json!({ "name": ulimit.name, "soft": bound(ulimit.soft), "hard": bound(ulimit.hard) })),
-            "sysctls": spec.sysctls.iter().map(|sysctl| (&*sysctl.name, &*sysctl.value)).collect::<Value>(),
-            "shm_bytes": nonzero(spec.shm_bytes),
-            "cap_add": spec.capabilities_added,
-            "cap_drop": spec.capabilities_dropped,
-        },
-    });
-    let second_half = json!({
-        "ports": list(&spec.ports, port_json),
-        "upstreams": list(&spec.upstreams, value::upstream_text),
-        "allow_from": spec.allow_from,
-        "egress": list(&spec.egress, value::egress_text),
-        "workload_api": spec.workload_api,
-        "cluster_api": spec.cluster_api,
-        "policy": spec.policy.as_ref().map(|access| json!({ "audit": access.audit, "permissions": policy::json(&access.permissions) })),
-        "networks": list(&spec.networks, |network| json!({ "name": network.name, "aliases": network.aliases })),
-        "host_network": spec.host_network,
-        "constraints": list(&spec.constraints, constraint::text),
-        "resources": spec.resources.iter().map(|resource| (&*resource.name, resource.amount)).collect::<Value>(),
-        "priority": spec.priority,
-        "placement": if spec.pack { "pack" } else { "spread" },
-        "spread": spec.spread,
-        "max_replicas_per_node": nonzero(spec.max_replicas_per_node),
-        "reservation": { "cpu_millis": reservation.cpu_millis, "memory_bytes": reservation.memory_bytes },
-        "limit": {
-            "cpu_millis": limit.cpu_millis,
-            "memory_bytes": or_default(limit.memory_bytes, limits::TASK_MEMORY_BYTES),
-            "pids": or_default(limit.pids.into(), limits::TASK_PIDS.into()),
-        },
-        "restart": {
-            "condition": RESTART_CONDITION.word(restart.condition),
-            "delay_ms": restart.delay_ms,
-            "max_attempts": restart.max_attempts,
-            "window_ms": restart.window_ms,
-            "at_most_once": restart.once,
-        },
-        "schedule": spec.schedule.as_ref().map(schedule_json),
-        "update": update_json(spec.update.unwrap_or_default()),
-        "rollback": spec.rollback.map(update_json),
-        "depends_on": list(&spec.depends_on, |dependency| dependency.service.clone()),
-        "stop_grace_ms": spec.stop_grace_ms,
-    });
-    for (key, value) in second_half.as_object().into_iter().flatten() {
-        all[key] = value.clone();
-    }
-    all
-}
-
-fn list<T, V: Into<Value>>(all: &[T], one: impl Fn(&T) -> V) -> Value {
-    all.iter().map(one).collect()
-}
-
-fn schedule_json(schedule: &Schedule) -> Value {
-    json!({ "times": schedule.cron, "overlap": OVERLAP.word(schedule.overlap), "deadline_ms": schedule.deadline_ms })
-}
-
-fn update_json(update: UpdatePolicy) -> Value {
-    json!({
-        "parallelism": update.parallelism,
-        "monitor_ms": update.monitor_ms,
-        "delay_ms": update.delay_ms,
-        "failure_action": FAILURE_ACTION.word(update.failure_action),
-        "order": UPDATE_ORDER.word(update.start_first.into()),
-        "max_failure_ratio": f64::from(update.max_failure_permille) / 1_000.0,
-    })
-}
-
-fn port_json(port: &PublishedPort) -> Value {
-    let mode = match port.mode() {
-        PublishMode::Unspecified => "every-worker",
-        PublishMode::Host => "host",
-    };
-    json!({ "host": port.host, "target": port.target, "mode": mode, "protocol": port.protocol(), "address": port.listen_address() })
-}
-
-/// Returns a health check's JSON representation. Unset values are null.
-pub(crate) fn health_json(check: &HealthCheck) -> Value {
-    json!({
-        "none": check.none,
-        "command": check.command,
-        "http": check.http.as_ref().map(|http| json!({ "port": http.port, "path": http.path })),
-        "tcp": nonzero(check.tcp_port),
-        "interval_ms": nonzero(check.interval_ms),
-        "timeout_ms": nonzero(check.timeout_ms),
-        "retries": nonzero(check.retries),
-        "start_period_ms": nonzero(check.start_period_ms),
-        "start_interval_ms": nonzero(check.start_interval_ms),
-    })
 }
 
 #[cfg(test)]

@@ -20,6 +20,7 @@ use crate::args::mount::{self, Mount};
 use crate::args::parsers::name;
 use crate::args::parsers::{image_name, variable};
 use crate::error::{CliError, Code};
+use crate::view::spec::{format_service_port, upstream_text};
 
 /// Flags of `service create`.
 #[derive(Debug, Args)]
@@ -375,8 +376,8 @@ fn set_image(spec: &mut ServiceSpec, name: &str) {
 /// alias.
 fn matches_upstream(upstream: &Upstream, text: &String) -> bool {
     upstream.service == *text
-        || value::format_service_port(&upstream.service, upstream.port) == *text
-        || value::upstream_text(upstream) == *text
+        || format_service_port(&upstream.service, upstream.port) == *text
+        || upstream_text(upstream) == *text
 }
 
 /// Appends the entries that the list does not have yet.
@@ -433,8 +434,8 @@ fn set_variables(spec: &mut ServiceSpec, entries: &[String]) {
 
 #[cfg(test)]
 mod tests {
-    use super::super::settings::json;
     use super::*;
+    use crate::view::spec::spec_json;
     use clap::Parser;
     use serde_json::json;
 
@@ -465,7 +466,7 @@ mod tests {
              --upstream api,db:5432 --allow-from proxy --egress *.A.org:443,any --user 1000 --tmpfs /cache --stop-grace-period 3s -- /bin/x --flag -d",
         )
         .expect("the command line is valid");
-        let json = json(&spec);
+        let json = spec_json(&spec);
         for (pointer, want) in [
             ("/name", json!("web")),
             ("/image", json!("web:1")),
@@ -531,7 +532,7 @@ mod tests {
 
     #[test]
     fn omitted_service_create_flags_use_safe_defaults() {
-        let spec = json(&created("--name web web:1").expect("the command line is valid"));
+        let spec = spec_json(&created("--name web web:1").expect("the command line is valid"));
         assert_eq!(
             spec["limit"]["memory_bytes"],
             json!({ "value": 256 << 20, "default": true })

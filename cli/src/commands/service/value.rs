@@ -1,4 +1,4 @@
-//! Parses and formats the values of service flags. Parsers that other commands share are in `crate::args::field`.
+//! Parses the values of service flags. Parsers that other commands share are in `crate::args::field`.
 
 use std::num::NonZeroU16;
 
@@ -122,25 +122,6 @@ pub(super) fn upstream(text: &str) -> Result<Upstream, String> {
         upstream.alias = member_name(alias)?;
     }
     Ok(upstream)
-}
-
-/// Formats an upstream's service and port: `db:5432`.
-pub(crate) fn format_service_port(service: &str, port: u32) -> String {
-    match port {
-        0 => service.to_owned(),
-        port => format!("{service}:{port}"),
-    }
-}
-
-/// Formats an upstream with its alias: `database=db:5432`.
-pub(super) fn upstream_text(upstream: &Upstream) -> String {
-    match upstream.alias.as_str() {
-        "" => format_service_port(&upstream.service, upstream.port),
-        alias => format!(
-            "{alias}={}",
-            format_service_port(&upstream.service, upstream.port)
-        ),
-    }
 }
 
 #[cfg(test)]

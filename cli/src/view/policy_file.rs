@@ -1,0 +1,39 @@
+//! The JSON format of a policy file, which is a list of permissions.
+
+use bulkhead_proto::wire::Permission;
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+
+/// One permission in a policy file.
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct PolicyFileEntry {
+    pub(crate) permission: RequestPattern,
+    pub(crate) allow: Vec<String>,
+}
+
+impl PolicyFileEntry {
+    pub(crate) fn of(permission: &Permission) -> Self {
+        let (method, resource) = (permission.method.clone(), permission.resource.clone());
+        Self {
+            permission: RequestPattern { method, resource },
+            allow: permission.allow.clone(),
+        }
+    }
+}
+
+/// The requests that a permission applies to.
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct RequestPattern {
+    pub(crate) method: String,
+    pub(crate) resource: String,
+}
+
+/// Returns permissions as JSON, in the format of a policy file.
+pub(crate) fn json(permissions: &[Permission]) -> Value {
+    permissions
+        .iter()
+        .map(|permission| json!(PolicyFileEntry::of(permission)))
+        .collect()
+}

@@ -1,0 +1,209 @@
+//! Formats a task: its name, its state, the reason for that state, its table row and its JSON.
+
+use bulkhead_proto::wire::{DesiredState, ListItem, Task, TaskState, TaskStatus};
+use serde_json::{Value, json};
+
+use super::spec::spec_json;
+use crate::app::App;
+use crate::output::text;
+use crate::resource::{self, Printable};
+
+impl Printable for Task {
+    const HEADERS: &'static [&'static str] = &["ID", "NAME", "IMAGE", "NODE", "DESIRED", "STATE", "REASON"];
+    const KEYS: &'static [&'static str] = &["id", "name", "service", "node", "state", "desired"];
+
+    fn cells(&self, list_item: &ListItem, app: &App<'_>) -> Vec<String> {
+        let status = self.status.as_ref();
+        let since = text::from_now(status.map_or(0, |status| status.at));
+        vec![
+            app.id_cell(&text::id(&self.id)),
+            title(list_item),
+            list_item.image_name.clone(),
+            if app.global.no_resolve || list_item.node_name.is_empty() {
+                app.id_cell(&text::id(&self.node_id))
+            } else {
+                list_item.node_name.clone()
+            },
+            desired(self.desired()).into(),
+            format!("{} {since}", state(status)),
+            reason(list_item),
+        ]
+    }
+
+    fn json(&self, list_item: &ListItem) -> Value {
+        let status = self.status.clone().unwrap_or_default();
+        let profile: Value = serde_json::from_slice(&status.profile).unwrap_or(Value::Null);
+        json!({
+            "id": text::id(&self.id),
+            "name": title(list_item),
+            "service": list_item.service_name,
+            "service_id": text::id(&self.service_id),
+            "slot": self.slot,
+            "attempt": self.attempt,
+            "spec_version": self.spec_version,
+            "node": list_item.node_name,
+            "node_id": text::id(&self.node_id),
+            "image": list_item.image_name,
+            "desired": desired(self.desired()),
+            "desired_since": text::time(self.desired_since),
+            "state": state(Some(&status)),
+            "since": text::time(status.at),
+            "reason": reason(list_item),
+            "message": status.message,
+            "pending_reasons": self.pending_reasons,
+            "exit_code": status.exit_code,
+            "signal": status.signal,
+            "out_of_memory": status.out_of_memory,
+            "pid": (status.pid != 0).then_some(status.pid),
+            "fence": self.fence,
+            "start_after": text::time(self.start_after),
+            "created_at": text::time(resource::created_at(self)),
+            "spec": list_item.spec.as_ref().map(spec_json),
+            "sandbox": profile,
+        })
+    }
+
+    fn title(&self, list_item: &ListItem) -> Value {
+        title(list_item).into()
+    }
+}
+
+/// Returns a task's display name: its service and slot.
+pub(crate) fn title(listed: &ListItem) -> String {
+    let slot = listed.of::<Task>().map_or(0, |task| task.slot);
+    format!("{}.{slot}", listed.service_name)
+}
+
+/// Returns the name of a task's state.
+pub(crate) fn state(status: Option<&TaskStatus>) -> &'static str {
+    match status.map(TaskStatus::state).unwrap_or_default() {
+        TaskState::Unspecified | TaskState::Pending => "pending",
+        TaskState::Assigned => "assigned",
+        TaskState::Preparing => "preparing",
+        TaskState::Starting => "starting",
+        TaskState::Running => "running",
+        TaskState::Complete => "complete",
+        TaskState::Shutdown => "shutdown",
+        TaskState::Failed => "failed",
+        TaskState::Rejected => "rejected",
+        TaskState::Lost => "lost",
+    }
+}
+
+fn desired(desired: DesiredState) -> &'static str {
+    match desired {
+        DesiredState::Unspecified => "-",
+        DesiredState::Ready => "ready",
+        DesiredState::Running => "running",
+        DesiredState::Shutdown => "shutdown",
+        DesiredState::Remove => "remove",
+    }
+}
+
+/// Returns the reason for a task's state: why it cannot be scheduled, or how it exited.
+pub(crate) fn reason(listed: &ListItem) -> String {
+    let Some(task) = listed.of::<Task>() else {
+        return String::new();
+    };
+    let status = task.status.clone().unwrap_or_default();
+    let state = status.state();
+    if state <= TaskState::Pending {
+        return task.pending_reasons.join("; ");
+    }
+    // For a task that exited on its own, the eviction reason would hide the real cause.
+    if !task.eviction_reason.is_empty() && state <= TaskState::Shutdown && state != TaskState::Complete {
+        return task.eviction_reason.clone();
+    }
+    if !task.preempted_task_ids.is_empty() && state <= TaskState::Running {
+        return format!(
+            "waiting for {} preempted tasks to stop",
+            task.preempted_task_ids.len()
+        );
+    }
+    if !status.message.is_empty() {
+        return status.message;
+    }
+    if status.out_of_memory {
+        return "out of memory: raise --limit-memory".to_owned();
+    }
+    match (status.signal, status.exit_code) {
+        (Some(signal), _) => format!("killed by signal {signal}"),
+        (None, Some(code)) if state >= TaskState::Complete => format!("exit code {code}"),
+        (None, _) => String::new(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use bulkhead_proto::object::IntoObject as _;
+
+    use super::*;
+
+    fn listed(task: Task) -> ListItem {
+        let task = Task { slot: 2, ..task };
+        ListItem {
+            object: Some(task.into_object()),
+            service_name: "web".into(),
+            ..Default::default()
+        }
+    }
+
+    fn summary(status: TaskStatus, reasons: &[&str]) -> ListItem {
+        listed(Task {
+            status: Some(status),
+            pending_reasons: reasons.iter().map(|r| (*r).to_owned()).collect(),
+            ..Default::default()
+        })
+    }
+
+    #[test]
+    fn reason_shown_for_a_task_depends_on_its_state() {
+        let status = |state: TaskState| TaskStatus {
+            state: state.into(),
+            ..Default::default()
+        };
+        let cases = [
+            (
+                summary(status(TaskState::Pending), &["w1: paused", "w2: down"]),
+                "w1: paused; w2: down",
+            ),
+            (summary(status(TaskState::Running), &["old"]), ""),
+            (
+                summary(
+                    TaskStatus {
+                        exit_code: Some(3),
+                        message: "panicked".into(),
+                        ..status(TaskState::Failed)
+                    },
+                    &[],
+                ),
+                "panicked",
+            ),
+            (
+                summary(
+                    TaskStatus {
+                        signal: Some(9),
+                        out_of_memory: true,
+                        ..status(TaskState::Failed)
+                    },
+                    &[],
+                ),
+                "out of memory: raise --limit-memory",
+            ),
+        ];
+        let ended = listed(Task {
+            eviction_reason: "operator request".into(),
+            preempted_task_ids: vec![vec![1]],
+            ..cases[2].0.of::<Task>().cloned().unwrap_or_default()
+        });
+        assert_eq!(
+            reason(&ended),
+            "panicked",
+            "the exit reason takes precedence over the eviction reason"
+        );
+        for (task, want) in cases {
+            assert_eq!(reason(&task), want);
+            assert_eq!(title(&task), "web.2");
+        }
+    }
+}
