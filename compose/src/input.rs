@@ -14,7 +14,7 @@ pub(crate) fn read_text(path: &Path) -> Result<String, String> {
 }
 
 /// Reads a file, or stdin if the path is `-`. A file of more than `limit` bytes is an error and is never truncated.
-pub(crate) fn read_limited(path: &Path, limit: usize) -> io::Result<Vec<u8>> {
+pub fn read_limited(path: &Path, limit: usize) -> io::Result<Vec<u8>> {
     let source: Box<dyn Read> = if path.as_os_str() == "-" {
         Box::new(io::stdin())
     } else {

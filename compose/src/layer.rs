@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::path::Path;
 
+use bulkhead_oci::write_tar;
 use bulkhead_proto::wire::FileOwner;
 
 use crate::error::ComposeError;
@@ -75,27 +76,10 @@ pub fn build_layer(
             directory.or_insert((None, owned_by_root(0o755)));
         }
     }
-    Ok(Some(write_tar(&entries).expect("writing to memory cannot fail")))
-}
-
-/// Writes the entries as a reproducible tar archive, which contains no timestamps.
-fn write_tar(entries: &LayerEntries) -> std::io::Result<Vec<u8>> {
-    let mut archive = tar::Builder::new(Vec::new());
-    for (path, (content, owner)) in entries {
-        let mut header = tar::Header::new_gnu();
-        header.set_entry_type(match content {
-            Some(_) => tar::EntryType::Regular,
-            None => tar::EntryType::Directory,
-        });
-        header.set_mode(owner.mode);
-        header.set_uid(owner.uid.into());
-        header.set_gid(owner.gid.into());
-        header.set_mtime(0);
-        let content = content.as_deref().unwrap_or_default();
-        header.set_size(content.len() as u64);
-        archive.append_data(&mut header, path, content)?;
-    }
-    archive.into_inner()
+    let entries = entries
+        .iter()
+        .map(|(path, (content, owner))| (path.as_str(), content.as_deref(), *owner));
+    Ok(Some(write_tar(entries).expect("writing to memory cannot fail")))
 }
 
 /// Returns the content of a config that the stack file defines.

@@ -26,6 +26,7 @@ mod tests;
 
 pub use error::ComposeError;
 pub use finding::{Finding, Kind as FindingKind};
+pub use input::read_limited;
 pub use json::without_empty;
 pub use key_reference::key_reference;
 pub use layer::{build_layer, config_content};

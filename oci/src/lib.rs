@@ -12,6 +12,8 @@ mod manifest;
 pub mod media_type;
 mod platform;
 mod reference;
+#[cfg(feature = "writer")]
+mod tar_writer;
 
 pub use bulkhead_proto::Digest;
 pub use config::{ExecutionConfig, Healthcheck, ImageConfig, RootFs};
@@ -20,6 +22,8 @@ pub use index::{Index, IndexEntry, PlatformEntry, PlatformIndex};
 pub use manifest::{Manifest, SCHEMA_VERSION};
 pub use platform::{HOST_ARCHITECTURE, Platform};
 pub use reference::{Reference, ReferenceError, registry_address};
+#[cfg(feature = "writer")]
+pub use tar_writer::write_tar;
 
 /// Serializes a document as compact JSON with sorted keys, so that its digest does not depend on the order in
 /// which a type declares its fields.

@@ -5,6 +5,7 @@
 pub mod audit;
 pub mod code;
 pub mod constraint;
+mod docker_syntax;
 pub mod egress;
 pub mod grant;
 pub mod ids;

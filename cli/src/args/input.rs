@@ -1,9 +1,10 @@
 //! Reads a command's input from a file, or from stdin if the file is called '-'. Every read has a size limit.
 
 use std::fs::File;
-use std::io::{Error, ErrorKind, Read, Result as IoResult};
+use std::io::{ErrorKind, Read, Result as IoResult};
 use std::path::Path;
 
+use bulkhead_compose::read_limited;
 use bulkhead_proto::limits::CHUNK_BYTES;
 use zeroize::Zeroizing;
 
@@ -53,19 +54,8 @@ pub(crate) fn read(path: &Path, limit: usize, help: &str) -> Result<Input, CliEr
 }
 
 /// Reads a non-secret file. An oversized file is an error and is never truncated.
-pub(crate) fn content(path: &Path, limit: usize) -> IoResult<Vec<u8>> {
-    let mut content = Vec::new();
-    open(path)?.take(limit as u64 + 1).read_to_end(&mut content)?;
-    if content.len() > limit {
-        let why = format!("the file exceeds the limit of {limit} bytes");
-        return Err(Error::new(ErrorKind::FileTooLarge, why));
-    }
-    Ok(content)
-}
-
-/// Like [`content`], but returns a CLI error.
 pub(crate) fn read_required(path: &Path, limit: usize) -> Result<Vec<u8>, CliError> {
-    content(path, limit).map_err(|error| {
+    read_limited(path, limit).map_err(|error| {
         let code = match error.kind() {
             ErrorKind::FileTooLarge => Code::OverLimit,
             _ => Code::Unreadable,

@@ -236,7 +236,7 @@ pub(crate) const HEALTH: &[Key<HealthCheck>] = &[
         }
         reader.show("test", test);
     })
-    .export(|object| health_test(object).into()),
+    .export(|object| object.docker_test().into()),
     Key::custom("disable", |reader, node, to| {
         if reader.boolean(node) == Some(true) {
             (to.none, to.command) = (true, Vec::new());
@@ -249,15 +249,6 @@ pub(crate) const HEALTH: &[Key<HealthCheck>] = &[
     Key::field("start_period", Time(|object| &mut object.start_period_ms)),
     Key::field("start_interval", Time(|object| &mut object.start_interval_ms)),
 ];
-
-/// Returns the `test` key of a health check. It is empty for HTTP and TCP checks, which Compose cannot express.
-fn health_test(check: &HealthCheck) -> Vec<String> {
-    match (check.none, &check.command[..]) {
-        (true, _) => vec!["NONE".to_owned()],
-        (false, []) => Vec::new(),
-        (false, command) => [&["CMD".to_owned()], command].concat(),
-    }
-}
 
 /// Reads a command line, and records it for the output of `stack config` even if it is empty.
 fn words(reader: &mut Reader<'_>, name: &str, node: &Node) -> Vec<String> {
@@ -485,8 +476,7 @@ fn ulimits(reader: &mut Reader<'_>, node: &Node, to: &mut ServiceBuilder) {
 
 /// Returns ulimits in stack file syntax, in which -1 means unlimited.
 fn ulimits_json(all: &[Ulimit]) -> Json {
-    let ulimit = |limit: u64| i64::try_from(limit).unwrap_or(-1);
-    let limits = |entry: &Ulimit| json!({ "soft": ulimit(entry.soft), "hard": ulimit(entry.hard) });
+    let limits = |entry: &Ulimit| json!({ "soft": Ulimit::docker_value(entry.soft), "hard": Ulimit::docker_value(entry.hard) });
     all.iter().map(|entry| (&*entry.name, limits(entry))).collect()
 }
 

@@ -96,8 +96,8 @@ pub(super) fn service_spec(spec: &wire::ServiceSpec) -> ServiceSpec {
             .iter()
             .map(|wire::Ulimit { name, soft, hard }| Ulimit {
                 name: name.clone(),
-                soft: ulimit(*soft),
-                hard: ulimit(*hard),
+                soft: wire::Ulimit::docker_value(*soft),
+                hard: wire::Ulimit::docker_value(*hard),
             })
             .collect(),
         sysctls: sysctls
@@ -233,21 +233,6 @@ fn file_target(path: &str, name: &str, owner: Option<wire::FileOwner>) -> FileTa
     }
 }
 
-/// Converts a ulimit value. Docker uses -1 for unlimited.
-fn ulimit(limit: u64) -> i64 {
-    i64::try_from(limit).unwrap_or(-1)
-}
-
-/// Returns the `Test` field of a health check. The field is empty for HTTP and TCP checks, which Docker does
-/// not support.
-fn health_test(check: &wire::HealthCheck) -> Vec<String> {
-    match (check.none, &check.command[..]) {
-        (true, _) => vec!["NONE".to_owned()],
-        (false, []) => Vec::new(),
-        (false, command) => [&["CMD".to_owned()], command].concat(),
-    }
-}
-
 fn health_config(check: &wire::HealthCheck) -> HealthConfig {
     let wire::HealthCheck {
         interval_ms,
@@ -255,7 +240,7 @@ fn health_config(check: &wire::HealthCheck) -> HealthConfig {
         retries,
         start_period_ms,
         start_interval_ms,
-        // `health_test` converts these.
+        // `docker_test` converts these.
         none: _,
         command: _,
         // Docker has no HTTP or TCP checks.
@@ -263,7 +248,7 @@ fn health_config(check: &wire::HealthCheck) -> HealthConfig {
         tcp_port: _,
     } = check;
     HealthConfig {
-        test: health_test(check),
+        test: check.docker_test(),
         interval: interval_ms * NANOS_PER_MILLI,
         timeout: timeout_ms * NANOS_PER_MILLI,
         start_period: start_period_ms * NANOS_PER_MILLI,

@@ -3,9 +3,10 @@
 //! The output is reproducible: the archive contains no timestamp, host name or user name, so digests can be
 //! compared across machines.
 
+use bulkhead_compose::value::file::owned_by_root;
 use bulkhead_oci::layout::SingleLayerImage;
+use bulkhead_oci::write_tar;
 use bulkhead_proto::Digest;
-use bulkhead_proto::wire::FileOwner;
 use clap::Args;
 use serde_json::json;
 
@@ -65,7 +66,7 @@ pub(crate) fn pack(binary: &[u8], options: &PackOptions) -> Result<PackedImage, 
         (BINARY_DIR, None, owned_by_root(0o755)),
         (&path, Some(binary), owned_by_root(0o755)),
     ];
-    let layer = tar(layer).map_err(archive_error)?;
+    let layer = write_tar(layer).map_err(archive_error)?;
     let entrypoint = match options.entrypoint.as_slice() {
         [] => vec![format!("/{path}")],
         given => given.to_vec(),
@@ -101,7 +102,7 @@ fn layout(
         .iter()
         .map(|(path, content)| (path.as_str(), Some(&**content), owned_by_root(0o644)));
     Ok(PackedImage {
-        archive: tar(files).map_err(archive_error)?,
+        archive: write_tar(files).map_err(archive_error)?,
         manifest: image.digest(),
     })
 }
@@ -109,36 +110,6 @@ fn layout(
 fn archive_error(e: std::io::Error) -> CliError {
     let help = "give the binary a shorter, simpler name";
     CliError::new(Code::BadField, "archive", e.to_string(), help)
-}
-
-/// Builds a reproducible tar. An entry without content is a directory.
-pub(crate) fn tar<'a>(
-    entries: impl IntoIterator<Item = (&'a str, Option<&'a [u8]>, FileOwner)>,
-) -> std::io::Result<Vec<u8>> {
-    let mut tar = tar::Builder::new(Vec::new());
-    for (path, content, owner) in entries {
-        let mut header = tar::Header::new_gnu();
-        header.set_entry_type(match content {
-            Some(_) => tar::EntryType::Regular,
-            None => tar::EntryType::Directory,
-        });
-        header.set_mode(owner.mode);
-        header.set_uid(owner.uid.into());
-        header.set_gid(owner.gid.into());
-        header.set_mtime(0);
-        let content = content.unwrap_or_default();
-        header.set_size(content.len() as u64);
-        tar.append_data(&mut header, path, content)?;
-    }
-    tar.into_inner()
-}
-
-/// Returns root ownership with the given mode.
-pub(crate) fn owned_by_root(mode: u32) -> FileOwner {
-    FileOwner {
-        mode,
-        ..FileOwner::default()
-    }
 }
 
 #[cfg(test)]
