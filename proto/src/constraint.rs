@@ -242,13 +242,20 @@ impl TryFrom<&wire::Constraint> for Constraint {
     type Error = ConstraintError;
 
     fn try_from(wire: &wire::Constraint) -> Result<Self, ConstraintError> {
+        // The pattern names every field, so a new field fails to compile until it is handled here.
+        let wire::Constraint {
+            key,
+            equal,
+            value,
+            relation,
+        } = wire;
         let is_encoded = |candidate: &ConstraintOperator| {
-            let (_, relation, equal) = candidate.encoding();
-            relation as i32 == wire.relation && (wire.relation != 0 || equal == wire.equal)
+            let (_, candidate_relation, candidate_equal) = candidate.encoding();
+            candidate_relation as i32 == *relation && (*relation != 0 || candidate_equal == *equal)
         };
         match ConstraintOperator::ALL.into_iter().find(is_encoded) {
-            Some(relation) => Self::new(&wire.key, relation, &wire.value),
-            None => Err(ConstraintError::Operator(wire.key.clone())),
+            Some(relation) => Self::new(key, relation, value),
+            None => Err(ConstraintError::Operator(key.clone())),
         }
     }
 }

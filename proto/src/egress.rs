@@ -222,12 +222,17 @@ impl TryFrom<&wire::Egress> for Egress {
     type Error = EgressError;
 
     fn try_from(message: &wire::Egress) -> Result<Self, EgressError> {
-        let host: Host = message.host.parse()?;
-        let port = u16::try_from(message.port).ok();
+        // The pattern names every field, so a new field fails to compile until it is handled here.
+        let wire::Egress {
+            host: host_text,
+            port,
+        } = message;
+        let host: Host = host_text.parse()?;
+        let port = u16::try_from(*port).ok();
         // Port 0 is valid only with `*`, so that omitting a port never opens all ports of a host by accident.
         let port = port.filter(|port| *port > 0 || host == Host::Any);
         Ok(Self {
-            port: port.ok_or_else(|| EgressError::Port(quoted(&message.host)))?,
+            port: port.ok_or_else(|| EgressError::Port(quoted(host_text)))?,
             host,
         })
     }

@@ -10,7 +10,7 @@ use std::sync::OnceLock;
 use regex::bytes::{Regex, RegexBuilder};
 
 use crate::limits;
-use crate::wire::{AccessPolicy, ServiceSpec};
+use crate::wire::{self, AccessPolicy, ServiceSpec};
 
 /// The client name that stands for external clients of a published port in a traffic policy. No real service
 /// can have this name.
@@ -80,17 +80,28 @@ impl Permission {
 impl InboundPolicy {
     /// Creates the inbound policy of a service from its allowed clients and its access policy.
     pub fn new(callers: &[String], policy: Option<&AccessPolicy>) -> Self {
-        let permissions = policy.into_iter().flat_map(|policy| &policy.permissions);
-        let permissions = permissions.map(|permission| Permission {
-            method: permission.method.clone(),
-            resource: permission.resource.clone(),
-            allow: permission.allow.iter().cloned().collect(),
-            compiled: OnceLock::new(),
+        // The patterns name every field, so a new field fails to compile until it is handled here.
+        let (permissions, audit) = match policy {
+            Some(AccessPolicy { permissions, audit }) => (permissions.as_slice(), *audit),
+            None => (&[][..], false),
+        };
+        let permissions = permissions.iter().map(|permission| {
+            let wire::Permission {
+                method,
+                resource,
+                allow,
+            } = permission;
+            Permission {
+                method: method.clone(),
+                resource: resource.clone(),
+                allow: allow.iter().cloned().collect(),
+                compiled: OnceLock::new(),
+            }
         });
         Self {
             callers: callers.iter().cloned().collect(),
             permissions: permissions.collect(),
-            audit: policy.is_some_and(|policy| policy.audit),
+            audit,
         }
     }
 
@@ -441,7 +452,6 @@ pub fn pattern(shape: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::wire;
 
     /// Returns the policy from the talk that inspired this project, plus a port permission and one for
     /// external clients.

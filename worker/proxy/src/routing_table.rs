@@ -222,11 +222,18 @@ impl TaskRoutes {
         let mut by_name = Vec::new();
         let mut tasks = Vec::new();
         for upstream in &self.upstreams {
+            // The pattern names every field, so a new field fails to compile until it is handled here.
+            let Upstream {
+                port,
+                // `allowed_upstream` and `names_of` read these.
+                service: _,
+                alias: _,
+            } = upstream;
             if let Some(peer) = self
                 .allowed_upstream(upstream, services)
                 .filter(|service| !service.tasks.is_empty())
             {
-                let port = u16::try_from(upstream.port).unwrap_or(0);
+                let port = u16::try_from(*port).unwrap_or(0);
                 by_name.extend(names_of(upstream).map(|name| at(self.names[name], port)));
                 let addresses = peer.tasks.keys().map(|task| address::of_task(*task));
                 tasks.push(addresses.map(move |address| at(address, port)));
@@ -264,8 +271,13 @@ fn network_upstreams<'a>(service: &'a str, services: &'a Services) -> impl Itera
 
 /// Returns the names by which a client resolves an upstream.
 fn names_of(upstream: &Upstream) -> impl Iterator<Item = &str> {
-    let alias = Some(&*upstream.alias).filter(|alias| !alias.is_empty());
-    std::iter::once(&*upstream.service).chain(alias)
+    let Upstream {
+        service,
+        alias,
+        port: _,
+    } = upstream;
+    let alias = Some(alias.as_str()).filter(|alias| !alias.is_empty());
+    std::iter::once(service.as_str()).chain(alias)
 }
 
 /// The destination that a virtual address stands for.
