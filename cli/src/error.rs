@@ -1,5 +1,8 @@
 //! The errors that the CLI prints. Each states what went wrong and what to do next.
 
+#[cfg(test)]
+mod golden;
+
 use std::fmt::{self, Display};
 use std::path::Path;
 
