@@ -2,7 +2,8 @@
 
 use bulkhead_proto::Code;
 
-/// An invalid value, or a local file that cannot be added to the image layer that is uploaded with a service.
+/// An error in a service's definition: either a value is invalid, or a local file cannot be added to the
+/// image layer that carries the service's files.
 ///
 /// Problems within a stack file are not errors of this type: the loader reports them together as findings.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]

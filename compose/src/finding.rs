@@ -115,7 +115,8 @@ kinds! {
 }
 
 impl Kind {
-    /// Returns the resource type that an `Undefined*` finding refers to, such as "volume" or "secret".
+    /// Returns the type of resource, such as "volume" or "secret", that a diagnostic about an undefined
+    /// resource refers to.
     pub(crate) fn noun(self) -> &'static str {
         self.name().trim_start_matches("undefined-")
     }
@@ -181,8 +182,8 @@ impl Finding {
 pub(crate) struct Findings(Vec<Finding>);
 
 impl Findings {
-    /// Adds a finding. Skips it if it is a duplicate, or if the maximum number of findings of its severity
-    /// has been reached.
+    /// Adds an error, warning or note about the stack file. Skips it if it is a duplicate, or if the limit
+    /// for its severity has been reached.
     pub(crate) fn add(
         &mut self,
         kind: Kind,

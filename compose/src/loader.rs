@@ -60,7 +60,8 @@ const INCLUDE: &[Key<Include>] = &[
     Key::field("env_file", Texts(|object| &mut object.env_files)),
 ];
 
-/// Reads stack files. Returns the application, which includes all findings, and the variables that were used.
+/// Reads stack files. Returns the application that they define, including all errors and warnings, and the
+/// variables that were interpolated.
 pub fn load(options: &LoadOptions) -> (Application, Variables) {
     let mut findings = Findings::default();
     let first = options.files.first().cloned().unwrap_or_default();
@@ -106,8 +107,8 @@ pub(crate) fn read_document(text: &str) -> Application {
     build_application(Reader::new(findings, &variables, Path::new("")), whole, &[])
 }
 
-/// Builds the application model and attaches the findings. If the stack file is invalid, only its errors are
-/// reported, because other findings could be misleading.
+/// Builds the application model from a parsed stack file, and attaches the errors and warnings. If the stack
+/// file is invalid, only its errors are reported, because the other messages could be misleading.
 fn build_application(mut reader: Reader<'_>, whole: Option<Node>, profiles: &[String]) -> Application {
     let application = whole.map(|whole| assemble(&mut reader, &whole, profiles));
     let errors = reader.findings.with_severity(Severity::Error);
@@ -164,8 +165,8 @@ struct FileLoader<'a> {
 }
 
 impl FileLoader<'_> {
-    /// Loads a YAML file. `file` is the location of the file as a whole, and `location` is where it is
-    /// referenced.
+    /// Loads a YAML file. Both location parameters are for error messages: `file` identifies the loaded file
+    /// itself, and `location` identifies the place that refers to the file.
     fn load(
         &mut self,
         path: &Path,

@@ -48,7 +48,8 @@ impl Application {
         config.is_some_and(|config| config.external || config.template)
     }
 
-    /// Returns the settings that the sandbox denies and that an operator cannot allow with a grant.
+    /// Returns the stack file settings that the sandbox always denies. An operator cannot grant permission
+    /// for these settings.
     pub fn ungrantable_denials(&self) -> impl Iterator<Item = &Finding> {
         self.denied.iter().filter(|finding| !finding.is_grantable)
     }

@@ -15,7 +15,8 @@ pub struct LogSource<'a> {
     pub node_id: &'a str,
 }
 
-/// Encodes a line as one frame. The result is empty if the query did not request the line's stream.
+/// Encodes a log line as one frame of Docker's log stream. The result is empty if the query did not request
+/// the output stream (stdout or stderr) that the line came from.
 pub fn encode(line: &LogLine, source: LogSource<'_>, query: &Query) -> Vec<u8> {
     let (stream_name, stream_number) = if line.stderr { ("stderr", 2) } else { ("stdout", 1) };
     if !query.is_enabled(stream_name) {

@@ -99,7 +99,8 @@ impl SpecTranslator<'_> {
     }
 }
 
-/// Returns `current` with each field that differs between `before` and `after` set to its value in `after`.
+/// Applies the changes between the specs `before` and `after` to the spec `current`, and returns the result.
+/// Fields that are equal in `before` and `after` keep their value from `current`.
 fn apply_differences(current: &ServiceSpec, before: &ServiceSpec, after: &ServiceSpec) -> ServiceSpec {
     // The struct expression has no `..`, so a new field fails to compile until it is in one of the two lists.
     macro_rules! merge {

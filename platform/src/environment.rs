@@ -9,8 +9,8 @@ use ring::rand::{SecureRandom as _, SystemRandom};
 
 /// A source of wall-clock and monotonic time.
 pub trait Clock: fmt::Debug + Send + Sync + 'static {
-    /// Returns milliseconds since 1970, UTC. It can jump in either direction, so use it for expiry and
-    /// display, never for intervals.
+    /// Returns the wall-clock time in milliseconds since the Unix epoch. This clock can jump forward or
+    /// backward. Use it for expiry times and display, never to measure intervals.
     fn wall_millis(&self) -> u64;
     /// Returns the wall-clock time as an `i64`, as the cluster's state stores it.
     fn now_ms(&self) -> i64 {

@@ -18,8 +18,8 @@ use tower::util::MapRequest;
 /// Size of a gRPC message prefix: the compression flag and the length.
 const PREFIX_BYTES: u64 = 5;
 
-/// A tower layer that rejects a gRPC request unless it has exactly one message. Client-streaming methods are
-/// exempt; unknown methods are not.
+/// A tower layer that rejects a gRPC request unless it has exactly one message. The check applies to all
+/// methods, including unknown ones, except for client-streaming methods.
 #[derive(Debug, Clone, Copy)]
 pub struct SingleMessageLayer;
 

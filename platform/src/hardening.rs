@@ -62,7 +62,8 @@ pub enum ConfineError {
 const MIN_RECOMMENDED_DESCRIPTORS: usize = 4_096;
 
 /// Hardens the process: disables core dumps and same-user tracing, sets `no_new_privs` and a 077 umask, locks
-/// memory for keys, and raises the open file limit. Logs a warning if either of the last two fails.
+/// memory for keys, and raises the open file limit. Logs a warning if it cannot lock memory or raise the
+/// limit.
 ///
 /// # Errors
 /// Fails if the kernel rejects a setting.
@@ -298,8 +299,8 @@ mod tests {
         assert_privileged_calls_fail();
     }
 
-    /// Interprets the filter for calls that have no safe wrapper, or that the kernel would deny even without
-    /// it.
+    /// Tests the seccomp filter by interpreting it instead of making system calls. This covers calls that
+    /// have no safe Rust wrapper, and calls that the kernel would deny even without the filter.
     #[test]
     fn seccomp_filter_denies_unneeded_syscalls() {
         const ALLOW: u32 = 0x7fff_0000;

@@ -158,7 +158,8 @@ impl LockedRegionPool {
     }
 }
 
-/// Returns the number of slots for `layout`: at least one, so that each value has its own address.
+/// Returns the number of fixed-size slots of locked memory that a value with this `layout` needs. The result
+/// is at least one, so that each value has its own address.
 fn slots(layout: Layout) -> usize {
     layout.size().div_ceil(SLOT_BYTES).max(1)
 }

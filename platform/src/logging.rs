@@ -22,10 +22,11 @@ use tracing_subscriber::{EnvFilter, Layer, Registry};
 use crate::environment::{Clock, SystemClock};
 use crate::sync::lock;
 
-/// Maximum length of a field in a log line. An error with its causes has a few hundred characters.
+/// Maximum length of a field in a log line. The limit is enough for an error with its causes, which typically
+/// has a few hundred characters.
 const MAX_FIELD_CHARS: usize = 1_024;
-/// Maximum number of lines per call site in each [`RATE_WINDOW`]. With lines of 300 bytes, a flood writes
-/// about 10 MB per day.
+/// Maximum number of log lines that one logging statement may write in each [`RATE_WINDOW`]. At 300 bytes per
+/// line, a statement that logs continuously writes about 10 MB per day.
 const MAX_LINES_PER_WINDOW: u64 = 100;
 const RATE_WINDOW: Duration = Duration::from_secs(300);
 /// Interval at which the number of log lines that the rate limit suppressed is reported.

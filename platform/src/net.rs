@@ -26,7 +26,8 @@ use tokio::net::{TcpListener, TcpStream};
 pub trait Io: AsyncRead + AsyncWrite + fmt::Debug + Send + Unpin {}
 impl<S: AsyncRead + AsyncWrite + fmt::Debug + Send + Unpin> Io for S {}
 
-/// A bidirectional byte stream that can be moved to a task. Unlike [`Io`], it need not implement `Debug`.
+/// A bidirectional byte stream that can be moved to another async task. Unlike [`Io`], it need not implement
+/// `Debug`.
 pub trait DuplexIo: AsyncRead + AsyncWrite + Send + Unpin + 'static {}
 impl<T: AsyncRead + AsyncWrite + Send + Unpin + 'static> DuplexIo for T {}
 /// A network connection as a boxed byte stream. The same async task must do both the reading and the writing.

@@ -27,8 +27,9 @@ impl Rate {
         }
     }
 
-    /// Returns a rate limit for bytes, where each byte costs one token. A request of any size is allowed
-    /// while at most `burst_bytes` are spent. Any excess delays the next request.
+    /// Returns a rate limit for bytes, where each byte costs one token. A request of any size is allowed as
+    /// long as no more than `burst_bytes` tokens have been spent and not yet refilled. Bytes beyond the burst
+    /// delay the next request.
     pub const fn bytes(burst_bytes: u64, bytes_per_second: u32) -> Self {
         assert!(bytes_per_second > 0, "the rate must be positive");
         Self {
@@ -90,7 +91,8 @@ pub struct KeyedRateLimiter<K> {
 }
 
 impl<K: Ord + Copy> KeyedRateLimiter<K> {
-    /// Creates a limiter. While `max_keys` buckets are in use, all other keys share one overflow bucket.
+    /// Creates a rate limiter with one token bucket per key. Once `max_keys` buckets are in use, all further
+    /// keys share a single bucket.
     pub fn new(rate: Rate, max_keys: usize) -> Self {
         Self {
             rate,
@@ -110,7 +112,8 @@ impl<K: Ord + Copy> KeyedRateLimiter<K> {
         self.wait_time(key, now).is_zero()
     }
 
-    /// Spends tokens of `key`, as [`TokenBucket::spend`] does, and evicts the buckets that are full again.
+    /// Spends tokens from the bucket of `key`, as [`TokenBucket::spend`] does. Also removes the buckets that
+    /// have refilled completely.
     pub fn spend(&mut self, key: K, tokens: u64, now: Duration) {
         self.buckets.retain(|_, bucket| bucket.full_at > now);
         let (key, rate) = (self.bucket_key(key), self.rate);

@@ -60,8 +60,8 @@ pub fn client_builder() -> ConfigBuilder<ClientConfig, WantsVerifier> {
         .expect("ring has cipher suites of TLS 1.3")
 }
 
-/// Completes a client configuration with one ALPN protocol, the optional certificate `own`, and no
-/// resumption.
+/// Completes a TLS client configuration: sets one ALPN protocol and the optional client certificate `own`,
+/// and disables session resumption.
 pub fn finish_client(
     builder: ConfigBuilder<ClientConfig, WantsClientCert>,
     own: Option<Arc<CertifiedKey>>,

@@ -54,8 +54,8 @@ pub struct LocalPeer {
 /// A connection from an authorized local process.
 pub type LocalConnection = Connection<Stream, LocalPeer>;
 
-/// Listens on a Unix socket with mode 0600, or 0660 in a set-group-ID directory, whose group is meant to have
-/// access (such as the user of a rootless worker).
+/// Listens on a Unix socket with mode 0600. In a set-group-ID directory the mode is 0660 instead, so that the
+/// directory's group can connect. A rootless worker uses this to give its user access.
 ///
 /// A stale socket is replaced, and the socket is removed when the stream is dropped. The stream yields no
 /// errors and never ends. Clients that expect a daemon other than `own` are rejected.
@@ -103,9 +103,9 @@ pub fn listen(path: &Path, own: DaemonKind) -> io::Result<BoxStream<'static, io:
     Ok(stream::unfold(socket, next).boxed())
 }
 
-/// Binds a socket with mode 0600. The kernel creates the file with the socket's own mode, so it is never
-/// wider, and unlike a umask this does not affect other threads. In a set-group-ID directory, group access is
-/// added afterward.
+/// Binds a Unix socket whose file has mode 0600 from the moment it is created. The mode is set on the socket
+/// before binding, because changing the umask would affect other threads. In a set-group-ID directory, group
+/// access is added after binding.
 fn bind(path: &Path) -> io::Result<UnixListener> {
     let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
     let socket = rustix::net::socket_with(AddressFamily::UNIX, SocketType::STREAM, flags, None)?;
@@ -208,8 +208,9 @@ fn may_connect(uid: u32, own: u32) -> bool {
     uid == 0 || uid == own
 }
 
-/// Returns a channel to the daemon that the socket's name identifies. It connects on the first RPC, which
-/// fails with a [`DialError`] as its cause if anything else is listening.
+/// Returns a gRPC channel to the daemon on the Unix socket at `path`. The socket's file name determines which
+/// kind of daemon is expected. The channel connects on the first RPC. If a different program is listening,
+/// that RPC fails with a [`DialError`] as its cause.
 pub fn connect(path: &Path) -> Channel {
     let path = path.to_owned();
     Endpoint::from_static("http://local").connect_with_connector_lazy(tower::service_fn(move |_| {

@@ -70,8 +70,9 @@ pub struct WorkerEnvironment {
     pub launcher: Launcher,
 }
 
-/// Runs the worker until `stop` completes, the launcher closes its socket, or the node leaves its cluster, in
-/// which case the launcher restarts it. Tasks keep running under their supervisors.
+/// Runs the worker until `stop` completes, the launcher closes its socket, or the node leaves its cluster.
+/// After the node has left, the launcher restarts the worker. Tasks keep running when the worker exits,
+/// because separate processes supervise them.
 pub async fn run(
     machine: WorkerEnvironment,
     config: Config,
@@ -246,7 +247,7 @@ struct ClusterJoiner<'a> {
 }
 
 impl ClusterJoiner<'_> {
-    /// Makes one attempt to join. On failure, reports the error through `steps` and returns `None`.
+    /// Makes one attempt to join a cluster. On failure, reports the error through `steps` and returns `None`.
     async fn enroll(
         &self,
         request: wire::JoinRequest,
@@ -300,8 +301,9 @@ impl ClusterJoiner<'_> {
         Ok(None)
     }
 
-    /// Resumes a join that was awaiting approval when the worker exited. Otherwise joins with the token file
-    /// from the command line, retrying with backoff. Never returns if there is neither.
+    /// Joins a cluster without an operator's request. Resumes a join that was awaiting approval when the
+    /// worker last exited. If there is none, joins with the token file from the command line, and retries
+    /// with backoff. Never returns if there is no token file either.
     async fn join_automatically(&self) -> Result<KeyStore, WorkerError> {
         let config = &self.node.config;
         let mut backoff = JOIN_BACKOFF.start();

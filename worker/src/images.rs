@@ -43,8 +43,8 @@ pub struct BlobStore {
 }
 
 impl BlobStore {
-    /// Opens or creates the store and deletes partial downloads of an earlier run. Only one process may use a
-    /// store.
+    /// Opens or creates the store of image blobs, and deletes partial downloads that an earlier process left.
+    /// Only one process may use a store.
     pub fn open(directory: &Path, capacity: u64) -> io::Result<Self> {
         let store = BlobStore {
             blobs: directory.join(layout::BLOB_DIRECTORY),
@@ -146,7 +146,8 @@ impl BlobWriter {
         self.written
     }
 
-    /// Verifies the size and digest, syncs the data, and only then renames the file to its digest.
+    /// Stores the received blob: verifies its size and digest, syncs it to disk, and then renames the file so
+    /// that its name is the digest.
     pub fn finish(self) -> io::Result<()> {
         if self.written < self.size {
             return Err(self.size_mismatch("fewer"));

@@ -178,8 +178,8 @@ impl LogReader {
         Ok((LogReadState::More, self.lines.take()))
     }
 
-    /// Returns the buffered lines, including incomplete ones, for a reader that does not wait for their
-    /// newline.
+    /// Returns all buffered log lines, including those that do not end with a newline yet. This is for
+    /// callers that will not wait for more output.
     pub(crate) fn flush_partial_lines(&mut self) -> Vec<LogLine> {
         let unfinished = self.lines.partial.iter_mut().filter_map(Option::take);
         self.lines.complete.extend(unfinished);

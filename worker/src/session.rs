@@ -175,8 +175,9 @@ impl Session {
         }
     }
 
-    /// Runs `future` while discarding the agent's output, so that the agent never blocks. The next session
-    /// resends everything. Returns `None` if the agent has exited.
+    /// Runs `future`, and meanwhile discards the messages that the worker's agent wants to send to a manager,
+    /// so that the agent never blocks. Nothing is lost, because the next session resends all state. Returns
+    /// `None` if the agent has exited.
     async fn while_draining_agent<T>(&mut self, future: impl Future<Output = T>) -> Option<T> {
         tokio::pin!(future);
         loop {
@@ -275,8 +276,8 @@ impl Session {
         })
     }
 
-    /// Exchanges messages until the session fails. Keeps `node_timeout` at the value that the manager sent
-    /// last.
+    /// Exchanges messages with the manager until the session fails. Updates `node_timeout` whenever the
+    /// manager sends a new value.
     async fn serve_stream(
         &mut self,
         manager: &str,
@@ -414,8 +415,8 @@ struct SessionStream {
 /// The log and exec streams that run in addition to the session stream. Dropping the set closes them.
 type LogAndExecStreams = JoinSet<()>;
 
-/// Spawns a log or exec stream, which the manager identifies by `stream`. `serve` receives the number of
-/// other open streams.
+/// Spawns an async task that serves one log or exec stream for the manager. `stream` is the manager's id for
+/// the stream. `serve` is called with the number of other open streams.
 fn spawn_stream<F>(streams: &mut LogAndExecStreams, stream: u64, serve: impl FnOnce(usize) -> F)
 where
     F: Future<Output = Result<(), tonic::Status>> + Send + 'static,

@@ -358,8 +358,9 @@ async fn worker_starts_a_new_manager_session_after_its_certificate_is_renewed() 
     );
 }
 
-/// The manager sees only the certificate that opened the session, and a root CA rotation waits until the node uses its
-/// new certificate.
+/// Checks a certificate renewal that happens while a session is being opened. The manager sees only the
+/// certificate that opened the session, and a root CA rotation cannot finish until the manager sees the new
+/// one.
 #[tokio::test]
 async fn certificate_renewal_during_session_setup_starts_a_new_manager_session() {
     let cluster = Cluster::new();

@@ -24,7 +24,8 @@ const WARNING: &str = "warning: a join token on the command line can be read by 
  shell's history; use --token-file FILE, or '-' and a pipe. It has now been removed from the process \
  list.";
 
-/// Re-executes the CLI without the join token if there is one on the command line. Returns otherwise.
+/// If the command line contains a join token, re-executes the CLI without it, so that the token does not
+/// appear in process listings. Returns if there is no token.
 ///
 /// # Errors
 /// Fails if the CLI cannot be re-executed. The token is then still on the command line, and the caller must
@@ -84,7 +85,8 @@ fn without_token_argument(line: &[OsString]) -> Option<RedactedCommandLine<'_>> 
     Some(RedactedCommandLine { join_token, rest })
 }
 
-/// Removes the token from `bulkhead join TOKEN`. That form is documented, so it causes no warning.
+/// Removes the join token from the command line `bulkhead join TOKEN`. The CLI prints no warning for this
+/// form, because it is a documented way to pass the token.
 ///
 /// Any word with a token's prefix counts, in any case, so that a usage error does not print a mistyped token.
 fn without_join_token(line: &[OsString]) -> Option<RedactedCommandLine<'_>> {

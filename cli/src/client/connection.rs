@@ -116,8 +116,8 @@ pub(crate) struct Connection {
     next: usize,
     /// The ID of the client key in use. `None` for a local socket.
     key: Option<KeyId>,
-    /// The context, which caches the managers' addresses. `None` for a local socket, which has only one
-    /// endpoint.
+    /// The CLI context, which caches the managers' addresses. `None` if the CLI is connected to a local Unix
+    /// socket instead.
     context: Option<Context>,
 }
 
@@ -523,8 +523,9 @@ fn list_subject(request: &ListRequest) -> String {
     }
 }
 
-/// Returns the request that removes an object by ID. A name is never used: a stalled manager may process the
-/// request long after it was retried elsewhere, and would then remove a newer object with that name.
+/// Returns the request that removes an object by ID. Removing by name would be unsafe. A stalled manager
+/// could process the request long after another manager has handled a retry, and would then remove a newer
+/// object with the same name.
 pub(crate) fn removal(kind: Kind, id: &[u8]) -> RemoveRequest {
     RemoveRequest {
         request_id: text::new_id().to_vec(),
@@ -534,7 +535,8 @@ pub(crate) fn removal(kind: Kind, id: &[u8]) -> RemoveRequest {
     }
 }
 
-/// Returns whether a connection failed because a certificate is expired or not yet valid by one side's clock.
+/// Returns whether a connection failed because a certificate is expired or not yet valid, according to the
+/// clock of the client or of the server.
 fn is_validity_error(reason: &str) -> bool {
     let words = reason.to_lowercase();
     words.contains("expired") || words.contains("not valid yet")

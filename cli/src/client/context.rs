@@ -166,8 +166,8 @@ impl Context {
     }
 }
 
-/// Returns the new address list: the manager that responded, followed by the cluster's other members. Returns
-/// `None` if the list is unchanged.
+/// Returns the list of manager addresses to save in the CLI context. The manager that responded comes first,
+/// followed by the other managers. Returns `None` if the list equals `saved`.
 pub(crate) fn reorder(saved: &[String], responder: usize, members: &[String]) -> Option<Vec<String>> {
     let mut list = vec![saved.get(responder)?.clone()];
     for address in if members.is_empty() { saved } else { members } {

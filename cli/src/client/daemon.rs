@@ -90,8 +90,8 @@ impl Daemon {
         self.systemctl("disable").await
     }
 
-    /// Waits until the daemon is ready as a cluster member, or until it is no longer trying to join a
-    /// cluster.
+    /// Waits until the local daemon has joined a cluster and is ready, or until it has stopped trying to
+    /// join.
     pub(crate) async fn settle(self) -> Result<LocalStatus, CliError> {
         self.wait_until(|status| {
             status.ready || matches!(status.phase(), Phase::Uninitialized | Phase::Locked)

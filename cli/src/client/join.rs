@@ -63,8 +63,8 @@ impl JoinChecklist {
         }
     }
 
-    /// Returns the ID of the node that joined, or the last failure. A step that failed at one address and
-    /// succeeded at the next is not a failure.
+    /// Returns the ID of the node that joined, or the last error of the join. An error at one manager address
+    /// is ignored if the same step then succeeded at another address.
     pub(crate) fn into_result(self) -> Result<String, CliError> {
         if !self.node.is_empty() {
             return Ok(text::id(&self.node));

@@ -42,7 +42,8 @@ const FILE: &[Key<EnvFile>] = &[
     }),
 ];
 
-/// Reads the file that is referenced at `location`. Findings in its content are reported against that file.
+/// Reads the file that is referenced at `location`. Errors and warnings about the file's content point to
+/// that file, not to `location`.
 fn read(reader: &mut Reader<'_>, location: &SourceLocation, file: &EnvFile) -> Vec<KeyValueEntry> {
     let whole = SourceLocation::of(&Source::of(file.path.clone(), reader.directory));
     let entries = match read_text(&location.source.directory.join(&file.path)) {
@@ -59,7 +60,8 @@ fn read(reader: &mut Reader<'_>, location: &SourceLocation, file: &EnvFile) -> V
     entries.into_iter().map(pair).collect()
 }
 
-/// Reads a service's `env_file`. Its variables precede those of `environment`, which override them.
+/// Reads a service's `env_file` key. Variables in the service's `environment` key override the variables from
+/// these files.
 pub(crate) fn env_file(reader: &mut Reader<'_>, node: &Node, to: &mut ServiceBuilder) {
     let mut all = Vec::new();
     for item in node.one_or_more() {

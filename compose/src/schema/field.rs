@@ -130,8 +130,8 @@ impl<T> Field<T> {
     }
 }
 
-/// Stores a value and returns its JSON. The value is the first argument so that a parse failure returns
-/// before the accessor runs.
+/// Stores `value` in the field that `accessor` selects, and returns the value as JSON. `value` is the first
+/// argument, so that a caller's parse error returns early, before the accessor is evaluated.
 fn put<V: Clone + Into<Value>>(value: V, accessor: &mut V) -> Value {
     accessor.clone_from(&value);
     value.into()

@@ -64,8 +64,8 @@ impl<T> Key<T> {
         }
     }
 
-    /// Defines a key that maps directly to a field. This is enough for reading, `stack config` and `stack
-    /// export`.
+    /// Defines a stack file key whose value is stored directly in one field. Such a key needs no other code
+    /// for parsing, `stack config` or `stack export`.
     pub(crate) const fn field(name: &'static str, field: Field<T>) -> Self {
         Self::new(name, KeyHandler::Field(field))
     }
@@ -75,8 +75,8 @@ impl<T> Key<T> {
         Self::new(names, KeyHandler::Custom(read))
     }
 
-    /// Defines a stack file key for which the key table has no parser. Other code reads the key, or nothing
-    /// reads it.
+    /// Defines a stack file key that is accepted but has no parser of its own. The key is either parsed
+    /// elsewhere or ignored.
     pub(crate) const fn unread(names: &'static str) -> Self {
         Self::new(names, KeyHandler::Unread)
     }
@@ -136,8 +136,8 @@ pub(crate) fn exported<T>(keys: &[Key<T>], of: &mut T) -> Json {
 }
 
 impl Reader<'_> {
-    /// Reads the keys of a YAML map in the order in which the key table lists them. If two keys set the same
-    /// field, the key that is listed later takes precedence.
+    /// Reads the keys of a YAML map, in the order in which `keys` lists them. If two keys set the same field,
+    /// the key that is listed later takes precedence.
     pub(crate) fn fields<T>(&mut self, node: &Node, keys: &[Key<T>], into: &mut T) {
         let names = || keys.iter().flat_map(|key| key.names.split(' '));
         if !matches!(node.value, Value::Map(_) | Value::Null) {

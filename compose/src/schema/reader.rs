@@ -18,8 +18,8 @@ use crate::value::keyword::EnumKeywords;
 /// A name, its optional value, and its location.
 pub(crate) type KeyValueEntry = (String, Option<String>, SourceLocation);
 
-/// The state that is shared while a stack file is read. It collects findings, references to resources and the
-/// output of `stack config`.
+/// The state that is shared while a stack file is read. It collects errors and warnings, references to
+/// resources and the output of `stack config`.
 pub(crate) struct Reader<'a> {
     pub(crate) findings: Findings,
     pub(crate) variables: &'a Variables,
@@ -28,8 +28,8 @@ pub(crate) struct Reader<'a> {
     /// The data collected for the current service in addition to its spec: `stack config` output, notes and
     /// errors.
     pub(crate) service: Service,
-    /// The names that services refer to, each with the kind of finding to report if the file does not define
-    /// it.
+    /// The resource names that services refer to. Each name comes with the kind of error to report if the
+    /// stack file does not define that resource.
     pub(crate) references: Vec<(Kind, String, SourceLocation)>,
 }
 

@@ -26,7 +26,8 @@ use crate::value::service as value;
 const NODE_MANAGED_NOTE: &str = "managed by the node";
 const DNS_NOTE: &str = "the cluster resolves DNS names";
 
-/// The default capabilities of root in a task. Files often combine `cap_drop: [ALL]` with some of these.
+/// The default capabilities of root in a task. Stack files often set `cap_drop: [ALL]` and then add some of
+/// these capabilities back.
 const BASELINE_CAPABILITIES: &[&str] = &[
     "CHOWN",
     "DAC_OVERRIDE",

@@ -241,7 +241,8 @@ fn entries(
     Ok(entries)
 }
 
-/// Parses a value. Returns it with the number of bytes consumed, up to the end of its last line.
+/// Parses the value of one variable in an environment file. A quoted value may span several lines. Returns
+/// the value and the number of bytes consumed, which extends to the end of the value's last line.
 fn value(
     text: &str,
     known: &Variables,

@@ -5,8 +5,8 @@ use bulkhead_proto::wire::{FileOwner, SecretReference};
 /// Default directory for secrets.
 pub const SECRETS_DIR: &str = "/run/secrets/";
 
-/// Returns a reference that mounts a secret at `path`. Within the secrets directory, only the file name is
-/// stored.
+/// Returns a reference that mounts a secret at `path`. If `path` is in the default secrets directory, the
+/// reference stores only the file name.
 pub fn secret_reference(source: String, path: &str, owner: Option<FileOwner>) -> SecretReference {
     let file_name = path.strip_prefix(SECRETS_DIR).filter(|name| !name.contains('/'));
     SecretReference {

@@ -2,7 +2,8 @@
 
 use bulkhead_proto::wire::{FailureAction, Overlap, RestartCondition, Sandbox};
 
-/// The keywords for the values of a protobuf enum. If no keyword maps to 0, the last one is the default.
+/// A table that maps keywords to the values of a protobuf enum. The default keyword is the one that maps to
+/// 0, or the last one if none does.
 #[derive(Debug, Clone, Copy)]
 pub struct EnumKeywords(&'static [(&'static str, i32)]);
 

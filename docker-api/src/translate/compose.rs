@@ -200,7 +200,8 @@ fn file_mount(source: &str, file: &FileTarget, declared: &mut JsonObject) -> Val
     }))
 }
 
-/// Returns the service's networks with its aliases on each, and adds the networks to `declared`.
+/// Returns the networks that the service is attached to, each with the service's DNS aliases on that network.
+/// Also adds the networks to `declared`.
 fn networks(spec: &ServiceSpec, cluster_networks: &[Object], declared: &mut JsonObject) -> JsonObject {
     let mut networks = JsonObject::new();
     for attachment in spec.task_template.networks.iter().chain(&spec.networks) {

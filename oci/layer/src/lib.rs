@@ -104,8 +104,8 @@ impl LayerError {
     }
 }
 
-/// The file system operation for one entry. Paths are relative to the layer's root, have no leading slash,
-/// and contain no symlinks.
+/// The file system operation that extracts one tar entry of an image layer. Paths are relative to the layer's
+/// root, have no leading slash, and contain no symlinks.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ExtractStep {
     /// Missing parent directories to create, outermost first.
@@ -129,7 +129,8 @@ pub struct ExtractStep {
 pub enum ExistingEntry {
     /// No entry exists.
     Nothing,
-    /// A directory exists at the path. It keeps its contents, and gets the new entry's owner and mode.
+    /// A directory already exists at the path of the tar entry being extracted. The directory keeps its
+    /// contents, and gets the entry's owner and mode.
     Directory,
     /// An entry already exists and will be replaced, together with its contents.
     Other,

@@ -202,8 +202,8 @@ impl<R: Read> Archive<R> {
         Ok(content)
     }
 
-    /// Reads the next header and verifies its checksum. Returns `None` at the end of the archive, which is
-    /// marked by two empty blocks; some tools write one or none.
+    /// Reads the next tar header and verifies its checksum. Returns `None` at the end of the archive. The end
+    /// is normally marked by two empty blocks, but some tools write only one or none.
     fn header(&mut self) -> Result<Option<[u8; BLOCK]>, LayerError> {
         let mut block = [0; BLOCK];
         match read_up_to(&mut self.source, &mut block)? {
@@ -344,7 +344,7 @@ fn parse_pax(content: &[u8], pending: &mut PendingExtensions) -> Result<(), Laye
 }
 
 /// Checks a global PAX header. Comments, times and owners are ignored, as in other container engines. Keys
-/// that would change the meaning of each entry are rejected.
+/// that would change how all later tar entries are extracted are rejected.
 fn parse_global(content: &[u8]) -> Result<(), LayerError> {
     let changes =
         |key: &[u8]| matches!(key, b"path" | b"linkpath" | b"size") || key.starts_with(b"GNU.sparse.");

@@ -59,8 +59,8 @@ pub(crate) struct IngressProxy {
 #[derive(Debug)]
 struct OpenPort {
     balancer: Arc<Mutex<Balancer>>,
-    /// Closes the listener when dropped. Open connections continue, because the last replica may still be
-    /// finishing requests.
+    /// A guard that closes the published port's listener when dropped. Open connections are not closed,
+    /// because the service's last replica may still be finishing requests.
     _open: DropGuard,
     _registration: ListenerHandle,
 }
@@ -75,8 +75,9 @@ impl IngressProxy {
         }
     }
 
-    /// Opens, updates and closes ports to match `wanted`. Returns the ports that could not be opened, for the
-    /// status of the tasks that publish them. The next call retries those.
+    /// Opens, updates and closes published ports to match `wanted`. Returns the ports that could not be
+    /// opened, so that the error can appear in the status of the tasks that publish them. The next call tries
+    /// to open those ports again.
     pub(crate) async fn publish(&mut self, wanted: &BTreeMap<BindAddress, Vec<Backend>>) -> PortErrors {
         self.ports.retain(|bind, _| wanted.contains_key(bind));
         let mut failed = PortErrors::new();

@@ -56,8 +56,8 @@ pub(crate) struct Mesh {
     /// The current routing table.
     pub(crate) table: watch::Sender<Arc<RoutingTable>>,
     pub(crate) discovery: DiscoveryCache,
-    /// The generation number of the managers' key ring. It changes when they have a new issuing CA for task
-    /// certificates.
+    /// The generation number of the managers' set of cluster keys. It changes when the managers get a new
+    /// issuing CA for task certificates.
     pub(crate) key_ring: watch::Sender<u32>,
     balancers: Mutex<BTreeMap<String, Arc<Mutex<Balancer>>>>,
     pub(crate) pool: tunnel::TunnelPool,
@@ -216,7 +216,8 @@ pub(crate) fn required_identities(
     tasks.chain(ingress).collect()
 }
 
-/// Returns the time of the next timed event: a retry, a certificate renewal that is `due`, or a sweep.
+/// Returns the time at which the mesh's background loop must next run: to retry a failed operation, to renew
+/// a certificate at the time `due`, or for periodic cleanup.
 fn next_wake_time(now: Instant, retry: bool, has_routes: bool, due: Option<Instant>) -> Option<Instant> {
     let soon = now + RETRY_INTERVAL;
     let sweep = has_routes.then_some(now + SWEEP_INTERVAL);
@@ -296,8 +297,8 @@ async fn apply_table(
 }
 
 /// Accepts and serves connections until the future is dropped. At most `max_connections` are served
-/// concurrently; further ones wait in the listen backlog and use no proxy memory. When a successor takes
-/// over, the listener is dropped and the open connections continue.
+/// concurrently; further ones wait in the listen backlog and use no proxy memory. When a new proxy process
+/// replaces this one, the listener is dropped and the open connections continue.
 pub(crate) async fn accept_loop<L: Listener, F: Future<Output = ()> + Send + 'static>(
     listeners: &HostListeners,
     mut listener: L,

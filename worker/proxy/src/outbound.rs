@@ -54,8 +54,9 @@ impl LocalTask {
         })
     }
 
-    /// Serves the sockets that the launcher returned for `Request::MeshSockets`, until one of them fails. The
-    /// caller then requests new ones.
+    /// Serves a task's outbound connections and DNS queries on the sockets that the launcher returned for
+    /// `Request::MeshSockets`. Returns when one of the sockets fails, and the caller then requests new
+    /// sockets.
     pub(crate) async fn serve(self: &Arc<Self>, mut sockets: Vec<OwnedFd>) -> io::Result<()> {
         let api = sockets.pop_if(|socket| socket_domain(&*socket) == Ok(AddressFamily::UNIX));
         let mut sockets = sockets.into_iter();

@@ -200,15 +200,16 @@ impl TaskRoutes {
             .find_map(|(name, address)| (*address == at).then_some(name))
     }
 
-    /// Returns the upstream (a service that the task connects to) that the task resolves by this name.
+    /// Returns the service that the task reaches under this DNS name, among the services that the task
+    /// connects to (its upstreams).
     pub(crate) fn upstream_named(&self, name: &str) -> Option<&Upstream> {
         self.upstreams
             .iter()
             .find(|upstream| names_of(upstream).any(|known| known == name))
     }
 
-    /// Returns the destinations that the kernel should currently allow. An egress rule that matches many
-    /// hosts allows every address here, and the proxy then authorizes each connection.
+    /// Returns the destinations that the kernel should currently let the task connect to. If an egress rule
+    /// matches many hosts, the kernel allows every address, and the proxy authorizes each connection instead.
     pub fn allowed_destinations(&self, services: &Services) -> Vec<NetworkDestination> {
         let at = |address, port| NetworkDestination { address, port };
         let discovery = self
@@ -363,7 +364,8 @@ impl RoutingTable {
         Ok(self.local_tasks.get(&task).ok_or(io::ErrorKind::NotConnected)?)
     }
 
-    /// Returns the target that an address and port stand for, if the source task may connect to it.
+    /// Returns the service or task that the virtual IP address and port `to` refer to, if the task `source`
+    /// may connect to it.
     pub(crate) fn resolve_target(
         &self,
         source: TaskId,

@@ -31,7 +31,8 @@ pub(crate) struct ServiceGraphEdge {
 }
 
 impl ServiceGraphEdge {
-    /// Creates the edge for connections from a service (empty for external clients) to a destination port.
+    /// Creates the key that identifies traffic from the service `caller` to a destination port in the traffic
+    /// statistics. `caller` is empty for external clients.
     pub(crate) fn new(caller: &str, destination_name: &str, port: u16) -> Self {
         Self {
             source: caller.to_owned(),
@@ -132,7 +133,8 @@ impl TrafficCounters {
         }
     }
 
-    /// Resets a service's count of requests that only audit mode allowed, because its policy has changed.
+    /// Resets a service's count of requests that its policy would have denied, but that were allowed in audit
+    /// mode. Called when the service's policy changes.
     pub(crate) fn reset_audit_counts(&self, service: &str) {
         let mut edges = lock(&self.edges);
         let matching = edges.iter_mut().filter(|(edge, _)| edge.destination == service);

@@ -39,8 +39,9 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 
-/// HTTP/2 flow control windows in bytes, per stream and per tunnel. This node buffers that much for an
-/// application that does not read, so larger windows trade memory for throughput between distant nodes.
+/// The HTTP/2 flow control window of each stream in a node-to-node tunnel, in bytes. This node buffers up to
+/// that much data for an application that is not reading. A larger window would use more memory, but increase
+/// throughput between distant nodes.
 const STREAM_WINDOW: u32 = 256 << 10;
 const CONNECTION_WINDOW: u32 = 16 << 20;
 /// The HTTP/2 flow control windows, per stream and per connection, of tunnels that forward external clients
@@ -391,8 +392,8 @@ pub(crate) struct TunnelStream {
     receive: RecvStream,
     /// Received bytes that `poll_read` has not consumed yet.
     unread: Bytes,
-    /// Size of the last chunk. Its flow control capacity is released once it has been written to the
-    /// application.
+    /// The size in bytes of the last chunk received on this HTTP/2 stream. That much flow control capacity is
+    /// released once the chunk has been written to the application.
     unreleased: usize,
 }
 

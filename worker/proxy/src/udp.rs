@@ -30,8 +30,8 @@ use tokio_util::codec::{Framed, LengthDelimitedCodec};
 /// sooner, because DNS resolvers send each query from a new port.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(120);
 const SINGLE_REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
-/// Maximum number of concurrent flows per task or published port. A new flow beyond that evicts an existing
-/// one.
+/// Maximum number of concurrent UDP flows per task or published port. A new flow beyond that evicts an
+/// existing one.
 const MAX_FLOWS: usize = 1_024;
 /// Maximum number of queued datagrams per flow, and of queued bytes across all flows. Excess datagrams are
 /// dropped.
@@ -96,7 +96,8 @@ impl DatagramEndpoint for DatagramTunnel {
 /// A queued datagram and the permit for its buffer space.
 type QueuedDatagram = (Bytes, OwnedSemaphorePermit);
 
-/// A client that shares its socket with other clients. Its datagrams arrive through a channel.
+/// A UDP client that the proxy serves on a socket shared with other clients. This client's datagrams are
+/// passed to it through a channel.
 pub(crate) struct SharedSocketClient<A> {
     pub(crate) incoming: mpsc::Receiver<QueuedDatagram>,
     pub(crate) reply: A,

@@ -103,7 +103,8 @@ fn require_security_header<T>(request: &Request<T>) -> Result<(), Status> {
         .ok_or_else(|| Status::invalid_argument(format!("the header {name}: {value} is missing")))
 }
 
-/// Yields a certificate immediately, and a new one after half of its lifetime or when the issuer changes.
+/// Returns a stream of a task's X.509 certificates (SVIDs). The stream yields one immediately, and a new one
+/// when half of the certificate's lifetime has passed or the issuing CA changes.
 fn svid_stream(task: Arc<LocalTask>) -> impl Stream<Item = Result<X509svidResponse, Status>> {
     let issuer = task.mesh.key_ring.subscribe();
     stream::unfold(Some((task, issuer, true)), async |state| {

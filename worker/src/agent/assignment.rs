@@ -19,8 +19,8 @@ pub struct Assignment {
     pub service_name: String,
     /// The replica's slot number.
     pub slot: u32,
-    /// The fencing epoch of this assignment. A local copy of the task with a different epoch is stale and is
-    /// killed.
+    /// The fencing token of this task assignment. If the node runs the same task with a different token, that
+    /// run is stale and is killed.
     pub fence: u64,
     /// The desired state. At [`DesiredState::Shutdown`] or any later state, the task is stopped, and its record and log
     /// are kept for as long as it is assigned to this node.
@@ -33,8 +33,8 @@ pub struct Assignment {
     pub files: Option<ImageId>,
     /// The secrets and configs that are mounted as files.
     pub file_mounts: Vec<FileMount>,
-    /// The secrets that terminate TLS on published ports, with their ports. The task itself does not get
-    /// them.
+    /// The secrets that the proxy uses to terminate TLS, each with its published port. The task itself does
+    /// not receive these secrets.
     pub tls_secrets: Vec<(SecretId, u32)>,
     /// The volume for each named volume mount in the service spec, in the same order.
     pub volumes: Vec<Volume>,
@@ -79,7 +79,8 @@ fn file_mount(
 pub struct Volume {
     /// The volume's id.
     pub id: VolumeId,
-    /// The size limit in bytes and the id of the encryption key, or `None` for a volume without a limit.
+    /// The volume's size limit in bytes and the id of its encryption key, or `None` if the volume has no size
+    /// limit.
     pub sized: Option<(u64, SecretId)>,
 }
 

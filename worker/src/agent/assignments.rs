@@ -11,9 +11,10 @@ use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use zeroize::Zeroizing;
 
-/// A position in the cluster's history: an epoch and a Raft commit index. The node remembers the newest
-/// position that it has seen, and rejects managers with an older one. Such a manager is lagging or predates a
-/// restore, and would restart tasks that have moved to other nodes.
+/// A position in the cluster's history: a cluster epoch, which increases when the cluster is restored, and a
+/// Raft commit index. The node remembers the newest position that it has seen, and rejects managers that
+/// report an older one. Such a manager has outdated state, and would restart tasks that have moved to other
+/// nodes.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct ClusterPosition {
     /// The cluster's epoch, a counter that increases when the cluster is restored or recovered.
@@ -26,7 +27,8 @@ pub struct ClusterPosition {
 /// and applies no part of the update.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum AssignmentError {
-    /// The manager is behind this node. The worker should try another manager, or the same one later.
+    /// The manager's cluster state is older than the state that this node has already seen. The worker should
+    /// try another manager, or retry this one later.
     #[error("the manager is at index {} of epoch {}, but this node has already seen index {} of epoch {}", got.index, got.epoch, seen.index, seen.epoch)]
     Stale {
         /// The newest position that this node has seen.
@@ -74,7 +76,8 @@ pub struct Assignments {
     partial_update: Option<wire::Assignments>,
 }
 
-/// Maximum size of one update across all of its messages. It is far more than a node's tasks need.
+/// Maximum total size of one assignment update, which a manager may split into several messages. Real updates
+/// are far smaller.
 const MAX_UPDATE_BYTES: usize = 16 * limits::MAX_MESSAGE_BYTES;
 
 impl Assignments {

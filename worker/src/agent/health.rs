@@ -11,7 +11,8 @@ use bulkhead_proto::limits;
 use bulkhead_proto::wire::{HealthCheck, HttpCheck, ImageConfig, ServiceSpec};
 use std::time::Duration;
 
-/// The delay after a starting task's first failed check. It doubles up to the check's start interval.
+/// The delay before the next health check after a starting task's first failed check. The delay doubles after
+/// each failure, up to the health check's start interval.
 const INITIAL_RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// The test that a health check performs.

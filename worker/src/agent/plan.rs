@@ -56,7 +56,8 @@ pub struct AgentState {
     pub layers: BTreeSet<Digest>,
     /// Actions that are still running or waiting to be retried.
     pub in_flight: BTreeSet<AgentAction>,
-    /// Whether the host is shutting down. A task that is assigned now starts after the boot, or on another node.
+    /// Whether the host is shutting down. A task that is assigned during the shutdown starts only after the
+    /// host has rebooted, or on another node.
     pub host_shutting_down: bool,
     /// Unix time in milliseconds.
     pub now_ms: i64,
@@ -75,8 +76,8 @@ impl AgentState {
         HealthCheckConfig::resolve(&assignment.spec, &image.config)
     }
 
-    /// Returns the health of a task. A task that was running before the worker restarted has already passed
-    /// its check.
+    /// Returns the health of a task. A task that was running before the worker restarted is treated as having
+    /// passed its health check.
     pub(super) fn health_of(&self, task: TaskId) -> TaskHealthState {
         match self.health.get(&task) {
             Some(known) => known.clone(),
@@ -187,7 +188,8 @@ fn plan_launched_task(
     }
 }
 
-/// Plans for a task that the launcher does not have: prepares and starts it, unless it was started before.
+/// Plans the actions for an assigned task that is missing from the launcher's task list. The task is prepared
+/// and started, unless it has been started before.
 fn plan_absent_task(
     agent_state: &AgentState,
     assignment: &Assignment,

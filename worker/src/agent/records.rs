@@ -36,7 +36,8 @@ pub struct TaskRecords {
 }
 
 impl TaskRecords {
-    /// Opens the records, creating the directory if needed. A corrupt database is replaced with an empty one.
+    /// Opens the worker's on-disk store of task statuses, and creates its directory if needed. A corrupt
+    /// database is replaced with an empty one.
     pub fn open(directory: &Path) -> io::Result<Self> {
         fs::create_dir_all(directory)?;
         let seen = fs::read(directory.join(SEEN_FILE)).unwrap_or_default();
@@ -47,13 +48,14 @@ impl TaskRecords {
         })
     }
 
-    /// Returns the database. Statuses are in its default tree, and the image index has trees of its own.
+    /// Returns the worker's sled database. Task statuses are in the default sled tree, and the image index
+    /// uses separate trees.
     pub(crate) fn database(&self) -> &sled::Db {
         &self.statuses
     }
 
-    /// Loads the stored status of each task, skipping corrupt records. If a task has several, the one
-    /// furthest along in the task lifecycle is used.
+    /// Loads the stored status of each task, skipping corrupt records. If a task has several stored statuses,
+    /// the one with the latest lifecycle state is used.
     pub fn tasks(&self) -> io::Result<BTreeMap<TaskId, Observed>> {
         let mut found: BTreeMap<TaskId, Observed> = BTreeMap::new();
         let mut add = |task: TaskId, bytes: &[u8]| match Observed::decode(bytes) {

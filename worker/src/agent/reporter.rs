@@ -10,7 +10,8 @@ use std::collections::BTreeMap;
 
 /// Maximum number of reports in one batch.
 const MAX_BATCH_SIZE: usize = 256;
-/// Maximum number of unacknowledged batches. Two keep the stream busy; more would only become stale.
+/// Maximum number of task status batches that the manager has not acknowledged yet. Two batches keep the
+/// stream busy. Further batches would become outdated while they wait.
 const MAX_UNACKED_BATCHES: usize = 2;
 
 /// Queue of task statuses to report. Does no I/O.
@@ -171,7 +172,8 @@ mod tests {
     }
 
     proptest! {
-        /// The manager eventually has the highest state of each task, regardless of which batches are lost.
+        /// Checks that the manager eventually learns the latest state of each task, regardless of which
+        /// status batches are lost.
         #[test]
         fn manager_gets_latest_task_state_despite_lost_batches(steps in prop::collection::vec(any_step(), 0..60)) {
             let mut reporter = TaskStatusReporter::default();

@@ -45,7 +45,8 @@ const RESYNC_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Fetches blobs from a manager.
 pub trait BlobFetcher: Send + Sync + 'static {
-    /// Writes the layer's blob to `ingest` and returns `ingest`, which the caller must still finish.
+    /// Downloads an image layer's blob into the writer `ingest`, and returns the writer. The caller must then
+    /// call `finish` on the writer to store the blob.
     fn fetch(&self, layer: Layer, ingest: BlobWriter) -> impl Future<Output = io::Result<BlobWriter>> + Send;
 }
 
@@ -62,8 +63,9 @@ pub enum AgentInput {
     Acknowledged(u64),
 }
 
-/// A message for the session to send to its manager. An error means that the manager is stale or sent an
-/// invalid update; the session then tries another manager.
+/// The agent's output: a message for the worker's session to send to its manager, or an error. An error means
+/// that the manager has outdated state or sent an invalid update. The worker then connects to another
+/// manager.
 pub type AgentOutput = Result<Up, AssignmentError>;
 
 /// The node state that is sent in the first message of a session.
@@ -81,8 +83,8 @@ pub struct AgentSummary {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum ShutdownAnnouncement {
     Unsent,
-    /// The managers have been told of the host's shutdown, in the node description of a new session, but may not have
-    /// committed it yet.
+    /// The worker has notified the managers of the host's shutdown when it opened a new session. The managers
+    /// may not have committed the notice yet.
     Sent,
     /// The managers have committed the notice of the host's shutdown. The worker knows this because the session that
     /// carried the notice has received assignments.
@@ -230,7 +232,8 @@ impl<F: BlobFetcher, N: Fn() -> i64> Agent<F, N> {
         }
     }
 
-    /// Returns whether the host is shutting down, all tasks have stopped, and the managers have committed that.
+    /// Returns whether the host is shutting down, all tasks have stopped, and the managers have committed the
+    /// tasks' final states.
     fn is_shutdown_reported(&self) -> bool {
         self.world.host_shutting_down
             && self.announcement == ShutdownAnnouncement::Committed
@@ -311,8 +314,8 @@ impl<F: BlobFetcher, N: Fn() -> i64> Agent<F, N> {
         Ok(Duration::from_millis(u64::try_from(due).unwrap_or(0)).min(RESYNC_INTERVAL))
     }
 
-    /// Deletes blobs that have been unused for the grace period, and adds removals of such layers to
-    /// `actions`.
+    /// Deletes the image blobs that have been unused for the grace period. For unpacked layers that have been
+    /// unused as long, adds a removal to `actions`.
     fn collect_garbage(&mut self, actions: &mut Vec<AgentAction>) -> io::Result<()> {
         let blobs = &self.world.blobs;
         let layers = &self.world.layers;
@@ -452,8 +455,8 @@ impl<F: BlobFetcher, N: Fn() -> i64> Agent<F, N> {
         task.is_ok_and(|task| tasks.any(|local_task| local_task.task_id == task.as_bytes()))
     }
 
-    /// Runs an action in the background. Before a task is started, that fact is persisted, so that a crash in between
-    /// cannot start a task twice.
+    /// Runs one of the agent's planned actions in the background. Before starting a task, records the start
+    /// on disk, so that the task cannot be started a second time after a crash.
     fn spawn_action(&mut self, action: AgentAction) -> io::Result<()> {
         let (runtime, blobs) = (self.runtime.clone(), self.blobs.clone());
         let operation = match action.clone() {
@@ -555,8 +558,9 @@ impl<F: BlobFetcher, N: Fn() -> i64> Agent<F, N> {
         }))
     }
 
-    /// Schedules a retry after a transient failure, and reports the reason in the status of the waiting
-    /// tasks. The action stays in flight until the retry delay expires.
+    /// Schedules a retry of an action after a transient failure, and reports the reason in the status of the
+    /// tasks that wait for the action. The action counts as in flight until the retry delay expires, so that
+    /// it is not repeated earlier.
     fn schedule_retry(&mut self, action: &AgentAction, reason: &str) -> io::Result<()> {
         tracing::warn!(
             ?action,
@@ -643,7 +647,7 @@ impl<F: BlobFetcher, N: Fn() -> i64> Agent<F, N> {
     }
 
     /// Records that the task's process has started. A task with a health check counts as running only after
-    /// it passes.
+    /// the health check passes.
     fn record_started(&mut self, task: TaskId, pid: u32, profile: Vec<u8>) -> io::Result<()> {
         if self.world.check_of(task).is_none() {
             self.observe(task, &Event::Running { pid })?;

@@ -152,8 +152,8 @@ fn network(assignment: &Assignment, services: &Services) -> Option<Network> {
     })
 }
 
-/// Builds the argument vector as `docker run` does: a command replaces the image's entrypoint and command,
-/// and arguments replace only its command.
+/// Builds a task's argument vector as `docker run` does. The service's command replaces both the image's
+/// `ENTRYPOINT` and its `CMD`. The service's arguments replace only `CMD`.
 fn argv(assignment: &Assignment, image: &Image) -> Result<Vec<String>, String> {
     let spec = &assignment.spec;
     let (entrypoint, arguments) = match (spec.command.is_empty(), spec.arguments.is_empty()) {
@@ -344,8 +344,8 @@ fn normalize_path(path: &str) -> String {
     parts.iter().map(|part| format!("/{part}")).collect()
 }
 
-/// Returns `service-slot`, limited to the 63 characters of a DNS label (RFC 1035). A long service name is
-/// truncated; the slot is kept.
+/// Returns a task's host name, `SERVICE-SLOT`, where SLOT is the replica number. The service name is
+/// truncated if the result would exceed the 63 characters of a DNS label (RFC 1035).
 fn host_name(service: &str, slot: u32) -> String {
     let slot = format!("-{slot}");
     let plain = service.replace('_', "-"); // some applications reject underscores in host names

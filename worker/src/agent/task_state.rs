@@ -11,8 +11,8 @@ pub(crate) use bulkhead_proto::wire::{TaskState as State, TaskStatus as Observed
 pub enum Event {
     /// The download or unpacking of the task's image has started.
     Preparing,
-    /// The start request is about to be sent. From here on the task may have run, so its ID is never started
-    /// again.
+    /// The worker is about to ask the launcher to start the task. From this state on, the task may already
+    /// have run, so the worker never starts the same task ID again.
     Starting,
     /// The launcher reports that the task is running.
     Running {

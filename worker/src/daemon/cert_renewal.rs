@@ -19,16 +19,18 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
-/// A node that has had no session for this long tries to re-enroll, in case its certificate is the cause.
+/// The time without a manager session after which a node tries to re-enroll. The node's certificate may be
+/// the reason why it cannot connect.
 const REENROLL_AFTER: Duration = Duration::from_secs(5);
-/// Delay after a manager has accepted or denied a re-enrollment. If no manager could decide, the next attempt follows
-/// after [`REENROLL_AFTER`].
+/// Delay before the next re-enrollment attempt, after a manager has accepted or denied the previous one. If
+/// no manager gave a decision, the delay is [`REENROLL_AFTER`] instead.
 const REENROLL_RETRY_DELAY: Duration = Duration::from_secs(15);
 /// Maximum time between checks of the wall clock, which may have been changed.
 const CLOCK_CHECK_INTERVAL: Duration = Duration::from_secs(600);
 /// Timeout of one certificate renewal attempt.
 const RENEWAL_TIMEOUT: Duration = Duration::from_secs(15);
-/// Delay between certificate renewal attempts. It is short because a root CA rotation waits for this node.
+/// Delay between certificate renewal attempts. It is short because a root CA rotation may be waiting for this
+/// node's new certificate.
 const RETRY_DELAY: Duration = Duration::from_secs(2);
 
 /// Returns the next step that this node must take in a root CA rotation, given the managers' latest update.
@@ -74,8 +76,8 @@ async fn renew(member: &Member) {
     }
 }
 
-/// Waits until most of the certificate's lifetime has passed, or the cluster signs with a different root CA than the
-/// one that issued it.
+/// Waits until the node's certificate is due for renewal. That happens when most of its lifetime has passed,
+/// or when the cluster switches to a root CA that did not issue the certificate.
 async fn wait_until_due(member: &Member) {
     // Jitter spreads renewals. Without entropy they merely coincide.
     let jitter = random(&*member.node.entropy).map_or(0, u64::from_le_bytes);

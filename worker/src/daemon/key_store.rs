@@ -25,7 +25,8 @@ pub enum KeyStoreError {
     InvalidRoots(#[from] BundleError),
 }
 
-/// Keeps the key file and the live identity consistent. Credentials are persisted before they are used.
+/// The store of the node's key and certificate. It keeps the key file consistent with the credentials in use,
+/// by saving new credentials before it activates them.
 #[derive(Debug)]
 pub(crate) struct KeyStore {
     path: PathBuf,

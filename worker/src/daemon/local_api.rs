@@ -74,7 +74,8 @@ struct LocalApi {
     commands: mpsc::Sender<LocalApiCommand>,
 }
 
-/// Returns a future that serves the socket until `stop` completes, and the receiver of the commands.
+/// Returns a future that serves the worker's local Unix socket until `stop` completes. Also returns the
+/// channel on which the commands from that socket's clients arrive.
 pub(crate) fn serve<F: Future<Output = ()> + Send + 'static>(
     path: &Path,
     node_phase: watch::Receiver<NodePhase>,
@@ -217,8 +218,8 @@ fn local_status(node_phase: &NodePhase) -> wire::LocalStatus {
     }
 }
 
-/// Logs the enrollment's progress updates and forwards them to the client, if any. While a step is waiting, its
-/// description is also shown as the worker's status.
+/// Logs the enrollment's progress updates and forwards them to the client, if any. While the enrollment is
+/// waiting at a step, the worker's status shows that step's description.
 pub(crate) async fn forward_progress(
     mut from: mpsc::Receiver<wire::JoinProgress>,
     to: Option<ProgressSender>,

@@ -32,7 +32,8 @@ const BLOB_STORE_CAPACITY: u64 = 64 << 30;
 const FIRST_SESSION_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum time to wait for a manager to acknowledge that this node is leaving.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(15);
-/// Maximum time to wait for a manager to commit the announcement of a restart. The launcher kills the worker after 10 s.
+/// Maximum time an exiting worker waits for a manager to commit the notice that the worker is restarting. The
+/// wait must be short, because the launcher kills the worker after 10 s.
 const ANNOUNCE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Capacity of the channels between the session and the agent.
 const CHANNEL_CAPACITY: usize = 16;
@@ -45,8 +46,8 @@ pub(crate) struct Member {
     pub(crate) key_store: KeyStore,
     /// The current session, if any.
     pub(crate) connected: watch::Sender<Option<ManagerConnection>>,
-    /// The latest information from the managers: their addresses, the trusted root CAs and the generation number of
-    /// their key ring.
+    /// The latest information from the managers: their addresses, the trusted root CAs and the generation
+    /// number of the cluster's keys.
     pub(crate) managers: watch::Sender<wire::Managers>,
 }
 

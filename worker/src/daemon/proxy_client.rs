@@ -35,8 +35,9 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// enforces its own timeouts on these requests.
 const MAX_PENDING_REQUESTS: usize = 64;
 
-/// Keeps the proxy configured for as long as the agent publishes configurations. Bind errors are published to
-/// `port_errors` for the task statuses, and `stats_requests` delivers requests for traffic statistics.
+/// Sends each proxy configuration that the worker's agent publishes to the proxy, until the agent exits.
+/// Ports that the proxy fails to bind are reported through `port_errors`, so that they appear in task
+/// statuses. Requests for traffic statistics arrive through `stats_requests`.
 pub(crate) async fn run(
     member: Arc<Member>,
     mut configs: watch::Receiver<Option<Arc<ProxyConfig>>>,

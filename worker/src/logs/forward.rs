@@ -105,8 +105,8 @@ fn split_batch(batch: &[LogEntry]) -> impl Iterator<Item = &[LogEntry]> {
     })
 }
 
-/// Retries until the sink accepts or permanently rejects the entries. Newer lines stay in the log files
-/// meanwhile.
+/// Sends log entries to the log sink, and retries until the sink accepts or permanently rejects them. Newer
+/// lines wait in the tasks' log files during the retries.
 async fn deliver(sender: &mut SinkClient, node: &str, batch: &[LogEntry]) {
     let mut backoff = RETRY_BACKOFF.start();
     loop {

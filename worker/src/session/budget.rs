@@ -21,7 +21,8 @@ pub(super) struct LogRateLimiter {
 }
 
 impl LogRateLimiter {
-    /// Creates a rate limiter. A new session has not been idle, so it starts without a burst allowance.
+    /// Creates the rate limiter for a new session's log streams. The limiter allows no initial burst, because
+    /// the burst allowance accumulates only during idle time.
     pub(super) fn new() -> Self {
         let mut bucket = TokenBucket::new(Rate::bytes(BURST_BYTES, BYTES_PER_SECOND));
         bucket.spend(BURST_BYTES, Duration::ZERO);

@@ -14,7 +14,8 @@ use tokio::time::timeout;
 const MAX_CONCURRENT_DOWNLOADS: usize = 4;
 /// A download attempt fails if the manager sends no data for this long.
 const READ_TIMEOUT: Duration = Duration::from_secs(10);
-/// Maximum time to wait for a session. The agent then gets an error and reports it in the task's status.
+/// Maximum time a layer download waits for a session with a manager. After this time the download fails, and
+/// the error is reported in the task's status.
 const SESSION_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum number of consecutive blob download attempts that receive no data.
 const MAX_STALLED_ATTEMPTS: usize = 3;
@@ -37,7 +38,8 @@ impl ManagerBlobFetcher {
         }
     }
 
-    /// Makes one download attempt. Received data stays in `ingest`. An `InvalidData` error is permanent.
+    /// Makes one attempt to download an image layer. The received data stays in the writer `ingest`, so that
+    /// a retry can resume. An `InvalidData` error means that retrying will not help.
     async fn try_download(&self, layer: Layer, ingest: &mut BlobWriter) -> io::Result<()> {
         let session = timeout(SESSION_TIMEOUT, ManagerConnection::wait(self.connected.clone())).await;
         let session = session.map_err(|_| io::Error::other("there is no session with a manager"))?;

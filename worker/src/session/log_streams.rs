@@ -19,7 +19,8 @@ use tonic::transport::Channel;
 const MAX_STREAMS: usize = 64;
 /// Maximum time to wait for the proxy's traffic statistics.
 const STATS_TIMEOUT: Duration = Duration::from_secs(3);
-/// Capacity of the send queue. A follower that does not read blocks the log reader, not the task.
+/// Capacity of a log stream's send queue. If the client stops reading, the full queue blocks the worker's log
+/// reader, but never the task that writes the log.
 const SEND_QUEUE_CAPACITY: usize = 2;
 
 /// State shared by the log streams of one session.
@@ -31,7 +32,7 @@ pub(super) struct LogStreams {
 }
 
 impl LogStreams {
-    /// Serves one request from the manager on this channel. `others` is the number of streams that are
+    /// Serves one request from the manager to read task logs. `others` is the number of log streams that are
     /// already open.
     pub(super) async fn serve(
         self: Arc<Self>,

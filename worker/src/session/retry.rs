@@ -6,8 +6,9 @@ use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 use std::time::Duration;
 
-/// Backoff after every manager has been tried without success, before jitter. A worker whose manager died reconnects to
-/// another long before it is marked down.
+/// The reconnect backoff, before jitter, that applies after the worker has tried every manager without
+/// success. The delays are short enough that a worker whose manager died connects to another one long before
+/// the node is marked down.
 const RECONNECT_BACKOFF: BackoffPolicy = BackoffPolicy {
     initial: Duration::from_millis(150),
     max: limits::MAX_WORKER_RETRY_DELAY,
@@ -60,8 +61,9 @@ impl ReconnectPolicy {
         }
     }
 
-    /// Returns the delay after a session closed or failed to open. The delay grows only after a round in which every
-    /// manager was tried, so a manager that recovers is found in the next round, however many others are down.
+    /// Returns the delay before the next connection attempt, after a session closed or failed to open. The
+    /// delay grows only after every manager has been tried once. The worker therefore finds a recovered
+    /// manager on its next pass through the list, even if many other managers are down.
     pub(super) fn next_delay(&mut self, was_connected: bool, managers: usize) -> Duration {
         self.failures = if was_connected { 0 } else { self.failures + 1 };
         let managers = managers.max(1);

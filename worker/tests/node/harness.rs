@@ -35,7 +35,8 @@ impl Node {
         Node::start_with(|_| None)
     }
 
-    /// Starts a node as its two systemd units do. The proxy's binary is a copy that the test can change.
+    /// Starts a node in the same way as the worker's two systemd units, with a separate cgroup for tasks. The
+    /// node runs a copy of the proxy's binary, which the test can modify.
     pub(crate) fn start_with_task_cgroup() -> Node {
         Node::start_with(|data| {
             for name in ["bulkhead-worker", "bulkhead-proxy"] {

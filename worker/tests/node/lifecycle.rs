@@ -47,8 +47,8 @@ async fn assert_log_can_be_followed(node: &Node, manager: &mut Manager, session:
     .await;
 }
 
-/// Asserts that the node cannot leave while a task runs, and that it returns to its initial state when it
-/// leaves afterwards.
+/// Asserts that the node cannot leave the cluster while it runs a task. Also asserts that the node can leave
+/// once no task runs, and then returns to its initial state.
 async fn assert_leave_requires_no_tasks(node: &Node, image: &wire::Image, session: &mut Session) {
     let mut client = node.local().await;
     let rejection = client

@@ -14,7 +14,7 @@ use crate::output::lines;
 
 /// Maximum number of attempts to read the log, which keeps changing while it is read.
 const MAX_ATTEMPTS: usize = 5;
-/// The subject of most errors in this module. The CLI prints the subject to identify what failed.
+/// The label that the CLI prints with most errors from audit log verification, to identify what failed.
 const ERROR_SUBJECT: &str = "audit log";
 /// Maximum size of a file that contains a saved head of the audit log's hash chain.
 const MAX_HEAD_FILE_BYTES: u64 = 4 << 10;
@@ -22,7 +22,8 @@ const MAX_HEAD_FILE_BYTES: u64 = 4 << 10;
 /// The audit log records that the managers still store. Older records have been deleted.
 #[derive(Debug, Default)]
 pub(super) struct AuditLog {
-    /// The head of the audit log's hash chain just before the oldest retained record. Verification starts here.
+    /// The hash chain's position and hash just before the oldest audit record that is still stored.
+    /// Verification of the chain starts from this value.
     anchor: AuditChainHead,
     pub(super) records: Vec<AuditRecord>,
 }
@@ -104,7 +105,8 @@ struct ReportedHead {
 /// The result of comparing the head of a manager's audit hash chain with the audit log that the CLI has read.
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum HeadComparison {
-    /// The manager's chain head matches a retained audit record, or the point just before the oldest one.
+    /// The head of the manager's audit hash chain is consistent with the audit log. It matches a stored
+    /// record, or the position just before the oldest stored record.
     Agrees(u64),
     /// The manager's chain head is newer than the audit log that was read, so the log must be read again.
     Ahead,
@@ -306,8 +308,8 @@ fn json(verdict: &Verification) -> Value {
 mod tests {
     use super::*;
 
-    /// Builds a log of `length` records that retains the last `kept`. Also returns the head after each
-    /// record.
+    /// Builds an audit log in which `length` records were written and only the last `kept` are still stored.
+    /// Also returns the head of the hash chain after each record.
     fn log(length: u64, kept: usize) -> (AuditLog, Vec<AuditChainHead>) {
         let (mut head, mut heads, mut records) = (
             AuditChainHead::default(),

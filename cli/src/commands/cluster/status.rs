@@ -205,7 +205,7 @@ pub(super) fn describe_reencryption(status: &ClusterStatus) -> String {
     }
 }
 
-/// Describes the autolock setting, and lists the managers that need a key other than the latest.
+/// Describes the autolock setting, and lists the managers that can only be unlocked with an older unlock key.
 fn autolock(status: &ClusterStatus) -> String {
     let mut text = match status.unlock_generation {
         0 => "off: a restarted manager needs no unlock key".to_owned(),

@@ -146,8 +146,9 @@ impl Cluster {
         self.nodes.iter().filter(|node| node.kind != Kind::Simulated)
     }
 
-    /// Returns whether a CLI context with these manager addresses belongs to this development cluster. The context's
-    /// name may have been reused for another cluster, and the context may then hold the only key to that cluster.
+    /// Returns whether a CLI context with these manager addresses belongs to this development cluster. The
+    /// context's name alone is not enough. It may have been reused for another cluster, whose only operator
+    /// key the context then holds.
     pub(super) fn owns_context(&self, managers: &[String]) -> bool {
         self.of(Kind::Manager)
             .any(|manager| managers.contains(&manager.listen()))

@@ -20,10 +20,11 @@ use crate::commands::cluster::join_token;
 use crate::error::CliError;
 use crate::output::{Progress, Row};
 
-/// Maximum number of workers in one process. Each has its own connection and session with a manager.
+/// Maximum number of simulated workers in one process. Each simulated worker has its own connection and
+/// session with a manager.
 pub(super) const MAX_WORKERS: i64 = 5_000;
-/// Maximum time for all workers to connect. A thousand join within 30 seconds, but a loaded machine takes
-/// longer.
+/// Maximum time for all simulated workers to connect to a manager. A thousand workers normally join within 30
+/// seconds, but take longer on a busy machine.
 const READY_TIMEOUT: Duration = Duration::from_secs(600);
 /// Number of extra uses allowed for a join token, because a failed batch of joins still consumes uses.
 const SPARE_TOKEN_USES: u32 = 200;

@@ -7,7 +7,8 @@ use std::path::PathBuf;
 
 use rustix::process::{Pid, Signal, getpid, getuid, kill_process, set_child_subreaper};
 
-/// The supervisor processes (units) of one or all nodes of a development cluster, with their descendants.
+/// The processes of one or all nodes of a development cluster: each node's supervisor process and its
+/// descendants.
 #[derive(Debug, Clone)]
 pub(super) struct UnitProcesses {
     pub(super) directory: PathBuf,
@@ -39,8 +40,9 @@ impl UnitProcesses {
         with_descendants(&all, units.map(|entry| entry.pid).collect())
     }
 
-    /// Kills the node supervisors and their descendants. Supervisors are suspended first, so that they restart nothing,
-    /// and killed last, so that no orphan escapes.
+    /// Kills the supervisor processes of development nodes, and their descendants. The supervisors are
+    /// suspended first, so that they cannot restart a killed daemon. They are killed last, so that orphaned
+    /// processes remain their children and can be found.
     pub(super) fn kill(&self) {
         let signal = |pid: i32, signal| {
             let _ = Pid::from_raw(pid).map(|pid| kill_process(pid, signal)); // the process may have exited already
@@ -69,8 +71,8 @@ impl UnitProcesses {
     }
 }
 
-/// Returns the real user ID of a process from proc_pid_status(5). Its directory in /proc may be owned by
-/// root.
+/// Returns the real user ID of a process from proc_pid_status(5). The owner of `/proc/PID` is not used,
+/// because that directory may belong to root.
 fn user_of(pid: i32) -> Option<u32> {
     let status = std::fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
     let line = status.lines().find_map(|line| line.strip_prefix("Uid:"))?;

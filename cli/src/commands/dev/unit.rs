@@ -24,7 +24,8 @@ const STABLE_UPTIME: Duration = Duration::from_secs(10);
 /// Exit codes of a manager that a restart cannot fix: a corrupt store and an invalid configuration.
 const FATAL_EXIT_CODES: [i32; 2] = [65, 78];
 
-/// Offset from a worker's user ID to that of its proxy. Larger than the maximum number of nodes.
+/// The number that is added to a development worker's user ID to get the user ID of its proxy. It is larger
+/// than the maximum number of nodes, so that the IDs never collide.
 const PROXY_UID_OFFSET: u32 = 0x100;
 /// Prefix of the log lines that a node's supervisor process writes, as opposed to the daemon's lines.
 const EXIT_LOG_PREFIX: &str = "unit: ";

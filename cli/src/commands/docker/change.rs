@@ -31,8 +31,8 @@ use crate::commands::{config, image, secret, service};
 use crate::error::{CliError, Code};
 use crate::output::text;
 
-/// Maximum number of polls for pending service removals. This is enough for a service that uses its whole grace
-/// period.
+/// Maximum number of times that the CLI polls while it waits for services to be removed. The polls last long
+/// enough for tasks that use their whole stop grace period.
 const MAX_REMOVAL_POLLS: u32 = 100;
 
 type HandlerResult = Result<(StatusCode, Body), ApiError>;

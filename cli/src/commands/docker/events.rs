@@ -14,7 +14,8 @@ use crate::output::text;
 /// manager still needs this long to send the past events.
 const MIN_STREAM_DURATION: Duration = Duration::from_millis(500);
 
-/// Streams new events until the time `until`. With `since`, the stream starts with the retained events.
+/// Streams cluster events until the query's `until` time. If the query sets `since`, the stream starts with
+/// the past events that the manager still stores.
 pub(super) async fn stream(connection: &mut Connection, query: Query) -> Result<Body, CliError> {
     let since = query.time_ms("since");
     let until = query.time_ms("until");

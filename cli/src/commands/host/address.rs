@@ -25,7 +25,8 @@ pub(super) fn detect() -> Result<String, CliError> {
     choose(addresses.collect()).map(with_port)
 }
 
-/// Returns the local address from which this host reaches the first routable manager, as `IP:PORT`.
+/// Returns, as `IP:PORT`, the local address that this host uses to connect to the first manager in `managers`
+/// that it has a route to.
 pub(super) async fn toward(managers: &[String]) -> Result<String, CliError> {
     for manager in managers {
         let targets = resolve(manager).await.unwrap_or_default();

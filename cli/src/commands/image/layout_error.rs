@@ -172,7 +172,8 @@ mod tests {
         );
     }
 
-    /// A layout whose index.json points to an index of platforms, each pointing to the packed manifest.
+    /// Builds an OCI image layout with nested indexes. Its `index.json` refers to a multi-platform index,
+    /// whose entries all refer to the same test manifest.
     fn nested(platforms: &[&str], depth: usize) -> Result<LayoutImage, Code> {
         let directory = tempfile::tempdir().expect("a temporary directory");
         tar::Archive::new(packed().as_slice())

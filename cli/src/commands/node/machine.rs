@@ -57,7 +57,8 @@ impl Machine {
         })
     }
 
-    /// Drops the manager's node object if `worker_only` is set. The machine must then have a worker.
+    /// If `worker_only` is set, removes the manager's node object from this value, so that a command affects
+    /// only the machine's worker. In that case, fails if the machine has no worker.
     pub(crate) fn narrow(self, worker_only: bool) -> Result<Self, CliError> {
         if worker_only && !self.node.role().runs_tasks() {
             let reason = format!("node {} has no worker", self.node.name);

@@ -64,8 +64,8 @@ pub(super) fn on_node(task: &ListItem) -> String {
     }
 }
 
-/// Determines a replica's outcome from those of its tasks (newest last) that match `spec`. The tasks in `before` had
-/// already exited when the command started.
+/// Determines the outcome of one replica from its tasks, which are ordered oldest first. Only tasks that
+/// match `spec` count. `before` holds the tasks that had already exited when the CLI command started.
 pub(super) fn replica_outcome<'a>(
     attempts: &[(&'a Task, &'a ListItem)],
     spec: &ServiceSpec,

@@ -41,7 +41,8 @@ pub(super) fn network(text: &str) -> Result<NetworkMember, String> {
     })
 }
 
-/// Parses a command as in a Dockerfile: a list is executed directly, and a string by the image's shell.
+/// Parses a health check command as in a Dockerfile. A list is executed directly, and a string is run by the
+/// image's shell.
 pub(super) fn health_command(text: &str) -> Result<Command, String> {
     if text.trim_start().starts_with('[') {
         return serde_json::from_str(text).map_err(|_| "expected a list like [\"/app\", \"check\"]".into());

@@ -80,8 +80,8 @@ impl From<ExternalClient> for ClientKind {
 /// The source address to bind, if any, and the destination address of a connection into a task.
 type AddressPair = (Option<IpAddr>, IpAddr);
 
-/// Returns the address pairs to try, in order. An application may listen on the task's address or on
-/// localhost, over IPv4 or IPv6.
+/// Returns the (source, destination) address pairs to try, in order, when connecting to an application in a
+/// task. The application may listen on the task's address or on localhost, over IPv4 or IPv6.
 fn candidate_addresses(task_address: Ipv4Addr, client: ClientKind) -> Vec<AddressPair> {
     let (task_address, task_address_v6) = (IpAddr::V4(task_address), IpAddr::V6(ipv6::to_ipv6(task_address)));
     let [localhost, localhost_v6] = [Ipv4Addr::LOCALHOST.into(), Ipv6Addr::LOCALHOST.into()];
@@ -294,7 +294,8 @@ struct RelayDirection {
     pending: Bytes,
     /// Read buffer, reused between chunks. It is freed while the connection is idle.
     buffer: BytesMut,
-    /// Size of the next read: that of the last chunk, or larger if the last chunk filled the buffer.
+    /// The buffer size for the next read. It equals the size of the last chunk read, or is larger if that
+    /// chunk filled the buffer.
     size: usize,
     read_closed: bool,
     write_closed: bool,

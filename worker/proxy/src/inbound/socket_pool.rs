@@ -11,8 +11,8 @@ use std::os::fd::OwnedFd;
 use std::sync::{Arc, Mutex};
 
 /// The minimum and maximum number of sockets to request from the launcher when a task's socket pool is
-/// refilled. The number doubles with each refill, because a launcher request costs as much as a connection.
-/// Each pooled socket uses a descriptor and a few KiB of kernel memory.
+/// refilled. The number doubles with each refill, because one launcher request takes as much work as proxying
+/// one connection. Each pooled socket uses a descriptor and a few KiB of kernel memory.
 const REFILL_SIZES: std::ops::RangeInclusive<u32> = 8..=MAX_SOCKETS;
 /// A task's pool of pre-created sockets is refilled when fewer sockets than this are left.
 const LOW_WATERMARK: usize = 4;

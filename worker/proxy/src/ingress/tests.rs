@@ -76,8 +76,9 @@ fn backends(tasks: &[u8]) -> Vec<Backend> {
     tasks.iter().map(|n| backend(*n, 80)).collect()
 }
 
-/// Starts a server that reads a request until EOF and responds with its name and the request, so it hangs
-/// unless half-close is forwarded. The `Notify` signals each connection.
+/// Starts a test server that reads a request until EOF, and then responds with `name` and the request. The
+/// server hangs unless the proxy forwards the client's half-close. The returned `Notify` is signaled for each
+/// connection.
 async fn replica(name: &'static str) -> (u16, Arc<Notify>) {
     let listener = TcpListener::bind((ANY, 0)).await.expect("replica");
     let port = listener.local_addr().expect("address").port();

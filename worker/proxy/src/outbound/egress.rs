@@ -18,8 +18,9 @@ use std::time::Duration;
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
-/// Maximum number of names that are remembered per task, in addition to those in its service's spec. The
-/// oldest are evicted first, which is safe because applications connect soon after resolving.
+/// Maximum number of resolved external host names that the proxy remembers per task, in addition to the names
+/// in the service's spec. The oldest names are evicted first. This is safe because applications connect soon
+/// after they resolve a name.
 const MAX_LEARNED_NAMES: usize = 4_096;
 /// Connect timeout per address. A name may resolve to several addresses.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
@@ -36,8 +37,8 @@ struct ResolvedEgressNames {
 }
 
 impl EgressResolver {
-    /// Returns the virtual address of a lowercase name, if it is an upstream or an allowed egress host of the
-    /// task.
+    /// Returns the virtual IP address for a lowercase DNS name. Returns `None` unless the name is a service
+    /// or an external host that the task may connect to.
     pub(super) fn address(&self, routes: &TaskRoutes, name: &str) -> Option<Ipv4Addr> {
         if let Some(known) = routes.names.get(name) {
             return Some(*known);
@@ -69,7 +70,8 @@ impl EgressResolver {
         known.or_else(|| lock(&self.0).names.get(&at).cloned())
     }
 
-    /// Returns the external host name or address that `to` stands for, if an egress rule allows it.
+    /// Returns the external host name or IP address that a task wants to reach when it connects to `to`.
+    /// Returns `None` if no egress rule allows that destination.
     pub(super) fn allowed_host(&self, routes: &TaskRoutes, to: SocketAddrV4) -> Option<String> {
         let name = self.name(routes, *to.ip());
         let on_port = |rule: &&Egress| rule.port == 0 || rule.port == to.port();
@@ -155,8 +157,8 @@ fn unspecified_address(like: SocketAddr) -> IpAddr {
     }
 }
 
-/// Returns whether the address belongs to this host, in which case the kernel picks it as the source address.
-/// Sends no packet.
+/// Returns whether `address` belongs to this host. The check asks the kernel which source address it would
+/// use to reach `address`, and sends no packet.
 fn is_local_address(address: SocketAddr) -> bool {
     let from = UdpSocket::bind((unspecified_address(address), 0)).and_then(|socket| {
         socket.connect(address)?;

@@ -17,7 +17,8 @@ use std::time::Duration;
 use tokio::net::TcpStream;
 use tokio::time::{Instant, sleep, timeout};
 
-/// Number of attempts to find a service replica that accepts a connection: one per replica, clamped to this range.
+/// The minimum and maximum number of attempts to find a service replica that accepts a connection. Within
+/// this range, the proxy makes as many attempts as the service has replicas.
 const ATTEMPTS: std::ops::RangeInclusive<usize> = 3..=16;
 /// Timeout of one attempt to connect to a service replica. The replica's node may be unreachable while others are
 /// available.
@@ -86,8 +87,8 @@ impl Mesh {
         }
     }
 
-    /// Waits until the source task may no longer connect to the destination. External clients are authorized
-    /// only on the destination node.
+    /// Waits until the policy no longer allows the source task to connect to the destination. This does not
+    /// apply to external clients, because only the destination node authorizes them.
     async fn revoked(&self, from: ConnectionOrigin) {
         match from {
             ConnectionOrigin::Task { task, to } => {

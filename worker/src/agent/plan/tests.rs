@@ -247,8 +247,8 @@ fn any_launched() -> impl Strategy<Value = (u8, u64, TaskState)> {
 }
 
 proptest! {
-    /// Applying the plan repeatedly converges: only assigned tasks remain, and no task starts while an orphan
-    /// exists.
+    /// Checks that repeatedly planning and applying the agent's actions converges. Only assigned tasks
+    /// remain, and no task starts while an unassigned task still exists.
     #[test]
     fn repeated_planning_converges_to_only_the_assigned_tasks(
         wanted in prop::collection::btree_map(1..6u8, any_desired_state(), 0..5),

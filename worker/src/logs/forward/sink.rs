@@ -194,8 +194,8 @@ impl SinkClient {
         }
     }
 
-    /// Appends to the file, which is reopened each time to allow log rotation. A partial write is rolled
-    /// back.
+    /// Appends `text` to the log sink's file. The file is reopened for each write, so that it can be rotated.
+    /// If a write is incomplete, the written part is removed.
     fn append(&self, text: &[u8]) -> io::Result<()> {
         let mut file = std::fs::File::options()
             .append(true)

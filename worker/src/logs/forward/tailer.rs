@@ -108,7 +108,8 @@ impl LogTailer {
         (batch, has_more)
     }
 
-    /// Drops the logs that were read to their end. Must be called after all their lines were delivered.
+    /// Stops tracking the logs of removed tasks that have been read to the end. Call this only after all
+    /// lines of those logs have been delivered.
     pub(super) fn remove_finished(&mut self, checkpoints: &mut LogForwardCheckpoints) {
         self.all.retain(|task, log| {
             if log.has_ended {
