@@ -3,7 +3,7 @@
 
 use std::time::Instant;
 
-use bulkhead_chaos::check::{Action, Operation, OperationOutcome, linearize, order};
+use bulkhead_chaos::check::{ClientOperation, OperationOutcome, RegisterAction, linearize, order};
 
 /// Number of operations in the history.
 const OPERATIONS: u64 = 1_000_000;
@@ -12,20 +12,20 @@ const CLIENTS: u64 = 8;
 
 /// Returns the history of a register that executes operations sequentially, while their calls and responses
 /// overlap.
-fn history() -> Vec<Operation> {
+fn history() -> Vec<ClientOperation> {
     let (mut value, mut index) = (None, 0);
     let operation = |number: u64| {
         let action = if number.is_multiple_of(3) {
-            let action = Action::Swap {
+            let action = RegisterAction::Swap {
                 from: value,
                 to: number,
             };
             (value, index) = (Some(number), number);
             action
         } else {
-            Action::Read { value }
+            RegisterAction::Read { value }
         };
-        Operation {
+        ClientOperation {
             called: 10 * number,
             returned: 10 * (number + CLIENTS),
             action,

@@ -23,50 +23,50 @@ mod workers;
 use bulkhead_harness::TestClusterConfig;
 
 pub(crate) use catalog::{ATTACKS, AttackCase};
-pub(crate) use denial::Rejection;
+pub(crate) use denial::AttackRejection;
 use fixture::AttackFixture;
 
 /// The outcome of an attack.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Outcome {
+pub(crate) enum AttackOutcome {
     /// The attack succeeded, with the described effect.
     Succeeded(String),
     /// The cluster rejected the attack and is unchanged.
-    Blocked(Rejection),
+    Blocked(AttackRejection),
 }
 
-impl From<Option<Rejection>> for Outcome {
+impl From<Option<AttackRejection>> for AttackOutcome {
     /// Converts the cluster's response into an attack outcome. If the cluster returned no error, the outcome
-    /// is `Rejection::Ignored`, and the caller must check that the attack had no effect.
-    fn from(rejection: Option<Rejection>) -> Self {
-        Self::Blocked(rejection.unwrap_or(Rejection::Ignored))
+    /// is `AttackRejection::Ignored`, and the caller must check that the attack had no effect.
+    fn from(rejection: Option<AttackRejection>) -> Self {
+        Self::Blocked(rejection.unwrap_or(AttackRejection::Ignored))
     }
 }
 
-impl Outcome {
+impl AttackOutcome {
     /// Combines the responses of all managers into one attack outcome. The outcome is a rejection only if
-    /// every manager rejected the attack. Otherwise it is `Rejection::Ignored`.
-    fn from_responses(responses: Vec<Result<(), Rejection>>) -> Self {
-        let rejections: Option<Vec<Rejection>> = responses.into_iter().map(Result::err).collect();
+    /// every manager rejected the attack. Otherwise it is `AttackRejection::Ignored`.
+    fn from_responses(responses: Vec<Result<(), AttackRejection>>) -> Self {
+        let rejections: Option<Vec<AttackRejection>> = responses.into_iter().map(Result::err).collect();
         rejections.and_then(|all| all.first().copied()).into()
     }
 }
 
 /// The outcome of an attack, or an error if it could not be run.
-type AttackResult = anyhow::Result<Outcome>;
+type AttackResult = anyhow::Result<AttackOutcome>;
 
 /// An attack and its outcome.
 #[derive(Debug)]
 pub(crate) struct AttackReport {
     pub(crate) case: &'static AttackCase,
     /// The outcome of the attack, or an error if the attack could not be run.
-    pub(crate) outcome: anyhow::Result<Outcome>,
+    pub(crate) outcome: anyhow::Result<AttackOutcome>,
 }
 
 impl AttackReport {
     /// Returns whether the cluster blocked the attack with the rejection that the attack catalog expects.
     pub(crate) fn blocked_as_expected(&self) -> bool {
-        matches!(&self.outcome, Ok(Outcome::Blocked(rejection)) if *rejection == self.case.expected)
+        matches!(&self.outcome, Ok(AttackOutcome::Blocked(rejection)) if *rejection == self.case.expected)
     }
 }
 
@@ -92,7 +92,7 @@ pub(crate) async fn run(
         };
         on_result(&report);
         // A successful attack may have corrupted the cluster, so the next attack gets a new one.
-        if let Ok(Outcome::Blocked(_)) = report.outcome {
+        if let Ok(AttackOutcome::Blocked(_)) = report.outcome {
             fixture = Some(current);
         }
         all.push(report);
@@ -104,7 +104,10 @@ async fn run_attack(case: &AttackCase, fixture: &mut AttackFixture) -> AttackRes
     let outcome = (case.run)(fixture).await?;
     match outcome {
         // Even a rejected attack may have had an effect, so check the cluster's state.
-        Outcome::Blocked(_) => Ok(fixture.check_damage().await?.map_or(outcome, Outcome::Succeeded)),
-        Outcome::Succeeded(_) => Ok(outcome),
+        AttackOutcome::Blocked(_) => Ok(fixture
+            .check_damage()
+            .await?
+            .map_or(outcome, AttackOutcome::Succeeded)),
+        AttackOutcome::Succeeded(_) => Ok(outcome),
     }
 }

@@ -10,12 +10,12 @@ mod tests;
 
 use std::collections::BTreeMap;
 
-use crate::rules::{Rule, Violation};
+use crate::rules::{InvariantRule, InvariantViolation};
 
 /// A read or a compare-and-swap on one object, as the linearizability check sees it. No two writes in a
 /// history write the same value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Action {
+pub enum RegisterAction {
     /// A compare-and-swap that writes `to` if the object's value is `from`.
     Swap {
         /// The expected value, or `None` if the object must be absent.
@@ -44,13 +44,13 @@ pub enum OperationOutcome {
 
 /// One operation of one client on one object.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Operation {
+pub struct ClientOperation {
     /// The invocation time.
     pub called: u64,
     /// The response time. Meaningless if the outcome is unknown.
     pub returned: u64,
     /// The read or compare-and-swap that the client requested.
-    pub action: Action,
+    pub action: RegisterAction,
     /// The outcome that the client saw.
     pub outcome: OperationOutcome,
     /// The Raft log index in the response, if any. For a write, this is the index of its entry. For a read,
@@ -67,24 +67,24 @@ const BUDGET_PER_OPERATION: usize = 100;
 /// An operation is recorded when it is sent, because other clients may see its effect even if its sender
 /// stops.
 #[derive(Debug, Default)]
-pub(crate) struct Histories(BTreeMap<usize, Vec<Option<Operation>>>);
+pub(crate) struct OperationHistories(BTreeMap<usize, Vec<Option<ClientOperation>>>);
 
 /// The combined result of the two linearizability checks (search and log order) for all objects.
 #[derive(Debug, Default)]
-pub(crate) struct CheckSummary {
+pub(crate) struct LinearizabilitySummary {
     /// The number of operations for which the linearizability search found a valid order.
     pub(crate) checked: u64,
     /// The number of objects for which the linearizability search reached its work limit without a result.
     pub(crate) inconclusive: u64,
-    pub(crate) violations: Vec<Violation>,
+    pub(crate) violations: Vec<InvariantViolation>,
 }
 
-impl Histories {
+impl OperationHistories {
     /// Records that a client sent an operation, and returns the operation's index in the history. The outcome
     /// is unknown until the response is recorded.
-    pub(crate) fn record_call(&mut self, object: usize, called: u64, action: Action) -> usize {
+    pub(crate) fn record_call(&mut self, object: usize, called: u64, action: RegisterAction) -> usize {
         let history = self.0.entry(object).or_default();
-        history.push(Some(Operation {
+        history.push(Some(ClientOperation {
             called,
             returned: called,
             action,
@@ -106,12 +106,14 @@ impl Histories {
         let Some(operation) = history.get_mut(number) else {
             return;
         };
-        *operation = operation.zip(response).map(|(sent, (outcome, index))| Operation {
-            returned,
-            outcome,
-            index,
-            ..sent
-        });
+        *operation = operation
+            .zip(response)
+            .map(|(sent, (outcome, index))| ClientOperation {
+                returned,
+                outcome,
+                index,
+                ..sent
+            });
     }
 
     /// Records a completed read that saw `value` at log index `index`.
@@ -122,7 +124,7 @@ impl Histories {
         value: Option<u64>,
         index: u64,
     ) {
-        let number = self.record_call(object, called, Action::Read { value });
+        let number = self.record_call(object, called, RegisterAction::Read { value });
         self.record_response(
             object,
             number,
@@ -132,35 +134,35 @@ impl Histories {
     }
 
     /// Checks that each object's history is linearizable, both by searching for an order and by using log indexes.
-    pub(crate) fn check(&self) -> CheckSummary {
-        let mut summary = CheckSummary::default();
+    pub(crate) fn check(&self) -> LinearizabilitySummary {
+        let mut summary = LinearizabilitySummary::default();
         for (object, history) in &self.0 {
-            let operations: Vec<Operation> = history.iter().copied().flatten().collect();
+            let operations: Vec<ClientOperation> = history.iter().copied().flatten().collect();
             let mut record_violation = |rule, at: usize, why: &str| {
-                summary.violations.push(Violation {
+                summary.violations.push(InvariantViolation {
                     rule,
                     at_us: operations[at].returned,
                     evidence: format!("object {object}: {:?} {why}", operations[at]),
                 });
             };
             match linearize::check(&operations, BUDGET + BUDGET_PER_OPERATION * operations.len()) {
-                linearize::Verdict::Linearizable => summary.checked += operations.len() as u64,
-                linearize::Verdict::NotLinearizable(at) => {
-                    record_violation(Rule::Linearizable, at, "cannot be linearized")
+                linearize::LinearizabilityVerdict::Linearizable => summary.checked += operations.len() as u64,
+                linearize::LinearizabilityVerdict::NotLinearizable(at) => {
+                    record_violation(InvariantRule::Linearizable, at, "cannot be linearized")
                 }
-                linearize::Verdict::Unknown => summary.inconclusive += 1,
+                linearize::LinearizabilityVerdict::Unknown => summary.inconclusive += 1,
             }
             match order::check(&operations) {
                 Ok(()) => {}
-                Err(order::OrderError::WrongResponse(at)) => {
-                    record_violation(Rule::Linearizable, at, "contradicts its log index")
+                Err(order::NotLinearizableError::WrongResponse(at)) => {
+                    record_violation(InvariantRule::Linearizable, at, "contradicts its log index")
                 }
-                Err(order::OrderError::RealTimeOrder(later, at)) => {
+                Err(order::NotLinearizableError::RealTimeOrder(later, at)) => {
                     let why = format!(
                         "began after {:?} returned, but has an earlier log index",
                         operations[later]
                     );
-                    record_violation(Rule::NoStaleReads, at, &why);
+                    record_violation(InvariantRule::NoStaleReads, at, &why);
                 }
             }
         }
@@ -170,13 +172,13 @@ impl Histories {
 
 /// Applies `operation` to an object that holds `value`, and returns the new value. Returns `None` if the
 /// operation's recorded result is impossible for `value`.
-fn step(value: Option<u64>, operation: &Operation) -> Option<Option<u64>> {
+fn step(value: Option<u64>, operation: &ClientOperation) -> Option<Option<u64>> {
     match (operation.action, operation.outcome) {
         // An operation that was never applied changes nothing, so the search can leave it out.
-        (Action::Swap { from, to }, OperationOutcome::Done | OperationOutcome::Unknown) => {
+        (RegisterAction::Swap { from, to }, OperationOutcome::Done | OperationOutcome::Unknown) => {
             (from == value).then_some(Some(to))
         }
-        (Action::Swap { from, .. }, OperationOutcome::Stale) => (from != value).then_some(value),
-        (Action::Read { value: seen }, _) => (seen == value).then_some(value),
+        (RegisterAction::Swap { from, .. }, OperationOutcome::Stale) => (from != value).then_some(value),
+        (RegisterAction::Read { value: seen }, _) => (seen == value).then_some(value),
     }
 }

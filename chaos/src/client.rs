@@ -13,10 +13,10 @@ use bulkhead_proto::{CODE_KEY, Code};
 use tokio::time::{Instant, sleep, timeout};
 use tonic::{Response, Status};
 
-use crate::check::{Action, OperationOutcome};
-use crate::counts::Counter;
-use crate::history::{History, PREFIX, WriteOutcome};
-use crate::rules::Rule;
+use crate::check::{OperationOutcome, RegisterAction};
+use crate::counts::RunEventCounter;
+use crate::history::{PREFIX, SharedClientHistory, WriteOutcome};
+use crate::rules::InvariantRule;
 use crate::sim::rng::SimRng;
 
 /// The image of the services that clients create.
@@ -39,14 +39,14 @@ const MAX_SECRETS: usize = 200;
 
 /// The outcome of a write request.
 #[derive(Debug)]
-pub(crate) enum Outcome<T> {
+pub(crate) enum WriteRequestOutcome<T> {
     /// The write was applied. The flag is true if it took only one attempt.
     Done(T, bool),
     Rejected,
     Unknown,
 }
 
-impl<T> Outcome<T> {
+impl<T> WriteRequestOutcome<T> {
     pub(crate) fn is_done(&self) -> bool {
         matches!(self, Self::Done(..))
     }
@@ -54,18 +54,23 @@ impl<T> Outcome<T> {
 
 /// A client with its own connection to each manager.
 #[derive(Debug)]
-pub(crate) struct Client {
+pub(crate) struct ControlApiClient {
     pub(crate) managers: ManagerClients,
-    pub(crate) history: History,
+    pub(crate) history: SharedClientHistory,
     pub(crate) rng: SimRng,
     number: u64,
     serial: u64,
     created_secrets: VecDeque<String>,
 }
 
-impl Client {
+impl ControlApiClient {
     /// Creates a client. `number` must be unique within the run.
-    pub(crate) fn new(number: u64, seed: u64, managers: ManagerClients, history: &History) -> Self {
+    pub(crate) fn new(
+        number: u64,
+        seed: u64,
+        managers: ManagerClients,
+        history: &SharedClientHistory,
+    ) -> Self {
         Self {
             managers,
             history: history.clone(),
@@ -87,7 +92,7 @@ impl Client {
         attempt_timeout: Duration,
         request: R,
         send: impl Fn(Control, R) -> F,
-    ) -> Outcome<T>
+    ) -> WriteRequestOutcome<T>
     where
         F: Future<Output = Result<Response<T>, Status>>,
     {
@@ -98,14 +103,16 @@ impl Client {
                 break;
             };
             if sent {
-                self.history.count(Counter::RetriedWrites);
+                self.history.count(RunEventCounter::RetriedWrites);
             }
             match timeout(attempt_timeout, send(control, request.clone())).await {
-                Ok(Ok(done)) => return Outcome::Done(done.into_inner(), !sent),
+                Ok(Ok(done)) => return WriteRequestOutcome::Done(done.into_inner(), !sent),
                 // An earlier attempt may have been applied, and other clients may have changed the object
                 // since.
-                Ok(Err(status)) if is_definite_failure(&status) && sent => return Outcome::Unknown,
-                Ok(Err(status)) if is_definite_failure(&status) => return Outcome::Rejected,
+                Ok(Err(status)) if is_definite_failure(&status) && sent => {
+                    return WriteRequestOutcome::Unknown;
+                }
+                Ok(Err(status)) if is_definite_failure(&status) => return WriteRequestOutcome::Rejected,
                 Ok(Err(_)) | Err(_) => sent = true,
             }
             if Instant::now() > end {
@@ -113,7 +120,7 @@ impl Client {
             }
             sleep(RETRY_DELAY).await;
         }
-        Outcome::Unknown
+        WriteRequestOutcome::Unknown
     }
 
     /// Creates a secret. Returns whether the write was acknowledged.
@@ -127,17 +134,17 @@ impl Client {
         let sent_us = self.history.record_send(&name);
         let send = |mut control: Control, request| async move { control.create_secret(request).await };
         match self.send_with_retry(FAILOVER_TIMEOUT, request, send).await {
-            Outcome::Done(change, _) => {
+            WriteRequestOutcome::Done(change, _) => {
                 self.history
                     .record_ack(&name, WriteOutcome::Created, sent_us, change.index);
                 self.created_secrets.push_back(name);
             }
-            Outcome::Rejected => {
+            WriteRequestOutcome::Rejected => {
                 self.history.record_rejection(&name);
                 return false;
             }
-            Outcome::Unknown => {
-                self.history.count(Counter::IndeterminateWrites);
+            WriteRequestOutcome::Unknown => {
+                self.history.count(RunEventCounter::IndeterminateWrites);
                 return false;
             }
         }
@@ -156,12 +163,14 @@ impl Client {
         let sent_us = self.history.record_send(name);
         let send = |mut control: Control, request| async move { control.remove_object(request).await };
         match self.send_with_retry(FAILOVER_TIMEOUT, request, send).await {
-            Outcome::Done(change, _) => {
+            WriteRequestOutcome::Done(change, _) => {
                 self.history
                     .record_ack(name, WriteOutcome::Removed, sent_us, change.index);
             }
             // "Not found" is also the response if an earlier attempt removed the secret.
-            Outcome::Rejected | Outcome::Unknown => self.history.count(Counter::IndeterminateWrites),
+            WriteRequestOutcome::Rejected | WriteRequestOutcome::Unknown => {
+                self.history.count(RunEventCounter::IndeterminateWrites)
+            }
         }
     }
 
@@ -174,15 +183,16 @@ impl Client {
             ..ListRequest::of(Kind::Service)
         };
         let Ok(Ok(response)) = timeout(RPC_TIMEOUT, control.list_objects(request)).await else {
-            self.history.count(Counter::FailedReads);
+            self.history.count(RunEventCounter::FailedReads);
             return None;
         };
         let response = response.into_inner();
-        self.history.count(Counter::Reads);
+        self.history.count(RunEventCounter::Reads);
         if response.index < newest {
             let index = response.index;
             let evidence = format!("a read with index {index} missed the write acknowledged at {newest}");
-            self.history.record_violation(Rule::NoStaleReads, evidence);
+            self.history
+                .record_violation(InvariantRule::NoStaleReads, evidence);
         }
         let service = response.objects.first()?.of::<Service>()?;
         let version = service.meta.as_ref()?.version;
@@ -190,9 +200,13 @@ impl Client {
     }
 
     /// Updates a service's spec if the service still has `version`.
-    pub(crate) async fn update(&mut self, spec: ServiceSpec, version: u64) -> Outcome<ChangeResponse> {
+    pub(crate) async fn update(
+        &mut self,
+        spec: ServiceSpec,
+        version: u64,
+    ) -> WriteRequestOutcome<ChangeResponse> {
         let Ok(request_id) = new_id() else {
-            return Outcome::Unknown;
+            return WriteRequestOutcome::Unknown;
         };
         let request = UpdateServiceRequest {
             request_id,
@@ -231,23 +245,23 @@ impl Client {
         let to = self.number << 40 | self.serial;
         spec.labels = vec![value_label(to)];
         let history = self.history.clone();
-        let (called, action) = (history.now_us(), Action::Swap { from: Some(from), to });
+        let (called, action) = (history.now_us(), RegisterAction::Swap { from: Some(from), to });
         let number = history.lock().contended.record_call(register, called, action);
         let response = match self.update(spec, version).await {
-            Outcome::Done(change, first_attempt) => {
-                history.count(Counter::AcknowledgedWrites);
-                history.count(Counter::ConditionalWrites);
+            WriteRequestOutcome::Done(change, first_attempt) => {
+                history.count(RunEventCounter::AcknowledgedWrites);
+                history.count(RunEventCounter::ConditionalWrites);
                 // After a retry, the index in the response may be later than that of the write.
                 Some((OperationOutcome::Done, first_attempt.then_some(change.index)))
             }
             // A stale version does not imply a different value, so the rejection proves nothing about the
             // value.
-            Outcome::Rejected => {
-                history.count(Counter::RejectedWrites);
+            WriteRequestOutcome::Rejected => {
+                history.count(RunEventCounter::RejectedWrites);
                 None
             }
-            Outcome::Unknown => {
-                history.count(Counter::IndeterminateWrites);
+            WriteRequestOutcome::Unknown => {
+                history.count(RunEventCounter::IndeterminateWrites);
                 Some((OperationOutcome::Unknown, None))
             }
         };
@@ -278,7 +292,10 @@ impl Client {
 }
 
 /// Creates the registers: services without tasks whose label all clients compete to update.
-pub(crate) async fn create_registers(control: &mut Control, history: &History) -> anyhow::Result<()> {
+pub(crate) async fn create_registers(
+    control: &mut Control,
+    history: &SharedClientHistory,
+) -> anyhow::Result<()> {
     for register in 0..REGISTERS {
         let to = register as u64 + 1;
         let request = create_service_request(ServiceSpec {
@@ -287,7 +304,7 @@ pub(crate) async fn create_registers(control: &mut Control, history: &History) -
             labels: vec![value_label(to)],
             ..ServiceSpec::default()
         })?;
-        let (called, action) = (history.now_us(), Action::Swap { from: None, to });
+        let (called, action) = (history.now_us(), RegisterAction::Swap { from: None, to });
         let number = history.lock().contended.record_call(register, called, action);
         let change = control.create_service(request).await?.into_inner();
         let now = history.now_us();

@@ -12,11 +12,11 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use anyhow::Context as _;
-use bulkhead_harness::{Network, TestClusterConfig};
+use bulkhead_harness::{TestClusterConfig, TestNetworkKind};
 use clap::{Parser, Subcommand};
 
 use crate::live::{DIRECTORY, clean_up};
-use crate::report::Verdict;
+use crate::report::RunVerdict;
 
 /// The exit code that means that the test tool itself failed, and not the cluster under test.
 const EXIT_HARNESS_ERROR: u8 = 3;
@@ -29,11 +29,11 @@ const EXIT_HARNESS_ERROR: u8 = 3;
 #[command(name = "bulkhead-chaos", version, arg_required_else_help = true)]
 struct ChaosArgs {
     #[command(subcommand)]
-    command: Command,
+    command: ChaosCommand,
 }
 
 #[derive(Debug, Subcommand)]
-enum Command {
+enum ChaosCommand {
     /// Simulate one cluster per seed in this process, with real Raft replicas and log stores or with complete
     /// daemons.
     Sim(sim::SimArgs),
@@ -46,12 +46,12 @@ enum Command {
     Flood(flood::FloodArgs),
     /// Inject faults into a new local cluster with one network namespace per node. With --target, use an
     /// existing cluster created with --allow-fault-injection. Requires root, `ip` and `nft`.
-    Live(live::LiveArgs),
+    Live(live::LiveRunArgs),
     /// Inject faults into a new or running docker-compose cluster. Requires root, docker, docker-compose and
     /// `nft`.
     Compose(live::ComposeArgs),
     /// Run a scenario file; see docs/how-to/fault-injection.md.
-    Run(live::RunArgs),
+    Run(live::RunScenarioArgs),
     /// Replay every attack that once succeeded against a new cluster, using keys from its data directories,
     /// and report how each was blocked. Exits with 1 if an attack succeeded or was blocked by an unexpected
     /// check. Requires root.
@@ -79,16 +79,16 @@ pub fn main() -> ExitCode {
     };
     let out = &mut std::io::stdout();
     let result = match arguments.command {
-        Command::Sim(sim) => sim.run(out),
-        Command::Partitions(partitions) => partitions.run(out),
-        Command::Flood(flood) => flood.run(out),
-        Command::Live(live) => live.run(),
-        Command::Compose(compose) => compose.run(),
-        Command::Run(run) => run.run(),
-        Command::Attack(attack) => attack.run(),
-        Command::Cleanup { state } => clean_up(&state, out).map(|()| Verdict::Pass),
+        ChaosCommand::Sim(sim) => sim.run(out),
+        ChaosCommand::Partitions(partitions) => partitions.run(out),
+        ChaosCommand::Flood(flood) => flood.run(out),
+        ChaosCommand::Live(live) => live.run(),
+        ChaosCommand::Compose(compose) => compose.run(),
+        ChaosCommand::Run(run) => run.run(),
+        ChaosCommand::Attack(attack) => attack.run(),
+        ChaosCommand::Cleanup { state } => clean_up(&state, out).map(|()| RunVerdict::Pass),
         #[cfg(feature = "mutants")]
-        Command::Mutants(mutants) => mutants.run(out),
+        ChaosCommand::Mutants(mutants) => mutants.run(out),
     };
     match result {
         Ok(verdict) => ExitCode::from(verdict.exit_code()),
@@ -101,7 +101,7 @@ pub fn main() -> ExitCode {
 
 /// The locations of a cluster's binaries and data.
 #[derive(Debug, clap::Args)]
-struct Directories {
+struct ClusterDirectories {
     /// Directory of the cluster's binaries (default: the directory of this binary).
     #[arg(long, value_name = "DIR")]
     bin: Option<PathBuf>,
@@ -110,7 +110,7 @@ struct Directories {
     directory: Option<PathBuf>,
 }
 
-impl Directories {
+impl ClusterDirectories {
     fn bin_dir(&self) -> anyhow::Result<PathBuf> {
         if let Some(directory) = &self.bin {
             return Ok(directory.clone());
@@ -124,7 +124,11 @@ impl Directories {
     }
 
     /// Returns the configuration of a new cluster whose directory name starts with `prefix`.
-    fn cluster_config(&self, prefix: &'static str, network: Network) -> anyhow::Result<TestClusterConfig> {
+    fn cluster_config(
+        &self,
+        prefix: &'static str,
+        network: TestNetworkKind,
+    ) -> anyhow::Result<TestClusterConfig> {
         Ok(TestClusterConfig {
             bin_dir: self.bin_dir()?,
             parent_dir: self.parent_dir(),

@@ -6,13 +6,13 @@ use std::ops::Index;
 
 use serde::Serialize;
 
-use crate::report::CoverageItem;
-use crate::sim::Level;
+use crate::report::EventCoverage;
+use crate::sim::SimulationLevel;
 
 /// A kind of event that is counted during a fault injection run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "snake_case")]
-pub(crate) enum Counter {
+pub(crate) enum RunEventCounter {
     /// Writes that were acknowledged.
     AcknowledgedWrites,
     /// Writes that were definitely not applied.
@@ -82,70 +82,85 @@ const NONE: MinRate = (0, 1);
 
 /// The events that simulations count. Each entry has a label and two minimum frequencies: one for Raft-only
 /// simulations (`core`) and one for simulations of complete daemons (`wire`).
-const SIMULATED: &[(Counter, &str, MinRate, MinRate)] = &[
+const SIMULATED: &[(RunEventCounter, &str, MinRate, MinRate)] = &[
     (
-        Counter::AcknowledgedWrites,
+        RunEventCounter::AcknowledgedWrites,
         "acknowledged writes",
         (20, 1),
         (3, 1),
     ),
-    (Counter::RejectedWrites, "rejected writes", (1, 2), NONE),
-    (Counter::IndeterminateWrites, "unknown writes", (1, 4), NONE),
-    (Counter::Reads, "reads", (1, 2), (3, 1)),
-    (Counter::ConditionalWrites, "conditional writes", (2, 1), (1, 1)),
-    (Counter::RetriedWrites, "retried writes", (1, 2), NONE),
+    (RunEventCounter::RejectedWrites, "rejected writes", (1, 2), NONE),
     (
-        Counter::LinearizedOperations,
+        RunEventCounter::IndeterminateWrites,
+        "unknown writes",
+        (1, 4),
+        NONE,
+    ),
+    (RunEventCounter::Reads, "reads", (1, 2), (3, 1)),
+    (
+        RunEventCounter::ConditionalWrites,
+        "conditional writes",
+        (2, 1),
+        (1, 1),
+    ),
+    (RunEventCounter::RetriedWrites, "retried writes", (1, 2), NONE),
+    (
+        RunEventCounter::LinearizedOperations,
         "linearized operations",
         (10, 1),
         (5, 1),
     ),
     (
-        Counter::InconclusiveChecks,
+        RunEventCounter::InconclusiveChecks,
         "objects with an inconclusive linearizability check",
         NONE,
         NONE,
     ),
-    (Counter::Kills, "kills", (1, 2), (1, 2)),
-    (Counter::PowerLosses, "power losses", (1, 2), (1, 2)),
+    (RunEventCounter::Kills, "kills", (1, 2), (1, 2)),
+    (RunEventCounter::PowerLosses, "power losses", (1, 2), (1, 2)),
     (
-        Counter::ClusterPowerLosses,
+        RunEventCounter::ClusterPowerLosses,
         "cluster-wide power losses",
         (2, 5),
         NONE,
     ),
-    (Counter::Pauses, "paused processes", (1, 4), NONE),
-    (Counter::DiskStalls, "stalled disks", (1, 10), NONE),
-    (Counter::Replacements, "replaced machines", (1, 50), NONE),
-    (Counter::DiskFailures, "disk failures", (1, 20), (1, 20)),
-    (Counter::Partitions, "partitions", (1, 2), (1, 1)),
-    (Counter::SnapshotsSent, "snapshots sent", (1, 20), NONE),
-    (Counter::DelayedMessages, "delayed messages", (1, 20), NONE),
+    (RunEventCounter::Pauses, "paused processes", (1, 4), NONE),
+    (RunEventCounter::DiskStalls, "stalled disks", (1, 10), NONE),
+    (RunEventCounter::Replacements, "replaced machines", (1, 50), NONE),
+    (RunEventCounter::DiskFailures, "disk failures", (1, 20), (1, 20)),
+    (RunEventCounter::Partitions, "partitions", (1, 2), (1, 1)),
+    (RunEventCounter::SnapshotsSent, "snapshots sent", (1, 20), NONE),
     (
-        Counter::LeadershipTransfers,
+        RunEventCounter::DelayedMessages,
+        "delayed messages",
+        (1, 20),
+        NONE,
+    ),
+    (
+        RunEventCounter::LeadershipTransfers,
         "leadership transfers",
         (1, 10),
         NONE,
     ),
     (
-        Counter::HostileMessages,
+        RunEventCounter::HostileMessages,
         "messages from hostile members",
         (1, 1),
         NONE,
     ),
-    (Counter::Terms, "terms", (2, 1), (1, 1)),
-    (Counter::Rotations, "root rotations", NONE, (1, 3)),
-    (Counter::WatchEvents, "watch events", (20, 1), NONE),
+    (RunEventCounter::Terms, "terms", (2, 1), (1, 1)),
+    (RunEventCounter::Rotations, "root rotations", NONE, (1, 3)),
+    (RunEventCounter::WatchEvents, "watch events", (20, 1), NONE),
     (
-        Counter::WatchRelists,
+        RunEventCounter::WatchRelists,
         "watches that had to list again",
         (1, 2),
         NONE,
     ),
-    (Counter::WorkerFaults, "worker faults", NONE, (1, 2)),
-    (Counter::AssignedTasks, "assigned tasks", NONE, (2, 1)),
+    (RunEventCounter::WorkerFaults, "worker faults", NONE, (1, 2)),
+    (RunEventCounter::AssignedTasks, "assigned tasks", NONE, (2, 1)),
     (
-        Counter::ConvergenceChecks,
+        RunEventCounter::ConvergenceChecks,
         "runs checked for convergence",
         NONE,
         (1, 1),
@@ -154,52 +169,52 @@ const SIMULATED: &[(Counter, &str, MinRate, MinRate)] = &[
 
 /// The value of each counter.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-pub(crate) struct Counts(BTreeMap<Counter, u64>);
+pub(crate) struct RunEventCounts(BTreeMap<RunEventCounter, u64>);
 
-impl Default for Counts {
+impl Default for RunEventCounts {
     /// Starts every counter at zero, so that a report also lists events that never occurred.
     fn default() -> Self {
         Self(SIMULATED.iter().map(|(counter, ..)| (*counter, 0)).collect())
     }
 }
 
-impl Index<Counter> for Counts {
+impl Index<RunEventCounter> for RunEventCounts {
     type Output = u64;
 
-    fn index(&self, counter: Counter) -> &u64 {
+    fn index(&self, counter: RunEventCounter) -> &u64 {
         self.0.get(&counter).unwrap_or(&0)
     }
 }
 
-impl Counts {
-    pub(crate) fn count(&mut self, counter: Counter, amount: u64) {
+impl RunEventCounts {
+    pub(crate) fn count(&mut self, counter: RunEventCounter, amount: u64) {
         *self.0.entry(counter).or_default() += amount;
     }
 
     /// Adds the counts of another run.
-    pub(crate) fn add(&mut self, other: &Counts) {
+    pub(crate) fn add(&mut self, other: &RunEventCounts) {
         for (counter, amount) in &other.0 {
             self.count(*counter, *amount);
         }
     }
 
     /// Returns only the given counters.
-    pub(crate) fn only(&self, these: &[Counter]) -> Self {
+    pub(crate) fn only(&self, these: &[RunEventCounter]) -> Self {
         Self(these.iter().map(|counter| (*counter, self[*counter])).collect())
     }
 
     /// Returns how often each kind of event must occur in `runs` simulations at `level`, together with how
     /// often it did occur.
-    pub(crate) fn coverage(&self, level: Level, runs: u64) -> Vec<CoverageItem> {
+    pub(crate) fn coverage(&self, level: SimulationLevel, runs: u64) -> Vec<EventCoverage> {
         let rows = SIMULATED.iter().map(|(counter, label, core, wire)| {
             let (share, of) = match level {
-                Level::Core => core,
-                Level::Wire => wire,
+                SimulationLevel::Core => core,
+                SimulationLevel::Wire => wire,
             };
             (share * runs / of, *share, label, self[*counter])
         });
         rows.filter(|(_, share, ..)| *share > 0)
-            .map(|(required, _, label, count)| CoverageItem {
+            .map(|(required, _, label, count)| EventCoverage {
                 label,
                 count,
                 required,

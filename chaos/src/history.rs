@@ -6,9 +6,9 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bulkhead_platform::environment::Clock;
 
-use crate::check::Histories;
-use crate::counts::{Counter, Counts};
-use crate::rules::{Rule, Violation};
+use crate::check::OperationHistories;
+use crate::counts::{RunEventCounter, RunEventCounts};
+use crate::rules::{InvariantRule, InvariantViolation};
 
 /// The name prefix of the secrets that clients create. The client number and a serial number follow.
 pub(crate) const PREFIX: &str = "chaos-";
@@ -35,27 +35,27 @@ pub(crate) struct AcknowledgedWrite {
 
 /// The client operations and invariant violations that were recorded during a fault injection run.
 #[derive(Debug, Default)]
-pub(crate) struct HistoryData {
-    pub(crate) counts: Counts,
+pub(crate) struct ClientHistoryData {
+    pub(crate) counts: RunEventCounts,
     /// The last known write outcome of each object that only one client writes, keyed by object name.
     pub(crate) objects: BTreeMap<String, WriteOutcome>,
     pub(crate) acks: Vec<AcknowledgedWrite>,
     /// The log index of the latest acknowledged write. A read that starts now must see it.
     pub(crate) last_acked_index: u64,
     /// The operation histories of the objects that several clients updated concurrently.
-    pub(crate) contended: Histories,
+    pub(crate) contended: OperationHistories,
     /// The invariant violations found so far in the run.
-    pub(crate) violations: Vec<Violation>,
+    pub(crate) violations: Vec<InvariantViolation>,
 }
 
-impl HistoryData {
+impl ClientHistoryData {
     /// Compares the recorded outcomes with the names of the objects that exist at the end, and returns the
     /// violations.
-    pub(crate) fn check_final_state(&self, existing: &BTreeSet<String>) -> Vec<(Rule, String)> {
+    pub(crate) fn check_final_state(&self, existing: &BTreeSet<String>) -> Vec<(InvariantRule, String)> {
         let mut violations = Vec::new();
         for (name, outcome) in &self.objects {
-            let kept = Rule::NoLostWrites;
-            let absent = Rule::RejectedWritesNotApplied;
+            let kept = InvariantRule::NoLostWrites;
+            let absent = InvariantRule::RejectedWritesNotApplied;
             violations.push(match (outcome, existing.contains(name)) {
                 (WriteOutcome::Created, false) => (kept, format!("{name} was acknowledged but is missing")),
                 (WriteOutcome::Removed, true) => (
@@ -71,7 +71,7 @@ impl HistoryData {
         let ours = existing.iter().filter(|name| name.starts_with(PREFIX));
         for name in ours.filter(|name| !self.objects.contains_key(*name) && name.matches('-').count() == 2) {
             let evidence = format!("{name} exists, but no client created it");
-            violations.push((Rule::NoLostWrites, evidence));
+            violations.push((InvariantRule::NoLostWrites, evidence));
         }
         violations
     }
@@ -79,12 +79,12 @@ impl HistoryData {
 
 /// A shared handle to the history of the current run.
 #[derive(Clone, Debug)]
-pub(crate) struct History {
+pub(crate) struct SharedClientHistory {
     clock: Arc<dyn Clock>,
-    data: Arc<Mutex<HistoryData>>,
+    data: Arc<Mutex<ClientHistoryData>>,
 }
 
-impl History {
+impl SharedClientHistory {
     pub(crate) fn new(clock: Arc<dyn Clock>) -> Self {
         Self {
             clock,
@@ -92,7 +92,7 @@ impl History {
         }
     }
 
-    pub(crate) fn lock(&self) -> MutexGuard<'_, HistoryData> {
+    pub(crate) fn lock(&self) -> MutexGuard<'_, ClientHistoryData> {
         self.data.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -101,13 +101,13 @@ impl History {
         u64::try_from(self.clock.monotonic().as_micros()).unwrap_or(u64::MAX)
     }
 
-    pub(crate) fn count(&self, counter: Counter) {
+    pub(crate) fn count(&self, counter: RunEventCounter) {
         self.lock().counts.count(counter, 1);
     }
 
     /// Records an invariant violation.
-    pub(crate) fn record_violation(&self, rule: Rule, evidence: String) {
-        let violation = Violation::new(rule, self.now_us(), evidence);
+    pub(crate) fn record_violation(&self, rule: InvariantRule, evidence: String) {
+        let violation = InvariantViolation::new(rule, self.now_us(), evidence);
         self.lock().violations.push(violation);
     }
 
@@ -121,7 +121,7 @@ impl History {
     pub(crate) fn record_ack(&self, name: &str, outcome: WriteOutcome, sent_us: u64, index: u64) {
         let done_us = self.now_us();
         let mut data = self.lock();
-        data.counts.count(Counter::AcknowledgedWrites, 1);
+        data.counts.count(RunEventCounter::AcknowledgedWrites, 1);
         data.objects.insert(name.to_owned(), outcome);
         data.acks.push(AcknowledgedWrite { sent_us, done_us });
         data.last_acked_index = data.last_acked_index.max(index);
@@ -129,7 +129,7 @@ impl History {
 
     /// Records that an object was definitely not created.
     pub(crate) fn record_rejection(&self, name: &str) {
-        self.count(Counter::RejectedWrites);
+        self.count(RunEventCounter::RejectedWrites);
         self.lock()
             .objects
             .insert(name.to_owned(), WriteOutcome::Rejected);
@@ -142,7 +142,7 @@ mod tests {
 
     #[test]
     fn final_cluster_state_must_match_recorded_write_outcomes() {
-        let mut data = HistoryData::default();
+        let mut data = ClientHistoryData::default();
         for (name, outcome) in [
             ("chaos-1-1", WriteOutcome::Created),
             ("chaos-1-2", WriteOutcome::Unknown),
@@ -153,16 +153,25 @@ mod tests {
         }
         let against = |names: &[&str]| {
             let found = data.check_final_state(&names.iter().map(|name| (*name).to_owned()).collect());
-            found.into_iter().map(|(rule, _)| rule).collect::<Vec<Rule>>()
+            found
+                .into_iter()
+                .map(|(rule, _)| rule)
+                .collect::<Vec<InvariantRule>>()
         };
         assert_eq!(against(&["chaos-1-1"]), []);
         assert_eq!(against(&["chaos-1-1", "chaos-1-2", "db"]), []);
-        assert_eq!(against(&[]), [Rule::NoLostWrites]);
-        assert_eq!(against(&["chaos-1-1", "chaos-1-3"]), [Rule::NoLostWrites]);
+        assert_eq!(against(&[]), [InvariantRule::NoLostWrites]);
+        assert_eq!(
+            against(&["chaos-1-1", "chaos-1-3"]),
+            [InvariantRule::NoLostWrites]
+        );
         assert_eq!(
             against(&["chaos-1-1", "chaos-1-4"]),
-            [Rule::RejectedWritesNotApplied]
+            [InvariantRule::RejectedWritesNotApplied]
         );
-        assert_eq!(against(&["chaos-1-1", "chaos-2-9"]), [Rule::NoLostWrites]);
+        assert_eq!(
+            against(&["chaos-1-1", "chaos-2-9"]),
+            [InvariantRule::NoLostWrites]
+        );
     }
 }

@@ -2,7 +2,7 @@
 //! context.
 //!
 //! All three share the same faults, clients, invariants and report. Faults are generated from a seed
-//! (`Plan`) or listed in a [`Scenario`]; their exact timing depends on the machine. Start reading at
+//! (`RandomFaultPlan`) or listed in a [`Scenario`]; their exact timing depends on the machine. Start reading at
 //! `campaign`.
 
 mod campaign;
@@ -25,11 +25,11 @@ mod scenario;
 mod watch;
 mod workload;
 
-pub(crate) use campaign::Campaign;
+pub(crate) use campaign::FaultInjectionCampaign;
 pub(crate) use cluster::ClusterKind;
 pub(crate) use fault::validate_targets;
 pub(crate) use journal::{DIRECTORY, clean_up};
-pub(crate) use plan::Plan;
+pub(crate) use plan::RandomFaultPlan;
 pub(crate) use scenario::ClusterSize;
 pub use scenario::Scenario;
 

@@ -15,13 +15,13 @@ use data_encoding::HEXLOWER;
 use serde::Serialize;
 use sha2::{Digest as _, Sha256};
 
-use spans::{Span, spans};
-use timeline::Timeline;
+use spans::{FaultTimeSpan, spans};
+use timeline::TimelineChart;
 
-use crate::counts::{Counter, Counts};
-use crate::rules::{CORE, Rule, Violation, WIRE};
-use crate::sim::record::{Event, Report};
-use crate::sim::{Level, Plan};
+use crate::counts::{RunEventCounter, RunEventCounts};
+use crate::rules::{CORE, InvariantRule, InvariantViolation, WIRE};
+use crate::sim::record::{SimEvent, SimRunResult};
+use crate::sim::{SimulationLevel, SimulationPlan};
 
 /// The schema version of `report.json`. Increment it when a field is removed or changes its meaning, but not
 /// for new fields.
@@ -30,7 +30,7 @@ const SCHEMA: u32 = 2;
 /// The result of a run. The discriminants are the exit codes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "kebab-case")]
-pub(crate) enum Verdict {
+pub(crate) enum RunVerdict {
     /// All invariants held, and the run exercised enough faults and operations.
     Pass = 0,
     /// An invariant was violated.
@@ -39,7 +39,7 @@ pub(crate) enum Verdict {
     Coverage = 2,
 }
 
-impl Verdict {
+impl RunVerdict {
     /// Returns the process exit code.
     pub(crate) fn exit_code(self) -> u8 {
         self as u8
@@ -70,7 +70,7 @@ pub(crate) enum RuleStatus {
 /// An invariant with its status and the evidence of any violations.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub(crate) struct RuleResult {
-    pub(crate) rule: Rule,
+    pub(crate) rule: InvariantRule,
     pub(crate) description: &'static str,
     pub(crate) status: RuleStatus,
     pub(crate) evidence: Vec<String>,
@@ -79,7 +79,7 @@ pub(crate) struct RuleResult {
 impl RuleResult {
     /// Creates the result for an invariant. Any `evidence` means that the invariant was violated. Without
     /// evidence, `exercised` tells whether the run tested the invariant at all.
-    pub(crate) fn new(rule: Rule, exercised: bool, evidence: Vec<String>) -> Self {
+    pub(crate) fn new(rule: InvariantRule, exercised: bool, evidence: Vec<String>) -> Self {
         Self {
             rule,
             description: rule.description(),
@@ -99,7 +99,7 @@ pub(crate) struct ReportHeader {
     schema: u32,
     pub(crate) level: &'static str,
     pub(crate) build: BuildInfo,
-    pub(crate) verdict: Verdict,
+    pub(crate) verdict: RunVerdict,
 }
 
 impl ReportHeader {
@@ -107,7 +107,7 @@ impl ReportHeader {
     ///
     /// # Errors
     /// Fails if the running executable cannot be read.
-    pub(crate) fn new(level: &'static str, broken: bool, coverage: &[CoverageItem]) -> io::Result<Self> {
+    pub(crate) fn new(level: &'static str, broken: bool, coverage: &[EventCoverage]) -> io::Result<Self> {
         let mut hash = Sha256::new();
         io::copy(&mut fs::File::open("/proc/self/exe")?, &mut hash)?;
         Ok(Self {
@@ -119,9 +119,9 @@ impl ReportHeader {
                 sha256: HEXLOWER.encode(&hash.finalize()),
             },
             verdict: match (broken, coverage.iter().any(|item| item.count < item.required)) {
-                (true, _) => Verdict::Violation,
-                (false, true) => Verdict::Coverage,
-                (false, false) => Verdict::Pass,
+                (true, _) => RunVerdict::Violation,
+                (false, true) => RunVerdict::Coverage,
+                (false, false) => RunVerdict::Pass,
             },
         })
     }
@@ -132,7 +132,7 @@ pub(crate) fn write(
     directory: &Path,
     json: &impl Serialize,
     page: &[String],
-    timeline: &Timeline,
+    timeline: &TimelineChart,
 ) -> io::Result<()> {
     let picture = timeline.draw();
     fs::create_dir_all(directory)?;
@@ -145,7 +145,7 @@ pub(crate) fn write(
 /// The number of times that one kind of event occurred in a run, and the number required for sufficient test
 /// coverage.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-pub(crate) struct CoverageItem {
+pub(crate) struct EventCoverage {
     /// The report's label for the kind of event that is counted.
     pub(crate) label: &'static str,
     /// The number of times that the event occurred.
@@ -191,7 +191,7 @@ impl SeedRangeSummary {
     /// Summarizes `count` runs, starting at seed `from`.
     pub(crate) fn new(
         (from, count): (u64, u64),
-        broken: &[(u64, Violation)],
+        broken: &[(u64, InvariantViolation)],
         elapsed_us: u64,
         took: Duration,
     ) -> Self {
@@ -210,13 +210,13 @@ impl SeedRangeSummary {
 /// failure, and the last run otherwise.
 #[derive(Clone, Debug, Serialize)]
 pub(crate) struct RunDetails {
-    plan: Plan,
+    plan: SimulationPlan,
     digest: String,
     elapsed_us: u64,
-    counts: Counts,
-    faults: Vec<Span>,
-    violations: Vec<Violation>,
-    events: Vec<Event>,
+    counts: RunEventCounts,
+    faults: Vec<FaultTimeSpan>,
+    violations: Vec<InvariantViolation>,
+    events: Vec<SimEvent>,
     last_lines: Vec<String>,
     replay: String,
 }
@@ -226,7 +226,7 @@ const QUOTED_LINES: usize = 60;
 
 impl RunDetails {
     /// Collects the details of a run. `replay` is the command that reproduces it.
-    pub(crate) fn new(plan: Plan, report: Report, replay: String) -> Self {
+    pub(crate) fn new(plan: SimulationPlan, report: SimRunResult, replay: String) -> Self {
         let from = report.lines.len().saturating_sub(QUOTED_LINES);
         Self {
             faults: spans(&report.events, report.elapsed_us),
@@ -244,32 +244,32 @@ impl RunDetails {
 
 /// The report of a simulation.
 #[derive(Clone, Debug, Serialize)]
-pub(crate) struct Document {
+pub(crate) struct SimulationReport {
     #[serde(flatten)]
     head: ReportHeader,
     seeds: SeedRangeSummary,
     rules: Vec<RuleResult>,
-    counts: Counts,
-    coverage: Vec<CoverageItem>,
+    counts: RunEventCounts,
+    coverage: Vec<EventCoverage>,
     run_details: RunDetails,
 }
 
-impl Document {
+impl SimulationReport {
     /// Builds the report for a range of seeds.
     pub(crate) fn new(
         seeds: SeedRangeSummary,
-        counts: Counts,
-        coverage: Vec<CoverageItem>,
-        broken: &[(u64, Violation)],
+        counts: RunEventCounts,
+        coverage: Vec<EventCoverage>,
+        broken: &[(u64, InvariantViolation)],
         run_details: RunDetails,
     ) -> io::Result<Self> {
         let (level, levels) = match run_details.plan.level {
-            Level::Core => ("core simulation", CORE),
-            Level::Wire => ("simulation of complete daemons", WIRE),
+            SimulationLevel::Core => ("core simulation", CORE),
+            SimulationLevel::Wire => ("simulation of complete daemons", WIRE),
         };
         Ok(Self {
             head: ReportHeader::new(level, !seeds.failed.is_empty(), &coverage)?,
-            rules: Rule::for_levels(levels)
+            rules: InvariantRule::for_levels(levels)
                 .map(|rule| evaluate_rule(rule, &counts, broken))
                 .collect(),
             seeds,
@@ -280,7 +280,7 @@ impl Document {
     }
 
     /// Returns the overall verdict.
-    pub(crate) fn verdict(&self) -> Verdict {
+    pub(crate) fn verdict(&self) -> RunVerdict {
         self.head.verdict
     }
 
@@ -296,23 +296,30 @@ impl Document {
 
 /// Returns whether an invariant held, was violated or was not tested. An invariant counts as not tested if
 /// nothing in the runs could have violated it.
-fn evaluate_rule(rule: Rule, counts: &Counts, broken: &[(u64, Violation)]) -> RuleResult {
-    let ended = counts[Counter::Kills] + counts[Counter::PowerLosses] > 0;
+fn evaluate_rule(
+    rule: InvariantRule,
+    counts: &RunEventCounts,
+    broken: &[(u64, InvariantViolation)],
+) -> RuleResult {
+    let ended = counts[RunEventCounter::Kills] + counts[RunEventCounter::PowerLosses] > 0;
     let exercised = match rule {
-        Rule::NoLostWrites => counts[Counter::AcknowledgedWrites] > 0 && ended,
-        Rule::RejectedWritesNotApplied => counts[Counter::RejectedWrites] > 0,
-        Rule::OneSuccessorPerVersion => counts[Counter::ConditionalWrites] > 0,
-        Rule::NoStaleReads => counts[Counter::Reads] > 0,
-        Rule::Linearizable => {
-            counts[Counter::LinearizedOperations] > 0 && counts[Counter::InconclusiveChecks] == 0
+        InvariantRule::NoLostWrites => counts[RunEventCounter::AcknowledgedWrites] > 0 && ended,
+        InvariantRule::RejectedWritesNotApplied => counts[RunEventCounter::RejectedWrites] > 0,
+        InvariantRule::OneSuccessorPerVersion => counts[RunEventCounter::ConditionalWrites] > 0,
+        InvariantRule::NoStaleReads => counts[RunEventCounter::Reads] > 0,
+        InvariantRule::Linearizable => {
+            counts[RunEventCounter::LinearizedOperations] > 0
+                && counts[RunEventCounter::InconclusiveChecks] == 0
         }
-        Rule::CrashRecovery => ended,
-        Rule::OneLeaderPerTerm => counts[Counter::Terms] > 0,
-        Rule::RootKeyDecryptable | Rule::NoRetiredRootCertificates | Rule::RotationCompletes => {
-            counts[Counter::Rotations] > 0
+        InvariantRule::CrashRecovery => ended,
+        InvariantRule::OneLeaderPerTerm => counts[RunEventCounter::Terms] > 0,
+        InvariantRule::RootKeyDecryptable
+        | InvariantRule::NoRetiredRootCertificates
+        | InvariantRule::RotationCompletes => counts[RunEventCounter::Rotations] > 0,
+        InvariantRule::NodesRejoin | InvariantRule::DesiredTasksRunning => {
+            counts[RunEventCounter::ConvergenceChecks] > 0
         }
-        Rule::NodesRejoin | Rule::DesiredTasksRunning => counts[Counter::ConvergenceChecks] > 0,
-        Rule::ValidPlacement => counts[Counter::AssignedTasks] > 0,
+        InvariantRule::ValidPlacement => counts[RunEventCounter::AssignedTasks] > 0,
         _ => true,
     };
     let violations = broken.iter().filter(|(_, violation)| violation.rule == rule);
@@ -330,25 +337,25 @@ pub(crate) fn rank(count: usize, percent: usize) -> usize {
 mod tests {
     use super::*;
 
-    fn document(coverage: Vec<CoverageItem>, broken: &[(u64, Violation)]) -> Document {
-        let plan = Plan::for_core(3);
+    fn document(coverage: Vec<EventCoverage>, broken: &[(u64, InvariantViolation)]) -> SimulationReport {
+        let plan = SimulationPlan::for_core(3);
         let report = plan.clone().run();
         let seeds = SeedRangeSummary::new((3, 1), broken, report.elapsed_us, Duration::from_millis(100));
         let counts = report.counts.clone();
         let run_details = RunDetails::new(plan, report, "bulkhead-chaos sim --replay 3".into());
-        Document::new(seeds, counts, coverage, broken, run_details).expect("read the test executable")
+        SimulationReport::new(seeds, counts, coverage, broken, run_details).expect("read the test executable")
     }
 
     #[test]
     fn every_report_format_describes_the_simulation_and_its_verdict() {
         let directory = tempfile::tempdir().expect("create a temporary directory");
-        let broken = Violation {
-            rule: Rule::NoStaleReads,
+        let broken = InvariantViolation {
+            rule: InvariantRule::NoStaleReads,
             at_us: 7,
             evidence: "a read at m1 missed the write at 3".into(),
         };
         let document = document(Vec::new(), &[(3, broken)]);
-        assert_eq!(document.verdict(), Verdict::Violation);
+        assert_eq!(document.verdict(), RunVerdict::Violation);
         document.write(directory.path()).expect("written");
         let text = fs::read_to_string(directory.path().join("report.json")).expect("the file exists");
         let json: serde_json::Value = serde_json::from_str(&text).expect("JSON");
@@ -386,7 +393,7 @@ mod tests {
     #[test]
     fn run_with_insufficient_fault_coverage_does_not_pass() {
         let covered = |required| {
-            vec![CoverageItem {
+            vec![EventCoverage {
                 label: "kills",
                 count: 2,
                 required,

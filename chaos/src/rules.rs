@@ -13,7 +13,7 @@ use serde::Serialize;
 /// reports.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, ValueEnum)]
 #[serde(rename_all = "kebab-case")]
-pub(crate) enum Rule {
+pub(crate) enum InvariantRule {
     /// An acknowledged write is never lost, even if any machines lose power.
     NoLostWrites,
     /// A rejected write never takes effect.
@@ -71,9 +71,9 @@ pub(crate) const LIVE: u8 = 4;
 const DAEMON_LEVELS: u8 = WIRE | LIVE;
 const ALL: u8 = CORE | DAEMON_LEVELS;
 
-impl Rule {
+impl InvariantRule {
     /// Returns the invariants that the given kinds of test run check. `levels` is a set of bit flags.
-    pub(crate) fn for_levels(levels: u8) -> impl Iterator<Item = Rule> {
+    pub(crate) fn for_levels(levels: u8) -> impl Iterator<Item = InvariantRule> {
         let all = Self::value_variants().iter().copied();
         all.filter(move |rule| rule.entry().0 & levels != 0)
     }
@@ -128,16 +128,16 @@ impl Rule {
 
 /// A violation of an invariant, with its time and evidence.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-pub(crate) struct Violation {
-    pub(crate) rule: Rule,
+pub(crate) struct InvariantViolation {
+    pub(crate) rule: InvariantRule,
     /// Microseconds since the run began.
     pub(crate) at_us: u64,
     /// A description of the observation.
     pub(crate) evidence: String,
 }
 
-impl Violation {
-    pub(crate) fn new(rule: Rule, at_us: u64, evidence: String) -> Self {
+impl InvariantViolation {
+    pub(crate) fn new(rule: InvariantRule, at_us: u64, evidence: String) -> Self {
         Self {
             rule,
             at_us,
@@ -146,7 +146,7 @@ impl Violation {
     }
 }
 
-impl fmt::Display for Violation {
+impl fmt::Display for InvariantViolation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(
             f,

@@ -9,7 +9,7 @@ use bulkhead_proto::wire::{Kind, ListItem, ListRequest, Node, NodeStatus, Role, 
 use tokio::time::timeout;
 
 use crate::client::RPC_TIMEOUT;
-use crate::rules::Rule;
+use crate::rules::InvariantRule;
 
 /// After all faults are reverted, a write must succeed within this time.
 pub(crate) const WRITE_RECOVERY_TIMEOUT: Duration = Duration::from_secs(10);
@@ -26,8 +26,8 @@ pub(crate) async fn check_converged(
     managers: &mut ManagerClients,
     services: &[String],
     replicas: usize,
-) -> Result<Vec<ListItem>, (Rule, String)> {
-    let not_converged = |why: String| (Rule::ReplicasConverge, why);
+) -> Result<Vec<ListItem>, (InvariantRule, String)> {
+    let not_converged = |why: String| (InvariantRule::ReplicasConverge, why);
     let mut issuers = BTreeSet::new();
     for at in 0..managers.count() {
         let control = managers.control(at);
@@ -51,7 +51,7 @@ pub(crate) async fn check_converged(
         if status.roots.len() != 1 {
             let roots = status.roots.len();
             return Err((
-                Rule::RotationCompletes,
+                InvariantRule::RotationCompletes,
                 format!("manager {name} trusts {roots} root CAs, but should trust exactly one"),
             ));
         }
@@ -59,7 +59,7 @@ pub(crate) async fn check_converged(
     }
     if issuers.len() != 1 {
         let evidence = format!("the managers report {} different issuing roots", issuers.len());
-        return Err((Rule::RotationCompletes, evidence));
+        return Err((InvariantRule::RotationCompletes, evidence));
     }
     let control = managers.control(0);
     let mut control = control.map_err(|error| not_converged(format!("{error:#}")))?;
@@ -70,24 +70,24 @@ pub(crate) async fn check_converged(
         let name = &node.name;
         if node.status() != NodeStatus::Ready {
             let evidence = format!("{name} is not ready: {}", node.status_reason);
-            return Err((Rule::NodesRejoin, evidence));
+            return Err((InvariantRule::NodesRejoin, evidence));
         }
         if !node.issuer.is_empty() && !issuers.contains(&node.issuer) {
             let evidence = format!("{name} has a certificate from a retired root");
-            return Err((Rule::NodesRejoin, evidence));
+            return Err((InvariantRule::NodesRejoin, evidence));
         }
     }
     let mut tasks = tasks_of(&mut control, services).await.unwrap_or_default();
     tasks.retain(is_running);
     if tasks.len() != replicas {
         let evidence = format!("{} of {replicas} tasks are running", tasks.len());
-        return Err((Rule::DesiredTasksRunning, evidence));
+        return Err((InvariantRule::DesiredTasksRunning, evidence));
     }
     let all = tasks.iter().filter_map(ListItem::of::<Task>);
     let slots: BTreeSet<_> = all.map(|task| (&task.service_id, task.slot)).collect();
     if slots.len() != tasks.len() {
         return Err((
-            Rule::DesiredTasksRunning,
+            InvariantRule::DesiredTasksRunning,
             "two tasks are running for the same replica slot of a service".into(),
         ));
     }

@@ -34,14 +34,14 @@ use tokio::runtime::Builder;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
-use self::client::Client;
-use self::cluster::Cluster;
+use self::client::SimClient;
+use self::cluster::SimRaftCluster;
 use self::nemesis::FaultInjector;
-use self::record::Report;
+use self::record::SimRunResult;
 use self::rng::SimRng;
 pub(crate) use self::shape::PartitionTopology;
 use self::world::SimClock;
-use crate::rules::Rule;
+use crate::rules::InvariantRule;
 use crate::settled::WRITE_RECOVERY_TIMEOUT;
 
 /// The number of watch clients, in addition to those that read and write.
@@ -54,17 +54,17 @@ pub(crate) const START_MS: u64 = 1_767_225_600_000;
 /// The part of the system that a simulation runs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, clap::ValueEnum)]
 #[serde(rename_all = "kebab-case")]
-pub(crate) enum Level {
+pub(crate) enum SimulationLevel {
     /// Raft replicas and their log stores.
     Core,
     /// Complete managers and workers, with TLS, the API and an operator.
     Wire,
 }
 
-/// The parameters of a run. [`Plan::for_level`] derives them from a seed.
+/// The parameters of a run. [`SimulationPlan::for_level`] derives them from a seed.
 #[derive(Clone, Debug, Serialize)]
-pub(crate) struct Plan {
-    pub(crate) level: Level,
+pub(crate) struct SimulationPlan {
+    pub(crate) level: SimulationLevel,
     /// The seed, which determines everything in the run except the keys.
     pub(crate) seed: u64,
     /// The number of managers.
@@ -92,12 +92,12 @@ pub(crate) struct Plan {
     pub(crate) every_message: bool,
 }
 
-impl Plan {
+impl SimulationPlan {
     /// Derives the parameters of a simulation run from a random seed.
-    pub(crate) fn for_level(level: Level, seed: u64) -> Self {
+    pub(crate) fn for_level(level: SimulationLevel, seed: u64) -> Self {
         match level {
-            Level::Core => Self::for_core(seed),
-            Level::Wire => Self::for_wire(seed),
+            SimulationLevel::Core => Self::for_core(seed),
+            SimulationLevel::Wire => Self::for_wire(seed),
         }
     }
 
@@ -106,7 +106,7 @@ impl Plan {
     pub(crate) fn for_core(seed: u64) -> Self {
         let rng = SimRng::new(seed, 0);
         Self {
-            level: Level::Core,
+            level: SimulationLevel::Core,
             seed,
             members: if rng.percent(30) { 5 } else { 3 },
             workers: 0,
@@ -138,7 +138,7 @@ impl Plan {
             _ => (3, 2),
         };
         Self {
-            level: Level::Wire,
+            level: SimulationLevel::Wire,
             members,
             workers,
             clients: 2,
@@ -194,17 +194,17 @@ impl Plan {
     }
 
     /// Runs the simulation to completion.
-    pub(crate) fn run(self) -> Report {
+    pub(crate) fn run(self) -> SimRunResult {
         match self.level {
-            Level::Core => run_single_threaded(self, simulate),
-            Level::Wire => crate::wire::run(self),
+            SimulationLevel::Core => run_single_threaded(self, simulate),
+            SimulationLevel::Wire => crate::wire::run(self),
         }
     }
 }
 
 /// Bootstraps a simulated cluster and runs `simulation` on this thread. Time is simulated: the clock jumps
 /// directly to the next timer.
-fn run_single_threaded<T>(plan: Plan, simulation: impl AsyncFnOnce(Arc<Cluster>) -> T) -> T {
+fn run_single_threaded<T>(plan: SimulationPlan, simulation: impl AsyncFnOnce(Arc<SimRaftCluster>) -> T) -> T {
     let runtime = Builder::new_current_thread()
         .enable_time()
         .start_paused(true)
@@ -213,11 +213,11 @@ fn run_single_threaded<T>(plan: Plan, simulation: impl AsyncFnOnce(Arc<Cluster>)
     runtime.block_on(seeded(plan.seed, async {
         // The transport reads the wall clock to bound the plausible terms.
         let _world = world::install(plan.seed, SimClock::Tokio(Instant::now()));
-        simulation(Cluster::bootstrap(plan).await).await
+        simulation(SimRaftCluster::bootstrap(plan).await).await
     }))
 }
 
-async fn simulate(cluster: Arc<Cluster>) -> Report {
+async fn simulate(cluster: Arc<SimRaftCluster>) -> SimRunResult {
     let record = &cluster.record;
     let plan = &cluster.record.plan;
     if record.violated() {
@@ -225,7 +225,7 @@ async fn simulate(cluster: Arc<Cluster>) -> Report {
     }
     let mut clients = JoinSet::new();
     for number in 1..=plan.clients {
-        clients.spawn(Client::new(number, &cluster).run());
+        clients.spawn(SimClient::new(number, &cluster).run());
     }
     for number in 1..=WATCHERS {
         clients.spawn(watch_clients::watch(
@@ -250,7 +250,7 @@ async fn simulate(cluster: Arc<Cluster>) -> Report {
     clients.abort_all();
     while let Some(ended) = clients.join_next().await {
         if ended.is_err_and(|ended| ended.is_panic()) {
-            record.violation(Rule::NoPanic, "a client panicked");
+            record.violation(InvariantRule::NoPanic, "a client panicked");
         }
     }
     cluster.wait_for_convergence().await;
@@ -260,8 +260,8 @@ async fn simulate(cluster: Arc<Cluster>) -> Report {
 }
 
 /// Checks that a write succeeds soon after all faults are reverted.
-async fn check_write_recovery(cluster: &Arc<Cluster>) {
-    let mut client = Client::new(1_000, cluster);
+async fn check_write_recovery(cluster: &Arc<SimRaftCluster>) {
+    let mut client = SimClient::new(1_000, cluster);
     let served = timeout(WRITE_RECOVERY_TIMEOUT, async {
         loop {
             if let Some(leader) = cluster.leader()
@@ -280,6 +280,6 @@ async fn check_write_recovery(cluster: &Arc<Cluster>) {
                 .map(|process| (process.incarnation.member, process.replica.members())),
         );
         let why = format!("no write succeeded after all faults were reverted: {members:?}");
-        cluster.record.violation(Rule::WritesResume, why);
+        cluster.record.violation(InvariantRule::WritesResume, why);
     }
 }

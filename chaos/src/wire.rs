@@ -24,14 +24,14 @@ use std::time::{Duration, UNIX_EPOCH};
 use bulkhead_proto::wire::Role;
 use bulkhead_raft::state::State;
 
-use self::machines::{Machine, ProcessState};
-use self::operator::{Phase, RunContext};
-use crate::counts::Counter;
-use crate::rules::Rule;
-use crate::sim::record::{EventKind, Record, Report};
+use self::machines::{ProcessState, SimDaemonMachine};
+use self::operator::{SimOperatorContext, SimulationPhase};
+use crate::counts::RunEventCounter;
+use crate::rules::InvariantRule;
+use crate::sim::record::{EventKind, SimRecorder, SimRunResult};
 use crate::sim::rng::SimRng;
 use crate::sim::world::{self, STEPPED, SimClock};
-use crate::sim::{Plan, REPLICA_CONVERGENCE_TIMEOUT, START_MS};
+use crate::sim::{REPLICA_CONVERGENCE_TIMEOUT, START_MS, SimulationPlan};
 
 /// The port on which each manager listens, at its own address.
 const PORT: u16 = 7_443;
@@ -52,16 +52,16 @@ const RESTART_DELAY: Duration = Duration::from_secs(1);
 ///
 /// # Panics
 /// Panics if no temporary directory can be created for the daemons' files.
-pub(crate) fn run(plan: Plan) -> Report {
+pub(crate) fn run(plan: SimulationPlan) -> SimRunResult {
     capture_panics();
     // Prefer tmpfs, where flushes are free.
     let directory = tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir());
     let directory = directory.expect("a temporary directory can be created");
     STEPPED.set(Duration::ZERO);
     let _world = world::install(plan.seed, SimClock::Turmoil);
-    let record = Record::new(plan, SimClock::Turmoil);
+    let record = SimRecorder::new(plan, SimClock::Turmoil);
     let (sim, context) = set_up(&record, directory.path());
-    let mut run = Run {
+    let mut run = DaemonSimulation {
         sim,
         context: &context,
         crashes: SimRng::new(record.plan.seed, 3),
@@ -89,7 +89,7 @@ fn capture_panics() {
 }
 
 /// Builds the simulation, with a host for each machine and one for the operator.
-fn set_up(record: &Record, directory: &Path) -> (turmoil::Sim<'static>, Rc<RunContext>) {
+fn set_up(record: &SimRecorder, directory: &Path) -> (turmoil::Sim<'static>, Rc<SimOperatorContext>) {
     let mut sim = turmoil::Builder::new()
         .simulation_duration(MAX_RUN_DURATION)
         .tick_duration(TICK)
@@ -103,10 +103,10 @@ fn set_up(record: &Record, directory: &Path) -> (turmoil::Sim<'static>, Rc<RunCo
     let managers = (1..=record.plan.members).map(|id| (Role::Manager, id));
     let workers = (1..=record.plan.workers).map(|id| (Role::Worker, id));
     let machine = |(role, id)| {
-        Rc::new(Machine::new(role, id, directory).expect("the machine's directory can be created"))
+        Rc::new(SimDaemonMachine::new(role, id, directory).expect("the machine's directory can be created"))
     };
-    let machines: Vec<Rc<Machine>> = managers.chain(workers).map(machine).collect();
-    let address = |machine: &Rc<Machine>| format!("{}:{PORT}", sim.lookup(machine.name.as_str()));
+    let machines: Vec<Rc<SimDaemonMachine>> = managers.chain(workers).map(machine).collect();
+    let address = |machine: &Rc<SimDaemonMachine>| format!("{}:{PORT}", sim.lookup(machine.name.as_str()));
     let addresses: Rc<[String]> = machines
         .iter()
         .filter(|host| host.is_manager())
@@ -119,11 +119,11 @@ fn set_up(record: &Record, directory: &Path) -> (turmoil::Sim<'static>, Rc<RunCo
         let process = move || host.clone().run(record.clone(), addresses.clone());
         sim.host(machine.name.as_str(), process);
     }
-    let context = Rc::new(RunContext {
+    let context = Rc::new(SimOperatorContext {
         record: record.clone(),
         addresses,
         machines,
-        phase: Cell::new(Phase::Starting),
+        phase: Cell::new(SimulationPhase::Starting),
         first_root: RefCell::default(),
         revoked: Cell::default(),
     });
@@ -132,20 +132,20 @@ fn set_up(record: &Record, directory: &Path) -> (turmoil::Sim<'static>, Rc<RunCo
 }
 
 /// A running simulation of complete daemons. The [`nemesis`] module injects its faults.
-struct Run<'a> {
+struct DaemonSimulation<'a> {
     sim: turmoil::Sim<'static>,
-    context: &'a RunContext,
+    context: &'a SimOperatorContext,
     /// The RNG that decides which unsynced data survives a power loss.
     crashes: SimRng,
     /// The latest cluster state that any Raft replica has reached.
     newest: State,
 }
 
-impl Run<'_> {
+impl DaemonSimulation<'_> {
     fn run_phases(&mut self) {
-        let RunContext { record, phase, .. } = self.context;
-        let should_continue = || phase.get() != Phase::Finished && !record.violated();
-        while phase.get() == Phase::Starting {
+        let SimOperatorContext { record, phase, .. } = self.context;
+        let should_continue = || phase.get() != SimulationPhase::Finished && !record.violated();
+        while phase.get() == SimulationPhase::Starting {
             self.step();
         }
         let pauses = SimRng::new(record.plan.seed, 5);
@@ -164,7 +164,7 @@ impl Run<'_> {
         self.heal();
         self.restart(|_| true);
         record.record_healed();
-        phase.set(Phase::Healed);
+        phase.set(SimulationPhase::Healed);
         while should_continue() {
             self.step();
         }
@@ -182,8 +182,8 @@ impl Run<'_> {
             .err()
             .map(|error| format!("the simulation ended: {error}"));
         for panic in stopped.into_iter().chain(PANICS.take()) {
-            record.violation(Rule::NoPanic, panic);
-            self.context.phase.set(Phase::Finished);
+            record.violation(InvariantRule::NoPanic, panic);
+            self.context.phase.set(SimulationPhase::Finished);
         }
         for machine in &self.context.machines {
             if let Some(replica) = machine.replica() {
@@ -197,12 +197,12 @@ impl Run<'_> {
             if let Some(why) = machine.exit_reason.take() {
                 self.take_down(machine, ProcessState::RestartAt(now + RESTART_DELAY));
                 if machine.failing.get() {
-                    record.count(Counter::DiskFailures);
+                    record.count(RunEventCounter::DiskFailures);
                     record.note(format_args!("{} exited because its disk failed", machine.name));
                     record.remark(why);
                 } else {
                     let why = format!("{} exited unexpectedly: {why}", machine.name);
-                    record.violation(Rule::CrashRecovery, why);
+                    record.violation(InvariantRule::CrashRecovery, why);
                 }
             }
         }
@@ -210,7 +210,7 @@ impl Run<'_> {
     }
 
     /// Releases a daemon's resources, as process exit would.
-    fn take_down(&self, machine: &Machine, running: ProcessState) {
+    fn take_down(&self, machine: &SimDaemonMachine, running: ProcessState) {
         machine.state.set(running);
         machine.replica.send_replace(None);
         machine.seen.take();
@@ -251,7 +251,7 @@ impl Run<'_> {
             match agreed {
                 Ok(()) => return,
                 Err(why) if self.sim.elapsed() > deadline => {
-                    context.record.violation(Rule::ReplicasConverge, why)
+                    context.record.violation(InvariantRule::ReplicasConverge, why)
                 }
                 Err(_) => self.step(),
             }

@@ -7,12 +7,14 @@ use bulkhead_proto::text::{printable, printable_lines};
 use clap::Args;
 use serde_json::Value;
 
-use crate::args::environment::Environment;
-use crate::client::connection::Connection;
-use crate::client::context::{Contexts, DEFAULT, name as context_name};
-use crate::client::daemon::Daemon;
+use crate::args::environment::ProcessEnvironment;
+use crate::client::connection::ApiConnection;
+use crate::client::context::{CliContextStore, DEFAULT, name as context_name};
+use crate::client::daemon::DaemonKind;
 use crate::error::{CliError, CliResultExt as _, Code};
-use crate::output::{self, FilterArgs, Format, Listing, Progress, ProgressKind, Style};
+use crate::output::{
+    self, FilterArgs, ObjectListing, OutputFormat, OutputStyleArgs, ProgressDisplay, ProgressKind,
+};
 
 /// Flags that every command accepts, at any position.
 #[derive(Debug, Clone, Default, Args)]
@@ -27,7 +29,7 @@ pub(crate) struct GlobalOptions {
     /// Output format: table, json, jsonl, or a per-line template such as '{{.Name}} {{.State}}'. By default
     /// lists are tables, and inspected objects are JSON unless stdout is a terminal
     #[arg(long, global = true, value_name = "FORMAT", value_parser = output::format)]
-    pub(crate) format: Option<Format>,
+    pub(crate) format: Option<OutputFormat>,
     /// Print only IDs
     #[arg(short, long, global = true)]
     pub(crate) quiet: bool,
@@ -49,8 +51,8 @@ pub(crate) struct GlobalOptions {
 }
 
 impl GlobalOptions {
-    fn style(&self) -> Style {
-        Style {
+    fn style(&self) -> OutputStyleArgs {
+        OutputStyleArgs {
             format: self.format,
             quiet: self.quiet,
             pretty: self.pretty,
@@ -59,11 +61,11 @@ impl GlobalOptions {
 }
 
 /// One invocation of the CLI.
-pub(crate) struct App<'a> {
+pub(crate) struct CliInvocation<'a> {
     /// The global flags.
     pub(crate) global: GlobalOptions,
     /// The process environment.
-    pub(crate) environment: Environment,
+    pub(crate) environment: ProcessEnvironment,
     /// The stream for results.
     pub(crate) out: &'a mut dyn Write,
     /// The stream for progress and errors.
@@ -75,12 +77,12 @@ pub(crate) struct App<'a> {
     pub(crate) is_watching: bool,
 }
 
-impl<'a> App<'a> {
+impl<'a> CliInvocation<'a> {
     /// Creates an invocation that writes results to `out` and everything else to `err`.
     pub(crate) fn new(global: GlobalOptions, out: &'a mut dyn Write, err: &'a mut dyn Write) -> Self {
         Self {
             global,
-            environment: Environment::from_process(),
+            environment: ProcessEnvironment::from_process(),
             out,
             err,
             remote_exit_code: None,
@@ -94,16 +96,16 @@ impl<'a> App<'a> {
     }
 
     /// Returns the operator's contexts.
-    pub(crate) fn contexts(&self) -> Contexts {
-        Contexts::under(&self.environment.config)
+    pub(crate) fn contexts(&self) -> CliContextStore {
+        CliContextStore::under(&self.environment.config)
     }
 
     /// Connects to the selected cluster.
-    pub(crate) fn connect(&self) -> Result<Connection, CliError> {
+    pub(crate) fn connect(&self) -> Result<ApiConnection, CliError> {
         match &self.global.socket {
-            Some(path) => Ok(Connection::to_socket(path)),
-            None if self.uses_local_manager() => Ok(Daemon::Manager.connect()),
-            None => Connection::from_context(self.contexts().find(self.global.context.as_deref())?),
+            Some(path) => Ok(ApiConnection::to_socket(path)),
+            None if self.uses_local_manager() => Ok(DaemonKind::Manager.connect()),
+            None => ApiConnection::from_context(self.contexts().find(self.global.context.as_deref())?),
         }
     }
 
@@ -112,24 +114,24 @@ impl<'a> App<'a> {
     fn uses_local_manager(&self) -> bool {
         self.global.context.is_none()
             && self.contexts().current().is_none()
-            && Daemon::Manager.socket().exists()
+            && DaemonKind::Manager.socket().exists()
     }
 
     /// Connects to the daemon at `--socket`, or to this host's packaged manager.
-    pub(crate) fn connect_daemon(&self) -> Result<Connection, CliError> {
-        let packaged =
-            Some(Daemon::Manager.socket()).filter(|socket| self.global.context.is_none() && socket.exists());
+    pub(crate) fn connect_daemon(&self) -> Result<ApiConnection, CliError> {
+        let packaged = Some(DaemonKind::Manager.socket())
+            .filter(|socket| self.global.context.is_none() && socket.exists());
         let Some(path) = self.global.socket.as_ref().or(packaged.as_ref()) else {
             let reason = "this command needs the socket of a local daemon";
             let help = "use --socket DIR/manager.sock for a manager, or --socket DIR/worker/worker.sock for a worker";
             return Err(CliError::new(Code::BadField, "--socket", reason, help));
         };
-        Ok(Connection::to_socket(path))
+        Ok(ApiConnection::to_socket(path))
     }
 
     /// Returns a progress reporter that writes to stderr.
-    pub(crate) fn progress(&mut self) -> Progress<'_> {
-        Progress::new(self.global.progress, self.environment.stderr_terminal, self.err)
+    pub(crate) fn progress(&mut self) -> ProgressDisplay<'_> {
+        ProgressDisplay::new(self.global.progress, self.environment.stderr_terminal, self.err)
     }
 
     /// Prints a result. Only printable text reaches the terminal or pipe. A reader that stops early, as `| head` does, is not an error.
@@ -154,8 +156,8 @@ impl<'a> App<'a> {
         human: impl FnOnce() -> String,
         json: impl FnOnce() -> Value,
     ) -> Result<(), CliError> {
-        let text = match self.global.format.unwrap_or(Format::Table) {
-            Format::Table => human(),
+        let text = match self.global.format.unwrap_or(OutputFormat::Table) {
+            OutputFormat::Table => human(),
             format => output::document(&json(), format),
         };
         self.print(&text)
@@ -174,7 +176,7 @@ impl<'a> App<'a> {
     }
 
     /// Prints a list.
-    pub(crate) fn list(&mut self, listing: Listing, filters: &FilterArgs) -> Result<(), CliError> {
+    pub(crate) fn list(&mut self, listing: ObjectListing, filters: &FilterArgs) -> Result<(), CliError> {
         let text = output::listing(listing, filters, self.global.style())?;
         self.is_watching = filters.watch;
         if self.is_watching && self.environment.stdout_terminal {
@@ -187,7 +189,7 @@ impl<'a> App<'a> {
     /// Returns whether a list will be printed as a plain table. If so, the caller only needs to fetch the
     /// data for the table's columns.
     pub(crate) fn prints_table(&self, filters: &FilterArgs) -> bool {
-        let is_table = matches!(self.global.format, None | Some(Format::Table));
+        let is_table = matches!(self.global.format, None | Some(OutputFormat::Table));
         (is_table || self.global.quiet) && filters.is_empty()
     }
 

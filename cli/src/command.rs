@@ -12,7 +12,7 @@ use std::time::Duration;
 use clap::{CommandFactory, Parser, Subcommand};
 use serde_json::json;
 
-use crate::app::{App, GlobalOptions};
+use crate::app::{CliInvocation, GlobalOptions};
 use crate::commands::{
     audit, cluster, config, contexts, copy, dev, docker, events, exec, grant, health, host, image, network,
     node, object, operator, policy, registry, secret, service, stack, task, traffic, volume,
@@ -40,11 +40,11 @@ pub struct CommandLine {
 #[derive(Debug, Subcommand)]
 enum RootCommand {
     /// Create a cluster with this server as its first node
-    Init(host::setup::InitOptions),
+    Init(host::setup::HostInitArgs),
     /// Join this server to a cluster
-    Join(host::setup::JoinOptions),
+    Join(host::setup::HostJoinArgs),
     /// Check this server's kernel, cgroups, disks, ports, clock and connectivity to the managers
-    Doctor(host::doctor::DoctorOptions),
+    Doctor(host::doctor::DoctorArgs),
     /// Create, join, leave and inspect the cluster
     #[command(subcommand)]
     Cluster(cluster::ClusterCommand),
@@ -143,7 +143,7 @@ pub fn run(
     err: &mut dyn Write,
 ) -> Result<ExitCode, CliError> {
     let line = parse();
-    let mut app = App::new(line.global, out, err);
+    let mut app = CliInvocation::new(line.global, out, err);
     let runtime = runtime()?;
     let mut exit = runtime.block_on(Box::pin(dispatch(line.verb, &mut app)))?;
     while app.is_watching {
@@ -161,7 +161,7 @@ fn runtime() -> Result<tokio::runtime::Runtime, CliError> {
 
 /// Runs a CLI command and returns its exit code. Most commands only succeed or fail. A few commands have more
 /// outcomes and choose their own exit code.
-async fn dispatch(subcommand: RootCommand, app: &mut App<'_>) -> Result<Exit, CliError> {
+async fn dispatch(subcommand: RootCommand, app: &mut CliInvocation<'_>) -> Result<Exit, CliError> {
     match subcommand {
         RootCommand::Init(options) => Box::pin(host::setup::init(options, app)).await?,
         RootCommand::Join(options) => Box::pin(host::setup::join(options, app)).await?,

@@ -14,11 +14,11 @@ use unicode_width::UnicodeWidthStr as _;
 
 use crate::error::{CliError, Code};
 
-pub(crate) use progress::{Progress, ProgressKind};
+pub(crate) use progress::{ProgressDisplay, ProgressKind};
 
 /// The output format.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Format {
+pub(crate) enum OutputFormat {
     /// Human-readable text
     Table,
     /// One JSON document
@@ -31,9 +31,9 @@ pub(crate) enum Format {
 
 /// The global flags that select how lists and objects are printed.
 #[derive(Debug, Clone, Copy, Default)]
-pub(crate) struct Style {
+pub(crate) struct OutputStyleArgs {
     /// The value of `--format`.
-    pub(crate) format: Option<Format>,
+    pub(crate) format: Option<OutputFormat>,
     /// Whether only IDs are printed.
     pub(crate) quiet: bool,
     /// Whether inspected objects are printed as indented text.
@@ -41,13 +41,13 @@ pub(crate) struct Style {
 }
 
 /// Parses `--format`.
-pub(crate) fn format(text: &str) -> Result<Format, String> {
+pub(crate) fn format(text: &str) -> Result<OutputFormat, String> {
     match text {
-        "table" => Ok(Format::Table),
-        "json" => Ok(Format::Json),
-        "jsonl" => Ok(Format::Jsonl),
+        "table" => Ok(OutputFormat::Table),
+        "json" => Ok(OutputFormat::Json),
+        "jsonl" => Ok(OutputFormat::Jsonl),
         // Leaking is fine: there is one template, and it is needed until the process exits.
-        text if text.contains("{{") => Ok(Format::Template(Box::leak(text.into()))),
+        text if text.contains("{{") => Ok(OutputFormat::Template(Box::leak(text.into()))),
         _ => Err("expected table, json, jsonl, or a template for each line, like '{{.Name}}'".into()),
     }
 }
@@ -77,7 +77,7 @@ fn filter(text: &str) -> Result<(String, String), String> {
 
 /// One object of a list.
 #[derive(Debug, Clone)]
-pub(crate) struct Row {
+pub(crate) struct ListingRow {
     /// The ID that `-q` prints.
     pub(crate) id: String,
     /// The table cells.
@@ -88,17 +88,21 @@ pub(crate) struct Row {
 
 /// A list to print.
 #[derive(Debug)]
-pub(crate) struct Listing {
+pub(crate) struct ObjectListing {
     /// The table's columns.
     pub(crate) headers: &'static [&'static str],
     /// The fields that a filter may use, in addition to `label`.
     pub(crate) keys: &'static [&'static str],
     /// The rows.
-    pub(crate) rows: Vec<Row>,
+    pub(crate) rows: Vec<ListingRow>,
 }
 
 /// Filters, sorts and formats a list.
-pub(crate) fn listing(listing: Listing, filters: &FilterArgs, style: Style) -> Result<String, CliError> {
+pub(crate) fn listing(
+    listing: ObjectListing,
+    filters: &FilterArgs,
+    style: OutputStyleArgs,
+) -> Result<String, CliError> {
     for (key, _) in &filters.filters {
         if key != "label" && !listing.keys.contains(&key.as_str()) {
             let reason = format!("unknown filter key '{key}'");
@@ -106,20 +110,23 @@ pub(crate) fn listing(listing: Listing, filters: &FilterArgs, style: Style) -> R
             return Err(CliError::new(Code::BadField, "--filter", reason, help));
         }
     }
-    let fits = |row: &Row| {
+    let fits = |row: &ListingRow| {
         let mut wanted = filters.filters.iter();
         wanted.all(|(key, value)| matches_filter(&row.json, key, value))
     };
-    let mut rows: Vec<Row> = listing.rows.into_iter().filter(fits).collect();
+    let mut rows: Vec<ListingRow> = listing.rows.into_iter().filter(fits).collect();
     rows.sort_by_cached_key(|row| natural_sort_key(row.json["name"].as_str().unwrap_or_default()));
     if style.quiet {
         return Ok(rows.iter().map(|row| format!("{}\n", row.id)).collect());
     }
-    Ok(match style.format.unwrap_or(Format::Table) {
-        Format::Table => table(listing.headers, rows.into_iter().map(|row| row.cells)),
-        Format::Json => document(&rows.into_iter().map(|row| row.json).collect(), Format::Json),
-        Format::Jsonl => rows.iter().map(|row| json_line(&row.json)).collect(),
-        Format::Template(template) => template::rows(template, listing.headers, &rows)?,
+    Ok(match style.format.unwrap_or(OutputFormat::Table) {
+        OutputFormat::Table => table(listing.headers, rows.into_iter().map(|row| row.cells)),
+        OutputFormat::Json => document(
+            &rows.into_iter().map(|row| row.json).collect(),
+            OutputFormat::Json,
+        ),
+        OutputFormat::Jsonl => rows.iter().map(|row| json_line(&row.json)).collect(),
+        OutputFormat::Template(template) => template::rows(template, listing.headers, &rows)?,
     })
 }
 
@@ -158,26 +165,30 @@ fn matches_filter(json: &Value, key: &str, value: &str) -> bool {
 }
 
 /// Formats inspected objects: as a tree on a terminal, and as JSON otherwise.
-pub(crate) fn format_inspected(values: &[Value], style: Style, terminal: bool) -> Result<String, CliError> {
+pub(crate) fn format_inspected(
+    values: &[Value],
+    style: OutputStyleArgs,
+    terminal: bool,
+) -> Result<String, CliError> {
     let human_readable = style.pretty || terminal;
     let default = if human_readable {
-        Format::Table
+        OutputFormat::Table
     } else {
-        Format::Json
+        OutputFormat::Json
     };
     Ok(match style.format.unwrap_or(default) {
-        Format::Table => Vec::from_iter(values.iter().map(|value| tree(value, 0))).join("\n"),
-        Format::Json => document(&values.into(), Format::Json),
-        Format::Jsonl => values.iter().map(json_line).collect(),
-        Format::Template(template) => template::objects(template, values)?,
+        OutputFormat::Table => Vec::from_iter(values.iter().map(|value| tree(value, 0))).join("\n"),
+        OutputFormat::Json => document(&values.into(), OutputFormat::Json),
+        OutputFormat::Jsonl => values.iter().map(json_line).collect(),
+        OutputFormat::Template(template) => template::objects(template, values)?,
     })
 }
 
 /// Formats a single object as JSON. The caller handles human-readable output.
-pub(crate) fn document(value: &Value, format: Format) -> String {
+pub(crate) fn document(value: &Value, format: OutputFormat) -> String {
     match format {
-        Format::Json => printable_json(&format!("{value:#}\n")),
-        Format::Table | Format::Jsonl | Format::Template(_) => json_line(value),
+        OutputFormat::Json => printable_json(&format!("{value:#}\n")),
+        OutputFormat::Table | OutputFormat::Jsonl | OutputFormat::Template(_) => json_line(value),
     }
 }
 
@@ -255,24 +266,24 @@ mod tests {
     use super::*;
     use serde_json::json;
 
-    fn plain() -> Style {
-        Style::default()
+    fn plain() -> OutputStyleArgs {
+        OutputStyleArgs::default()
     }
 
-    fn nodes() -> Listing {
-        let row = |id: &str, name: &str, zone: &str| Row {
+    fn nodes() -> ObjectListing {
+        let row = |id: &str, name: &str, zone: &str| ListingRow {
             id: id.into(),
             cells: vec![id[..2].into(), name.into(), "ready".into()],
             json: json!({ "id": id, "name": name, "state": "ready", "labels": { "zone": zone } }),
         };
-        Listing {
+        ObjectListing {
             headers: &["ID", "NAME", "STATE"],
             keys: &["id", "name", "state"],
             rows: vec![row("aaaa", "server-1", "a"), row("abbb", "w2", "b")],
         }
     }
 
-    fn render(filters: &[&str], style: Style) -> Result<String, Code> {
+    fn render(filters: &[&str], style: OutputStyleArgs) -> Result<String, Code> {
         let filters = filters.iter().map(|f| filter(f).expect("a pair")).collect();
         let filters = FilterArgs {
             filters,
@@ -303,7 +314,7 @@ mod tests {
 
     #[test]
     fn filters_select_rows_and_reject_unknown_keys() {
-        let quiet = Style {
+        let quiet = OutputStyleArgs {
             quiet: true,
             ..plain()
         };
@@ -322,14 +333,14 @@ mod tests {
 
     #[test]
     fn json_prints_one_document_and_jsonl_one_line_per_row() {
-        let json = Style {
-            format: Some(Format::Json),
+        let json = OutputStyleArgs {
+            format: Some(OutputFormat::Json),
             ..plain()
         };
         let parsed: Value = serde_json::from_str(&render(&[], json).expect("rows")).expect("one document");
         assert_eq!(parsed[1]["name"], "w2");
-        let lines = Style {
-            format: Some(Format::Jsonl),
+        let lines = OutputStyleArgs {
+            format: Some(OutputFormat::Jsonl),
             ..plain()
         };
         let text = render(&[], lines).expect("rows");

@@ -7,20 +7,20 @@ use bulkhead_proto::wire::{Label, ListItem, ListRequest, RemoveRequest, object::
 use clap::Args;
 use serde_json::{Value, json};
 
-use crate::app::App;
-use crate::client::connection::{Connection, removal};
+use crate::app::CliInvocation;
+use crate::client::connection::{ApiConnection, removal};
 use crate::error::{CliError, Code};
-use crate::output::{FilterArgs, Listing, Row, text};
+use crate::output::{FilterArgs, ListingRow, ObjectListing, text};
 
 /// An object kind that the CLI can print. `list_item` holds the details that managers add to an object in a list.
-pub(crate) trait Printable: StateObject {
+pub(crate) trait PrintableObject: StateObject {
     /// The columns of a list.
     const HEADERS: &'static [&'static str];
     /// The fields that a filter may use, in addition to `label`.
     const KEYS: &'static [&'static str];
 
     /// Returns the object's table row.
-    fn cells(&self, list_item: &ListItem, app: &App<'_>) -> Vec<String>;
+    fn cells(&self, list_item: &ListItem, app: &CliInvocation<'_>) -> Vec<String>;
 
     /// Returns the object's JSON representation.
     fn json(&self, list_item: &ListItem) -> Value;
@@ -72,14 +72,17 @@ pub(crate) fn with_common_fields(
 }
 
 /// Prints all objects of a kind.
-pub(crate) async fn ls<T: Printable>(app: &mut App<'_>, filters: &FilterArgs) -> Result<(), CliError> {
+pub(crate) async fn ls<T: PrintableObject>(
+    app: &mut CliInvocation<'_>,
+    filters: &FilterArgs,
+) -> Result<(), CliError> {
     let all = app.connect()?.list(ListRequest::of(T::KIND)).await?;
     list::<T>(app, &all, filters)
 }
 
 /// Prints these objects.
-pub(crate) fn list<T: Printable>(
-    app: &mut App<'_>,
+pub(crate) fn list<T: PrintableObject>(
+    app: &mut CliInvocation<'_>,
     all: &[ListItem],
     filters: &FilterArgs,
 ) -> Result<(), CliError> {
@@ -87,7 +90,7 @@ pub(crate) fn list<T: Printable>(
     let is_table = app.prints_table(filters);
     let row = |item: &ListItem| {
         let object = item.of::<T>()?;
-        Some(Row {
+        Some(ListingRow {
             id: text::id(object.id()),
             cells: object.cells(item, app),
             json: if is_table {
@@ -97,7 +100,7 @@ pub(crate) fn list<T: Printable>(
             },
         })
     };
-    let listing = Listing {
+    let listing = ObjectListing {
         headers: T::HEADERS,
         keys: T::KEYS,
         rows: all.iter().filter_map(row).collect(),
@@ -106,8 +109,11 @@ pub(crate) fn list<T: Printable>(
 }
 
 /// Prints all details of the selected objects.
-pub(crate) async fn inspect<T: Printable>(app: &mut App<'_>, selectors: &[String]) -> Result<(), CliError> {
-    let json = async |_: &mut Connection, _: &str, item: &ListItem| {
+pub(crate) async fn inspect<T: PrintableObject>(
+    app: &mut CliInvocation<'_>,
+    selectors: &[String],
+) -> Result<(), CliError> {
+    let json = async |_: &mut ApiConnection, _: &str, item: &ListItem| {
         Ok(item.of::<T>().map(|object| object.json(item)))
     };
     inspect_as(app, T::ABOUT, selectors, json).await
@@ -115,10 +121,10 @@ pub(crate) async fn inspect<T: Printable>(app: &mut App<'_>, selectors: &[String
 
 /// Like [`inspect`], with a custom function for an object's JSON, which may send further requests.
 pub(crate) async fn inspect_as(
-    app: &mut App<'_>,
+    app: &mut CliInvocation<'_>,
     what: KindInfo,
     selectors: &[String],
-    json: impl AsyncFn(&mut Connection, &str, &ListItem) -> Result<Option<Value>, CliError>,
+    json: impl AsyncFn(&mut ApiConnection, &str, &ListItem) -> Result<Option<Value>, CliError>,
 ) -> Result<(), CliError> {
     let mut connection = app.connect()?;
     let mut found = Vec::new();
@@ -131,7 +137,7 @@ pub(crate) async fn inspect_as(
 
 /// Removes the selected objects, and prints the ID or name of each.
 pub(crate) async fn rm(
-    app: &mut App<'_>,
+    app: &mut CliInvocation<'_>,
     what: KindInfo,
     selectors: &[String],
     force: bool,
@@ -166,8 +172,8 @@ pub(crate) enum RemovalOutput {
 /// Removes unused objects after a confirmation prompt. `also` is appended to the prompt and names anything
 /// else that will be deleted, such as a volume's data.
 pub(crate) async fn prune<T: StateObject>(
-    app: &mut App<'_>,
-    connection: &mut Connection,
+    app: &mut CliInvocation<'_>,
+    connection: &mut ApiConnection,
     unused: &[T],
     also: &str,
 ) -> Result<(), CliError> {
@@ -194,7 +200,7 @@ pub(crate) async fn prune<T: StateObject>(
 }
 
 /// Returns the objects of a kind that no service uses.
-pub(crate) async fn unused<T: StateObject>(connection: &mut Connection) -> Result<Vec<T>, CliError> {
+pub(crate) async fn unused<T: StateObject>(connection: &mut ApiConnection) -> Result<Vec<T>, CliError> {
     let all = connection.list(ListRequest::of(T::KIND)).await?;
     let unused = all.iter().filter(|item| item.services.is_empty());
     Ok(unused.filter_map(ListItem::of).cloned().collect())

@@ -11,7 +11,7 @@ const MAX_FINDINGS_PER_SEVERITY: usize = 200;
 
 /// The severity of a problem that was found in a stack file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Severity {
+pub(crate) enum FindingSeverity {
     /// The file is invalid, and nothing is deployed.
     Error,
     /// The setting is denied. Nothing is deployed unless it is removed or an operator grants it.
@@ -24,17 +24,17 @@ macro_rules! kinds {
     ($($(#[$doc:meta])* $name:ident = $text:literal, $severity:ident;)*) => {
         /// The kinds of problems that can be found in a stack file, with stable names for scripts.
         #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-        pub enum Kind { $($(#[$doc])* $name,)* }
+        pub enum FindingKind { $($(#[$doc])* $name,)* }
 
-        impl Kind {
+        impl FindingKind {
             /// Returns the stable name.
             pub(crate) const fn name(self) -> &'static str {
-                match self { $(Kind::$name => $text,)* }
+                match self { $(FindingKind::$name => $text,)* }
             }
 
             /// Returns the severity.
-            pub(crate) const fn severity(self) -> Severity {
-                match self { $(Kind::$name => Severity::$severity,)* }
+            pub(crate) const fn severity(self) -> FindingSeverity {
+                match self { $(FindingKind::$name => FindingSeverity::$severity,)* }
             }
         }
     };
@@ -114,7 +114,7 @@ kinds! {
     Ignored = "ignored", Warned;
 }
 
-impl Kind {
+impl FindingKind {
     /// Returns the type of resource, such as "volume" or "secret", that a diagnostic about an undefined
     /// resource refers to.
     pub(crate) fn noun(self) -> &'static str {
@@ -122,7 +122,7 @@ impl Kind {
     }
 }
 
-impl Serialize for Kind {
+impl Serialize for FindingKind {
     fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
         to.serialize_str(self.name())
     }
@@ -130,7 +130,7 @@ impl Serialize for Kind {
 
 /// An error, a denied setting or a warning at one location in a stack file.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub struct Finding {
+pub struct StackFileFinding {
     /// The file, if it is not the stack file itself.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub file: String,
@@ -138,7 +138,7 @@ pub struct Finding {
     pub line: usize,
     /// The path of the key, like `services.web.ports[0]`.
     pub key: String,
-    pub kind: Kind,
+    pub kind: FindingKind,
     /// The description of the problem.
     pub what: String,
     /// The suggested fix.
@@ -148,7 +148,7 @@ pub struct Finding {
     pub is_grantable: bool,
 }
 
-impl Finding {
+impl StackFileFinding {
     /// Formats the finding for display. `stack_file` is the name of the main stack file.
     pub fn render(&self, stack_file: &str) -> String {
         let file = if self.file.is_empty() {
@@ -179,19 +179,19 @@ impl Finding {
 
 /// The problems that were found in a stack file, with at most one per location and kind.
 #[derive(Debug, Default)]
-pub(crate) struct Findings(Vec<Finding>);
+pub(crate) struct StackFileFindings(Vec<StackFileFinding>);
 
-impl Findings {
+impl StackFileFindings {
     /// Adds an error, warning or note about the stack file. Skips it if it is a duplicate, or if the limit
     /// for its severity has been reached.
     pub(crate) fn add(
         &mut self,
-        kind: Kind,
+        kind: FindingKind,
         location: &SourceLocation,
         what: impl Into<String>,
         help: impl Into<String>,
     ) {
-        let new = Finding {
+        let new = StackFileFinding {
             file: location.source.name.clone(),
             line: location.line,
             key: location.key(),
@@ -200,7 +200,8 @@ impl Findings {
             help: help.into(),
             is_grantable: false,
         };
-        let is_known = |finding: &Finding| finding.kind == kind && finding.location() == new.location();
+        let is_known =
+            |finding: &StackFileFinding| finding.kind == kind && finding.location() == new.location();
         let same_severity = self
             .0
             .iter()
@@ -211,7 +212,7 @@ impl Findings {
     }
 
     /// Marks the finding of this kind and location as one that a grant can allow.
-    pub(crate) fn mark_grantable(&mut self, kind: Kind, location: &SourceLocation) {
+    pub(crate) fn mark_grantable(&mut self, kind: FindingKind, location: &SourceLocation) {
         let location = (&*location.source.name, location.line, &*location.key());
         let mut all = self.0.iter_mut();
         if let Some(found) = all.find(|finding| finding.kind == kind && finding.location() == location) {
@@ -226,7 +227,7 @@ impl Findings {
     }
 
     /// Returns the findings of one severity, sorted by file and line.
-    pub(crate) fn with_severity(&self, severity: Severity) -> Vec<Finding> {
+    pub(crate) fn with_severity(&self, severity: FindingSeverity) -> Vec<StackFileFinding> {
         let mut all = self.0.clone();
         all.retain(|finding| finding.kind.severity() == severity);
         all.sort_by(|one, other| one.location().cmp(&other.location()));

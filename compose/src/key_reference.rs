@@ -2,7 +2,7 @@
 //! the parser's own tables, so the two cannot disagree.
 
 use crate::loader;
-use crate::schema::key::{Key, KeySupport};
+use crate::schema::key::{SchemaKey, SchemaKeySupport};
 use crate::schema::{deploy, resource, service};
 
 /// Returns the table of all stack file keys in Markdown.
@@ -25,18 +25,18 @@ pub fn key_reference() -> String {
     .concat()
 }
 
-fn rows<T>(path: &str, keys: &[Key<T>]) -> String {
+fn rows<T>(path: &str, keys: &[SchemaKey<T>]) -> String {
     let each = keys
         .iter()
         .flat_map(|key| key.names.split(' ').map(move |name| (name, key)));
-    let row = |(name, key): (&str, &Key<T>)| {
+    let row = |(name, key): (&str, &SchemaKey<T>)| {
         let support = match key.support {
-            KeySupport::Supported => "supported",
-            KeySupport::NotImplemented => "parsed, not implemented yet",
-            KeySupport::Denied => "denied",
-            KeySupport::IgnoredWithWarning => "ignored with a warning",
-            KeySupport::Ignored => "ignored",
-            KeySupport::Unsupported => "unsupported (error)",
+            SchemaKeySupport::Supported => "supported",
+            SchemaKeySupport::NotImplemented => "parsed, not implemented yet",
+            SchemaKeySupport::Denied => "denied",
+            SchemaKeySupport::IgnoredWithWarning => "ignored with a warning",
+            SchemaKeySupport::Ignored => "ignored",
+            SchemaKeySupport::Unsupported => "unsupported (error)",
         };
         format!("| `{path}{name}` | {support} | {} |\n", key.note)
     };

@@ -10,8 +10,8 @@ use bulkhead_proto::wire::FileOwner;
 
 use crate::error::ComposeError;
 use crate::input::read_limited;
-use crate::model::{Application, Resource, Service};
-use crate::syntax::variables::Variables;
+use crate::model::{ComposeApplication, ResourceDefinition, ServiceDefinition};
+use crate::syntax::variables::InterpolationVariables;
 use crate::value::file::owned_by_root;
 
 /// Maximum total size of the local files that are uploaded with one service.
@@ -25,9 +25,9 @@ type LayerEntries = BTreeMap<String, (Option<Vec<u8>>, FileOwner)>;
 /// stack file's directory.
 pub fn build_layer(
     directory: &Path,
-    application: &Application,
-    service: &Service,
-    variables: &Variables,
+    application: &ComposeApplication,
+    service: &ServiceDefinition,
+    variables: &InterpolationVariables,
 ) -> Result<Option<Vec<u8>>, ComposeError> {
     let mut entries = LayerEntries::new();
     let unreadable = |target: &str, reason: String| ComposeError::UnreadableFile {
@@ -83,7 +83,11 @@ pub fn build_layer(
 }
 
 /// Returns the content of a config that the stack file defines.
-pub fn config_content(directory: &Path, config: &Resource, variables: &Variables) -> Result<Vec<u8>, String> {
+pub fn config_content(
+    directory: &Path,
+    config: &ResourceDefinition,
+    variables: &InterpolationVariables,
+) -> Result<Vec<u8>, String> {
     match (&config.file, &config.content, &config.environment) {
         (Some(path), ..) => read(&directory.join(path)),
         (_, Some(text), _) => Ok(text.clone().into()),
@@ -169,19 +173,19 @@ mod tests {
             source: "conf".into(),
             target: "/conf".into(),
         };
-        let mut service = Service {
+        let mut service = ServiceDefinition {
             name: "web".into(),
             local_files: vec![beside],
             ..Default::default()
         };
         service.spec.configs.push(config);
-        let mut application = Application::default();
-        let text = Resource {
+        let mut application = ComposeApplication::default();
+        let text = ResourceDefinition {
             content: Some("text".into()),
             ..Default::default()
         };
         application.configs.insert("c".into(), text);
-        let none = Variables::default();
+        let none = InterpolationVariables::default();
         let archive = build_layer(directory.path(), &application, &service, &none)
             .expect("the layer is built")
             .expect("the layer is not empty");

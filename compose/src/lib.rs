@@ -1,6 +1,7 @@
 //! Loads stack files in the Compose format and converts them to service specs.
 //!
-//! [`load`] reads the files into an [`Application`], which lists every error, denial and warning as a [`Finding`].
+//! [`load`] reads the files into a [`ComposeApplication`], which lists every error, denial and warning as a
+//! [`StackFileFinding`].
 //! [`build_specs`] converts the application to the specs of a named stack, and [`build_layer`] packs the local files
 //! of a service. [`export`] converts specs back to a stack file.
 //!
@@ -25,12 +26,12 @@ mod syntax;
 mod tests;
 
 pub use error::ComposeError;
-pub use finding::{Finding, Kind as FindingKind};
+pub use finding::{FindingKind, StackFileFinding};
 pub use input::read_limited;
 pub use json::without_empty;
 pub use key_reference::key_reference;
 pub use layer::{build_layer, config_content};
 pub use loader::{LoadOptions, load};
-pub use model::{Application, Resource, Service};
+pub use model::{ComposeApplication, ResourceDefinition, ServiceDefinition};
 pub use spec::{StackSpecs, build_specs, cluster_name, service_of};
-pub use syntax::variables::Variables;
+pub use syntax::variables::InterpolationVariables;

@@ -4,19 +4,19 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
-use crate::finding::{Findings, Kind, Severity};
+use crate::finding::{FindingKind, FindingSeverity, StackFileFindings};
 use crate::input::read_text;
-use crate::location::{Source, SourceLocation};
-use crate::model::{Application, Service};
+use crate::location::{SourceFile, SourceLocation};
+use crate::model::{ComposeApplication, ServiceDefinition};
 use crate::schema::builder::ServiceBuilder;
-use crate::schema::field::Field::{Text, Texts};
-use crate::schema::key::Key;
-use crate::schema::reader::Reader;
+use crate::schema::field::SchemaField::{Text, Texts};
+use crate::schema::key::SchemaKey;
+use crate::schema::reader::StackFileReader;
 use crate::schema::resource;
 use crate::schema::service::SERVICE;
 use crate::syntax::merge::{merge, without_removed};
-use crate::syntax::variables::{self, Variables};
-use crate::syntax::yaml::{self, Node, Value};
+use crate::syntax::variables::{self, InterpolationVariables};
+use crate::syntax::yaml::{self, YamlNode, YamlValue};
 
 /// Maximum depth of `extends` and `include`.
 const MAX_NESTING: usize = 16;
@@ -34,46 +34,46 @@ pub struct LoadOptions {
     pub variables: Vec<(String, String)>,
 }
 
-pub(crate) const FILE: &[Key<Application>] = &[
-    Key::unread("version").ignored(""),
-    Key::<Application>::field("name", Text(|object| object.name.get_or_insert_default()))
+pub(crate) const FILE: &[SchemaKey<ComposeApplication>] = &[
+    SchemaKey::unread("version").ignored(""),
+    SchemaKey::<ComposeApplication>::field("name", Text(|object| object.name.get_or_insert_default()))
         .note("the stack's name, unless the command line gives another"),
-    Key::unread("services networks volumes configs secrets include"),
-    Key::unread("models").unsupported("run the model as a service"),
+    SchemaKey::unread("services networks volumes configs secrets include"),
+    SchemaKey::unread("models").unsupported("run the model as a service"),
 ];
 
 /// An `include` entry.
 #[derive(Debug, Default)]
-struct Include {
+struct IncludeEntry {
     paths: Vec<(SourceLocation, String)>,
     /// The base directory for the included files' relative paths. Defaults to each file's own directory.
     directory: Option<String>,
     env_files: Vec<String>,
 }
 
-const INCLUDE: &[Key<Include>] = &[
-    Key::custom("path", |reader, node, to| to.paths = reader.texts(node)),
-    Key::field(
+const INCLUDE: &[SchemaKey<IncludeEntry>] = &[
+    SchemaKey::custom("path", |reader, node, to| to.paths = reader.texts(node)),
+    SchemaKey::field(
         "project_directory",
         Text(|object| object.directory.get_or_insert_default()),
     ),
-    Key::field("env_file", Texts(|object| &mut object.env_files)),
+    SchemaKey::field("env_file", Texts(|object| &mut object.env_files)),
 ];
 
 /// Reads stack files. Returns the application that they define, including all errors and warnings, and the
 /// variables that were interpolated.
-pub fn load(options: &LoadOptions) -> (Application, Variables) {
-    let mut findings = Findings::default();
+pub fn load(options: &LoadOptions) -> (ComposeApplication, InterpolationVariables) {
+    let mut findings = StackFileFindings::default();
     let first = options.files.first().cloned().unwrap_or_default();
     let directory = match first.parent() {
         Some(parent) if parent != Path::new("") => parent,
         _ => Path::new("."),
     };
     // Shell variables take precedence over those from files.
-    let variables = Variables::new(options.variables.iter().cloned());
+    let variables = InterpolationVariables::new(options.variables.iter().cloned());
     let variables = with_env_files(&variables, &options.env_files, directory, &mut findings);
     let mut files = FileLoader {
-        reader: Reader::new(findings, &variables, directory),
+        reader: StackFileReader::new(findings, &variables, directory),
         loaded: BTreeMap::new(),
         merged: None,
     };
@@ -84,7 +84,7 @@ pub fn load(options: &LoadOptions) -> (Application, Variables) {
         } else {
             relative(path, directory)
         };
-        let whole = SourceLocation::of(&Source::of(name, directory));
+        let whole = SourceLocation::of(&SourceFile::of(name, directory));
         if let Some(node) = files.load(path, &whole, &whole, &variables) {
             let node = files.include(node, MAX_NESTING);
             files.merged = Some(match files.merged.take() {
@@ -100,22 +100,30 @@ pub fn load(options: &LoadOptions) -> (Application, Variables) {
 }
 
 /// Reads a generated stack file, which has no directory and no local files.
-pub(crate) fn read_document(text: &str) -> Application {
-    let (variables, mut findings) = (Variables::new([]), Findings::default());
-    let source = Source::of(String::new(), Path::new(""));
+pub(crate) fn read_document(text: &str) -> ComposeApplication {
+    let (variables, mut findings) = (InterpolationVariables::new([]), StackFileFindings::default());
+    let source = SourceFile::of(String::new(), Path::new(""));
     let whole = yaml::load(text, &source, &variables, &mut findings);
-    build_application(Reader::new(findings, &variables, Path::new("")), whole, &[])
+    build_application(
+        StackFileReader::new(findings, &variables, Path::new("")),
+        whole,
+        &[],
+    )
 }
 
 /// Builds the application model from a parsed stack file, and attaches the errors and warnings. If the stack
 /// file is invalid, only its errors are reported, because the other messages could be misleading.
-fn build_application(mut reader: Reader<'_>, whole: Option<Node>, profiles: &[String]) -> Application {
+fn build_application(
+    mut reader: StackFileReader<'_>,
+    whole: Option<YamlNode>,
+    profiles: &[String],
+) -> ComposeApplication {
     let application = whole.map(|whole| assemble(&mut reader, &whole, profiles));
-    let errors = reader.findings.with_severity(Severity::Error);
+    let errors = reader.findings.with_severity(FindingSeverity::Error);
     let mut application = application.filter(|_| errors.is_empty()).unwrap_or_default();
     if errors.is_empty() {
-        application.denied = reader.findings.with_severity(Severity::Denied);
-        application.warned = reader.findings.with_severity(Severity::Warned);
+        application.denied = reader.findings.with_severity(FindingSeverity::Denied);
+        application.warned = reader.findings.with_severity(FindingSeverity::Warned);
     }
     (application.format, application.errors) = (1, errors);
     application
@@ -129,17 +137,17 @@ fn relative(path: &Path, directory: &Path) -> String {
 /// Returns the variables in `known` plus those in the environment files `files`. If `files` is empty, reads
 /// the directory's `.env` file instead. Values in `known` take precedence.
 fn with_env_files(
-    known: &Variables,
+    known: &InterpolationVariables,
     files: &[PathBuf],
     directory: &Path,
-    findings: &mut Findings,
-) -> Variables {
+    findings: &mut StackFileFindings,
+) -> InterpolationVariables {
     let mut variables = known.clone();
     let default_file = [directory.join(".env")];
     let paths = if files.is_empty() { &default_file } else { files };
     // The last file takes precedence, so read it first.
     for path in paths.iter().rev() {
-        let location = SourceLocation::of(&Source::of(relative(path, directory), directory));
+        let location = SourceLocation::of(&SourceFile::of(relative(path, directory), directory));
         match read_text(path) {
             Ok(text) => {
                 let entries = variables::read_file(&text, &variables, &location, findings);
@@ -149,7 +157,7 @@ fn with_env_files(
                     .for_each(|entry| variables.set_default(entry));
             }
             Err(_) if files.is_empty() && !path.exists() => {}
-            Err(why) => findings.add(Kind::Unreadable, &location, why, "correct the path"),
+            Err(why) => findings.add(FindingKind::Unreadable, &location, why, "correct the path"),
         }
     }
     variables
@@ -157,11 +165,11 @@ fn with_env_files(
 
 /// Finds and loads files.
 struct FileLoader<'a> {
-    reader: Reader<'a>,
+    reader: StackFileReader<'a>,
     /// Cache of the files that are extended or included.
-    loaded: BTreeMap<PathBuf, Option<Node>>,
+    loaded: BTreeMap<PathBuf, Option<YamlNode>>,
     /// The stack file, merged with its override files.
-    merged: Option<Node>,
+    merged: Option<YamlNode>,
 }
 
 impl FileLoader<'_> {
@@ -172,16 +180,17 @@ impl FileLoader<'_> {
         path: &Path,
         file: &SourceLocation,
         location: &SourceLocation,
-        variables: &Variables,
-    ) -> Option<Node> {
+        variables: &InterpolationVariables,
+    ) -> Option<YamlNode> {
         let findings = &mut self.reader.findings;
         let text = read_text(path).map_err(|why| format!("{}: {why}", path.display()));
-        let text = text.map_err(|what| findings.add(Kind::Unreadable, location, what, "correct the path"));
+        let text =
+            text.map_err(|what| findings.add(FindingKind::Unreadable, location, what, "correct the path"));
         let node = yaml::load(&text.ok()?, &file.source, variables, findings)?;
-        if !matches!(node.value, Value::Map(_)) {
+        if !matches!(node.value, YamlValue::Map(_)) {
             let what = "the file does not contain a map of services";
             let help = "a stack file begins with 'services:'";
-            findings.add(Kind::WrongType, &node.location, what, help);
+            findings.add(FindingKind::WrongType, &node.location, what, help);
             return None;
         }
         Some(node)
@@ -193,12 +202,12 @@ impl FileLoader<'_> {
         path: PathBuf,
         directory: &Path,
         location: &SourceLocation,
-        variables: &Variables,
-    ) -> Option<Node> {
+        variables: &InterpolationVariables,
+    ) -> Option<YamlNode> {
         if let Some(known) = self.loaded.get(&path) {
             return known.clone();
         }
-        let file = SourceLocation::of(&Source::of(relative(&path, self.reader.directory), directory));
+        let file = SourceLocation::of(&SourceFile::of(relative(&path, self.reader.directory), directory));
         let node = self.load(&path, &file, location, variables);
         self.loaded.insert(path, node.clone());
         node
@@ -206,7 +215,7 @@ impl FileLoader<'_> {
 
     /// Resolves a stack file's `include` entries and returns the merged result. The including file takes
     /// precedence.
-    fn include(&mut self, mut whole: Node, depth: usize) -> Node {
+    fn include(&mut self, mut whole: YamlNode, depth: usize) -> YamlNode {
         let Some(included) = whole.get("include").cloned() else {
             return whole;
         };
@@ -220,9 +229,9 @@ impl FileLoader<'_> {
                 );
                 return whole;
             }
-            let mut include = Include::default();
+            let mut include = IncludeEntry::default();
             match item.value {
-                Value::Map(_) => include = self.reader.item(item, INCLUDE, include),
+                YamlValue::Map(_) => include = self.reader.item(item, INCLUDE, include),
                 _ => include.paths = self.reader.texts(item),
             }
             let from = &item.location.source.directory;
@@ -248,7 +257,7 @@ impl FileLoader<'_> {
     }
 
     /// Returns the stack file with each service's `extends` resolved.
-    fn resolve_all_extends(&mut self) -> Option<Node> {
+    fn resolve_all_extends(&mut self) -> Option<YamlNode> {
         let whole = self.merged.clone()?;
         let mut entries = whole.entries().to_vec();
         for (_, services) in entries.iter_mut().filter(|(name, _)| **name == *"services") {
@@ -261,19 +270,19 @@ impl FileLoader<'_> {
 
     /// Resolves a service's `extends` key and returns the merged definition. The extending service takes
     /// precedence.
-    fn extended(&mut self, node: &Node, depth: usize) -> Node {
+    fn extended(&mut self, node: &YamlNode, depth: usize) -> YamlNode {
         let base = self.base(node, depth);
         base.map_or_else(|| node.clone(), |base| merge(&base, node))
     }
 
-    fn base(&mut self, node: &Node, depth: usize) -> Option<Node> {
+    fn base(&mut self, node: &YamlNode, depth: usize) -> Option<YamlNode> {
         let extends = node.get("extends")?;
         let location = &extends.location;
         let reader = &mut self.reader;
         if depth == 0 {
             let what = "services extend each other in a cycle";
             reader.add(
-                Kind::DependencyCycle,
+                FindingKind::DependencyCycle,
                 location,
                 what,
                 "remove one of the 'extends' keys in the cycle",
@@ -282,10 +291,10 @@ impl FileLoader<'_> {
         }
         let Some(name) = extends.get("service").unwrap_or(extends).text() else {
             let what = "'extends' does not name the service to extend";
-            reader.add(Kind::WrongType, location, what, "write service: NAME");
+            reader.add(FindingKind::WrongType, location, what, "write service: NAME");
             return None;
         };
-        let file = match extends.get("file").and_then(Node::text) {
+        let file = match extends.get("file").and_then(YamlNode::text) {
             Some(path) => {
                 let path = location.source.directory.join(path);
                 let directory = path.parent().unwrap_or(reader.directory).to_owned();
@@ -302,16 +311,16 @@ impl FileLoader<'_> {
         let Some(base) = file.get("services").and_then(|services| services.get(name)) else {
             let what = format!("there is no service '{name}' to extend");
             self.reader
-                .add(Kind::UndefinedService, location, what, "correct the name");
+                .add(FindingKind::UndefinedService, location, what, "correct the name");
             return None;
         };
         Some(self.extended(base, depth - 1))
     }
 }
 
-fn assemble(reader: &mut Reader<'_>, whole: &Node, profiles: &[String]) -> Application {
-    let mut application = reader.item(whole, FILE, Application::default());
-    let services = whole.get("services").map_or(&[][..], Node::entries);
+fn assemble(reader: &mut StackFileReader<'_>, whole: &YamlNode, profiles: &[String]) -> ComposeApplication {
+    let mut application = reader.item(whole, FILE, ComposeApplication::default());
+    let services = whole.get("services").map_or(&[][..], YamlNode::entries);
     if services.is_empty() {
         let help = "add a 'services:' key with at least one service";
         reader.bad_value(&whole.location, "the file defines no services", help);
@@ -348,13 +357,17 @@ fn assemble(reader: &mut Reader<'_>, whole: &Node, profiles: &[String]) -> Appli
 type DependencyMap<'a> = BTreeMap<&'a str, Vec<(String, SourceLocation)>>;
 
 /// Reports references to resources that the file does not define.
-fn check_references(reader: &mut Reader<'_>, application: &Application, dependencies: &DependencyMap<'_>) {
+fn check_references(
+    reader: &mut StackFileReader<'_>,
+    application: &ComposeApplication,
+    dependencies: &DependencyMap<'_>,
+) {
     for (kind, name, location) in &reader.references {
         let is_there = match kind {
-            Kind::UndefinedNetwork => application.networks.contains_key(name),
-            Kind::UndefinedVolume => application.volumes.contains_key(name),
-            Kind::UndefinedConfig => application.configs.contains_key(name),
-            Kind::UndefinedSecret => application.secrets.contains_key(name),
+            FindingKind::UndefinedNetwork => application.networks.contains_key(name),
+            FindingKind::UndefinedVolume => application.volumes.contains_key(name),
+            FindingKind::UndefinedConfig => application.configs.contains_key(name),
+            FindingKind::UndefinedSecret => application.secrets.contains_key(name),
             _ => dependencies.contains_key(&**name),
         };
         if !is_there {
@@ -371,7 +384,7 @@ fn check_references(reader: &mut Reader<'_>, application: &Application, dependen
 }
 
 /// Returns whether the service has no profile or an enabled one.
-fn is_enabled(reader: &mut Reader<'_>, name: &str, node: &Node, enabled: &[String]) -> bool {
+fn is_enabled(reader: &mut StackFileReader<'_>, name: &str, node: &YamlNode, enabled: &[String]) -> bool {
     let Some(profiles) = node.get("profiles") else {
         return true;
     };
@@ -387,11 +400,11 @@ fn is_enabled(reader: &mut Reader<'_>, name: &str, node: &Node, enabled: &[Strin
         "enable it with --profile {}",
         service_profiles.join(" or --profile ")
     );
-    reader.add(Kind::Profile, &profiles.location, what, help);
+    reader.add(FindingKind::Profile, &profiles.location, what, help);
     false
 }
 
-fn check_image(reader: &mut Reader<'_>, service: &Service, node: &Node) {
+fn check_image(reader: &mut StackFileReader<'_>, service: &ServiceDefinition, node: &YamlNode) {
     let (name, image) = (&service.name, &service.spec.image_name);
     let build = node.get("build");
     let written = node.get("image").map_or(&node.location, |value| &value.location);
@@ -405,7 +418,7 @@ fn check_image(reader: &mut Reader<'_>, service: &Service, node: &Node) {
         // Do not report a missing image if the `image` key already has a finding.
         if !reader.findings.has(written) {
             reader.add(
-                Kind::NoImage,
+                FindingKind::NoImage,
                 &node.location,
                 format!("{name} has no image"),
                 help,
@@ -416,17 +429,21 @@ fn check_image(reader: &mut Reader<'_>, service: &Service, node: &Node) {
     if let Some(build) = build {
         let help = "the image is used as is; build and push it first";
         let what = "build has no effect when image is set";
-        reader.add(Kind::Ignored, &build.location, what, help);
+        reader.add(FindingKind::Ignored, &build.location, what, help);
     }
     let last = image.rsplit('/').next().unwrap_or_default();
     if !image.contains('@') && (!last.contains(':') || last.ends_with(":latest")) {
         let what = format!("{image} has no fixed version, so its content may change");
-        reader.add(Kind::Latest, written, what, "name a version, like :1.2");
+        reader.add(FindingKind::Latest, written, what, "name a version, like :1.2");
     }
 }
 
 /// Reports dependency cycles.
-fn check_cycles(reader: &mut Reader<'_>, application: &Application, dependencies: &DependencyMap<'_>) {
+fn check_cycles(
+    reader: &mut StackFileReader<'_>,
+    application: &ComposeApplication,
+    dependencies: &DependencyMap<'_>,
+) {
     let names = || application.services.iter().map(|service| &*service.name);
     let mut reported = BTreeSet::new();
     for name in names() {
@@ -441,7 +458,7 @@ fn check_cycles(reader: &mut Reader<'_>, application: &Application, dependencies
         if let Some((_, location)) = dependencies[name].iter().find(|(on, _)| cycle.contains(&&**on)) {
             let what = format!("{} depend on each other", cycle.join(", "));
             let help = "remove one of these dependencies";
-            reader.add(Kind::DependencyCycle, location, what, help);
+            reader.add(FindingKind::DependencyCycle, location, what, help);
         }
         reported.extend(cycle);
     }

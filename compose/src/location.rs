@@ -5,14 +5,14 @@ use std::rc::Rc;
 
 /// A file that the loader reads, such as a stack file or an environment file.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) struct Source {
+pub(crate) struct SourceFile {
     /// The name shown in findings.
     pub(crate) name: String,
     /// The base directory for relative paths in the file.
     pub(crate) directory: PathBuf,
 }
 
-impl Source {
+impl SourceFile {
     pub(crate) fn of(name: String, directory: &Path) -> Rc<Self> {
         let directory = directory.to_owned();
         Rc::new(Self { name, directory })
@@ -22,7 +22,7 @@ impl Source {
 /// The location of a value: file, line and key path.
 #[derive(Debug, Clone)]
 pub(crate) struct SourceLocation {
-    pub(crate) source: Rc<Source>,
+    pub(crate) source: Rc<SourceFile>,
     /// The 1-based line.
     pub(crate) line: usize,
     path: Option<Rc<PathSegment>>,
@@ -31,18 +31,18 @@ pub(crate) struct SourceLocation {
 #[derive(Debug)]
 struct PathSegment {
     parent: Option<Rc<PathSegment>>,
-    name: Name,
+    name: YamlKeyOrIndex,
 }
 
 #[derive(Debug)]
-pub(crate) enum Name {
+pub(crate) enum YamlKeyOrIndex {
     Key(Rc<str>),
     Item(usize),
 }
 
 impl SourceLocation {
     /// Returns the location of the file as a whole.
-    pub(crate) fn of(source: &Rc<Source>) -> Self {
+    pub(crate) fn of(source: &Rc<SourceFile>) -> Self {
         Self {
             source: source.clone(),
             line: 0,
@@ -50,7 +50,7 @@ impl SourceLocation {
         }
     }
 
-    pub(crate) fn step(&self, name: Name, line: usize) -> Self {
+    pub(crate) fn step(&self, name: YamlKeyOrIndex, line: usize) -> Self {
         let before = self.path.clone();
         Self {
             source: self.source.clone(),
@@ -66,7 +66,7 @@ impl SourceLocation {
 
     /// Returns the location of a key below this one.
     pub(crate) fn at(&self, key: &str, line: usize) -> Self {
-        self.step(Name::Key(key.into()), line)
+        self.step(YamlKeyOrIndex::Key(key.into()), line)
     }
 
     /// Returns the key path, like `services.web.ports[0]`.
@@ -77,7 +77,7 @@ impl SourceLocation {
     /// Returns the last key of the path.
     pub(crate) fn name(&self) -> &str {
         match self.path.as_ref().map(|segment| &segment.name) {
-            Some(Name::Key(name)) => name,
+            Some(YamlKeyOrIndex::Key(name)) => name,
             _ => "",
         }
     }
@@ -87,9 +87,9 @@ impl PathSegment {
     fn key(&self) -> String {
         let before = self.parent.as_deref().map(Self::key).unwrap_or_default();
         match &self.name {
-            Name::Key(name) if before.is_empty() => name.to_string(),
-            Name::Key(name) => before + "." + name,
-            Name::Item(number) => before + &format!("[{number}]"),
+            YamlKeyOrIndex::Key(name) if before.is_empty() => name.to_string(),
+            YamlKeyOrIndex::Key(name) => before + "." + name,
+            YamlKeyOrIndex::Item(number) => before + &format!("[{number}]"),
         }
     }
 }

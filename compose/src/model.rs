@@ -9,16 +9,16 @@ use bulkhead_proto::wire::ServiceSpec;
 use serde::Serialize;
 use serde_json::{Map, Value};
 
-use crate::finding::Finding;
+use crate::finding::StackFileFinding;
 
 /// A map of strings.
 pub(crate) type StringMap = BTreeMap<String, String>;
 /// Top-level resources of one kind, by their key in the file.
-pub(crate) type Resources = BTreeMap<String, Resource>;
+pub(crate) type Resources = BTreeMap<String, ResourceDefinition>;
 
 /// A complete stack file.
 #[derive(Debug, Default, Serialize)]
-pub struct Application {
+pub struct ComposeApplication {
     /// The version of this output format.
     pub format: u32,
     /// The stack file's name.
@@ -26,8 +26,8 @@ pub struct Application {
     /// The name that the file gives the stack.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub name: Option<String>,
-    pub errors: Vec<Finding>,
-    pub services: Vec<Service>,
+    pub errors: Vec<StackFileFinding>,
+    pub services: Vec<ServiceDefinition>,
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub networks: Resources,
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
@@ -36,11 +36,11 @@ pub struct Application {
     pub configs: Resources,
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub secrets: Resources,
-    pub denied: Vec<Finding>,
-    pub warned: Vec<Finding>,
+    pub denied: Vec<StackFileFinding>,
+    pub warned: Vec<StackFileFinding>,
 }
 
-impl Application {
+impl ComposeApplication {
     /// Returns whether a config is stored in the cluster under its name. Other configs are uploaded with
     /// their service's files.
     pub(crate) fn is_cluster_config(&self, name: &str) -> bool {
@@ -50,14 +50,14 @@ impl Application {
 
     /// Returns the stack file settings that the sandbox always denies. An operator cannot grant permission
     /// for these settings.
-    pub fn ungrantable_denials(&self) -> impl Iterator<Item = &Finding> {
+    pub fn ungrantable_denials(&self) -> impl Iterator<Item = &StackFileFinding> {
         self.denied.iter().filter(|finding| !finding.is_grantable)
     }
 }
 
 /// The definition of one service in a stack file, before its references to other resources are resolved.
 #[derive(Debug, Clone, Default, Serialize)]
-pub struct Service {
+pub struct ServiceDefinition {
     pub name: String,
     /// The values that `stack config` shows.
     #[serde(flatten)]
@@ -85,7 +85,7 @@ pub(crate) struct LocalFile {
 
 /// A network, volume, config or secret.
 #[derive(Debug, Clone, Default, PartialEq, Serialize)]
-pub struct Resource {
+pub struct ResourceDefinition {
     /// Whether the resource already exists in the cluster.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub external: bool,
@@ -112,7 +112,7 @@ pub struct Resource {
     pub content: Option<String>,
 }
 
-impl Resource {
+impl ResourceDefinition {
     /// Returns a driver option, or an empty string if it is not set.
     pub(crate) fn option(&self, name: &str) -> &str {
         self.driver_opts.get(name).map_or("", String::as_str)

@@ -5,9 +5,9 @@ use bulkhead_proto::selector;
 use bulkhead_proto::wire::{DependencyState, RestartCondition, ServiceSpec, TmpfsMount};
 use serde_json::Value;
 
-use crate::finding::Finding;
+use crate::finding::StackFileFinding;
 use crate::loader::read_document;
-use crate::model::{Application, Resource, Resources, Service};
+use crate::model::{ComposeApplication, ResourceDefinition, Resources, ServiceDefinition};
 use crate::value::mount::SLOT;
 
 /// The specs of a stack's services, with notes and errors.
@@ -37,7 +37,7 @@ fn prefixed(stack: &str, name: &str) -> String {
 }
 
 /// Builds the specs for the stack called `stack`. Uploaded files are attached later.
-pub fn build_specs(stack: &str, application: &Application) -> StackSpecs {
+pub fn build_specs(stack: &str, application: &ComposeApplication) -> StackSpecs {
     let mut all = StackSpecs::default();
     for service in &application.services {
         let (mut notes, mut errors) = (service.notes.clone(), service.deploy_errors.clone());
@@ -57,7 +57,7 @@ pub fn build_specs(stack: &str, application: &Application) -> StackSpecs {
 /// applied as requested.
 pub fn service_of(document: &Value) -> Result<(ServiceSpec, Vec<String>), String> {
     let application = read_document(&document.to_string().replace('$', "$$"));
-    let describe = |finding: &Finding| format!("{} ({})", finding.what, finding.help);
+    let describe = |finding: &StackFileFinding| format!("{} ({})", finding.what, finding.help);
     let specs = build_specs("", &application);
     let blocking = application.errors.iter().chain(application.ungrantable_denials());
     let blocking: Vec<String> = blocking.map(describe).chain(specs.errors).collect();
@@ -73,7 +73,12 @@ pub fn service_of(document: &Value) -> Result<(ServiceSpec, Vec<String>), String
     }
 }
 
-fn spec(stack: &str, application: &Application, service: &Service, notes: &mut Vec<String>) -> ServiceSpec {
+fn spec(
+    stack: &str,
+    application: &ComposeApplication,
+    service: &ServiceDefinition,
+    notes: &mut Vec<String>,
+) -> ServiceSpec {
     let mut spec = service.spec.clone();
     spec.name = prefixed(stack, &service.name);
     spec.stack = stack.to_owned();
@@ -110,13 +115,13 @@ fn spec(stack: &str, application: &Application, service: &Service, notes: &mut V
 }
 
 /// Returns whether the service's tasks run to completion.
-fn is_job(service: &Service) -> bool {
+fn is_job(service: &ServiceDefinition) -> bool {
     let mode = service.shown.get("mode").and_then(|value| value.as_str());
     service.spec.schedule.is_some() || mode.is_some_and(|name| name.ends_with("-job"))
 }
 
 /// Returns whether other services wait for this one to complete.
-fn is_awaited(application: &Application, service: &Service) -> bool {
+fn is_awaited(application: &ComposeApplication, service: &ServiceDefinition) -> bool {
     let mut dependencies = application
         .services
         .iter()
@@ -128,10 +133,15 @@ fn is_awaited(application: &Application, service: &Service) -> bool {
 
 /// Resolves the networks of a service. Omits a network of the stack if no other service is attached to it.
 /// Docker's predefined `host` network turns on host networking.
-fn networks(stack: &str, application: &Application, service: &Service, spec: &mut ServiceSpec) {
+fn networks(
+    stack: &str,
+    application: &ComposeApplication,
+    service: &ServiceDefinition,
+    spec: &mut ServiceSpec,
+) {
     let known = |name: &str| application.networks.get(name);
     let mut joined = spec.networks.iter().filter_map(|member| known(&member.name));
-    spec.host_network |= joined.any(Resource::is_host_network);
+    spec.host_network |= joined.any(ResourceDefinition::is_host_network);
     if spec.host_network {
         return spec.networks.clear();
     }
@@ -150,7 +160,7 @@ fn networks(stack: &str, application: &Application, service: &Service, spec: &mu
 }
 
 /// Resolves volume names. A tmpfs-backed volume becomes a separate tmpfs mount in each task.
-fn volumes(stack: &str, application: &Application, spec: &mut ServiceSpec, notes: &mut Vec<String>) {
+fn volumes(stack: &str, application: &ComposeApplication, spec: &mut ServiceSpec, notes: &mut Vec<String>) {
     let is_shared = spec.global || spec.replicas > 1;
     for mut volume in std::mem::take(&mut spec.volumes) {
         let known = application.volumes.get(&volume.source);

@@ -3,7 +3,7 @@
 use bulkhead_proto::object::noun;
 use bulkhead_proto::wire::{Event, Kind, event::Change};
 
-use crate::query::Query;
+use crate::query::QueryParameters;
 use crate::response::{EventActor, EventAttributes, EventMessage};
 use crate::{server, view};
 
@@ -18,7 +18,7 @@ pub const KINDS: [Kind; 6] = [
 ];
 
 /// Encodes an event as one line of JSON. The result is empty if the query's filters exclude the event.
-pub fn encode(event: &Event, query: &Query) -> Vec<u8> {
+pub fn encode(event: &Event, query: &QueryParameters) -> Vec<u8> {
     match to_message(event).filter(|message| matches_filters(message, query)) {
         Some(message) => format!("{}\n", server::to_json(&message)).into_bytes(),
         None => Vec::new(),
@@ -58,7 +58,7 @@ fn to_message(event: &Event) -> Option<EventMessage> {
 }
 
 /// Returns whether `event` passes all filters of the query. A filter passes if any of its values matches.
-fn matches_filters(event: &EventMessage, query: &Query) -> bool {
+fn matches_filters(event: &EventMessage, query: &QueryParameters) -> bool {
     let passes = |filter: &str, matches: &dyn Fn(&str) -> bool| {
         let values = query.filter(filter);
         values.is_empty() || values.iter().any(|value| matches(value))
@@ -95,7 +95,7 @@ mod tests {
             (r#"{"service":["db"]}"#, false),
             (r#"{"network":["web"]}"#, false),
         ] {
-            let query = Query::parse(&format!("filters={filters}"));
+            let query = QueryParameters::parse(&format!("filters={filters}"));
             assert_eq!(matches_filters(&event, &query), expected, "{filters}");
         }
     }

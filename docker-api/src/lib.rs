@@ -22,8 +22,8 @@ pub mod translate;
 pub mod view;
 
 pub use error::ApiError;
-pub use object::{Object, find_by_selector};
-pub use query::{Query, url_decode};
+pub use object::{DockerObject, find_by_selector};
+pub use query::{QueryParameters, url_decode};
 pub use server::{Body, ClusterReader, handle_get, json_body, kind_for_segment, path_segments, serve};
 
 /// The Docker Engine API version that responses conform to.

@@ -5,7 +5,7 @@
 
 use bulkhead_proto::wire::LogLine;
 
-use crate::query::Query;
+use crate::query::QueryParameters;
 use crate::view;
 
 /// The service and node of the task that wrote a log line. Docker's clients look up their names by ID.
@@ -17,7 +17,7 @@ pub struct LogSource<'a> {
 
 /// Encodes a log line as one frame of Docker's log stream. The result is empty if the query did not request
 /// the output stream (stdout or stderr) that the line came from.
-pub fn encode(line: &LogLine, source: LogSource<'_>, query: &Query) -> Vec<u8> {
+pub fn encode(line: &LogLine, source: LogSource<'_>, query: &QueryParameters) -> Vec<u8> {
     let (stream_name, stream_number) = if line.stderr { ("stderr", 2) } else { ("stdout", 1) };
     if !query.is_enabled(stream_name) {
         return Vec::new();

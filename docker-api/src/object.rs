@@ -8,7 +8,7 @@ use crate::response::{Config, ImageSummary, Labels, Network, Node, Secret, Servi
 /// A cluster object in Docker's format.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 #[serde(untagged)]
-pub enum Object {
+pub enum DockerObject {
     Service(Box<Service>),
     Task(Box<Task>),
     Node(Box<Node>),
@@ -19,7 +19,7 @@ pub enum Object {
     Image(ImageSummary),
 }
 
-impl Object {
+impl DockerObject {
     /// Returns the ID, which is empty for a volume.
     pub fn id(&self) -> &str {
         match self {
@@ -98,7 +98,7 @@ impl Object {
 }
 
 /// Finds an object by its ID, its name or a unique prefix of its ID. `selector` is URL-encoded.
-pub fn find_by_selector<'a>(objects: &'a [Object], selector: &str) -> Option<&'a Object> {
+pub fn find_by_selector<'a>(objects: &'a [DockerObject], selector: &str) -> Option<&'a DockerObject> {
     let selector = url_decode(selector);
     let exact_match = objects
         .iter()

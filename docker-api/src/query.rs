@@ -5,17 +5,17 @@ use std::collections::BTreeMap;
 use bulkhead_proto::policy::unescape;
 use serde_json::Value;
 
-use crate::object::Object;
+use crate::object::DockerObject;
 
 /// A parsed query string.
 #[derive(Debug, Clone, Default)]
-pub struct Query {
+pub struct QueryParameters {
     options: BTreeMap<String, String>,
     /// The filter values by key. For each key, at least one value must match.
     filters: BTreeMap<String, Vec<String>>,
 }
 
-impl Query {
+impl QueryParameters {
     /// Parses a query string, given without the leading `?`.
     pub fn parse(text: &str) -> Self {
         let pairs = text.split('&').filter_map(|pair| pair.split_once('='));
@@ -69,7 +69,7 @@ impl Query {
 
     /// Returns whether `object` matches all filters. An unknown or inapplicable filter matches nothing, so
     /// that no object is listed by mistake.
-    pub fn matches(&self, object: &Object) -> bool {
+    pub fn matches(&self, object: &DockerObject) -> bool {
         let passes = |(key, values): (&String, &Vec<String>)| {
             values.is_empty() || values.iter().any(|value| matches_filter(object, key, value))
         };
@@ -77,7 +77,7 @@ impl Query {
     }
 }
 
-fn matches_filter(object: &Object, key: &str, value: &str) -> bool {
+fn matches_filter(object: &DockerObject, key: &str, value: &str) -> bool {
     // A field that this kind of object does not have counts as an empty string.
     let equals = |field: Option<&str>| field.unwrap_or_default() == value;
     let has_prefix = |field: Option<&str>| field.unwrap_or_default().starts_with(value);
@@ -136,13 +136,13 @@ mod tests {
     use crate::object::find_by_selector;
     use crate::response::{ReplicatedService, Service};
 
-    fn replicated_service(id: &str, name: &str) -> Object {
+    fn replicated_service(id: &str, name: &str) -> DockerObject {
         let mut service = Service::default();
         service.meta.id = id.into();
         service.spec.name = name.into();
         service.spec.labels.insert("a".into(), "b".into());
         service.spec.mode.replicated = Some(ReplicatedService::default());
-        Object::Service(Box::new(service))
+        DockerObject::Service(Box::new(service))
     }
 
     #[test]
@@ -161,9 +161,9 @@ mod tests {
             ("filters={\"id\":{\"ab\":true}}", true),
             ("filters={\"colour\":{\"red\":true}}", false),
         ] {
-            assert_eq!(Query::parse(query).matches(&web), expected, "{query}");
+            assert_eq!(QueryParameters::parse(query).matches(&web), expected, "{query}");
         }
-        assert!(Query::parse("status=true").is_enabled("status"));
+        assert!(QueryParameters::parse("status=true").is_enabled("status"));
     }
 
     #[test]

@@ -16,12 +16,12 @@ pub type Labels = BTreeMap<String, String>;
 /// An object without fields, serialized as `{}`.
 #[derive(Debug, Clone, Default, PartialEq, Serialize)]
 #[serde(rename_all = "PascalCase")]
-pub struct EmptyObject {}
+pub struct EmptyJsonObject {}
 
 /// The ID, version and timestamps of a Swarm object.
 #[derive(Debug, Clone, Default, PartialEq, Serialize)]
 #[serde(rename_all = "PascalCase")]
-pub struct Meta {
+pub struct SwarmObjectMetadata {
     #[serde(rename = "ID")]
     pub id: String,
     pub version: ObjectVersion,
@@ -39,7 +39,7 @@ pub struct ObjectVersion {
 /// An object that has only a name. Responses use it for platforms, drivers and network specs.
 #[derive(Debug, Clone, Default, PartialEq, Serialize)]
 #[serde(rename_all = "PascalCase")]
-pub struct Named {
+pub struct NameOnlyJsonObject {
     pub name: String,
 }
 
@@ -47,7 +47,7 @@ pub struct Named {
 #[derive(Debug, Clone, Default, PartialEq, Serialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct SystemVersion {
-    pub platform: Named,
+    pub platform: NameOnlyJsonObject,
     pub components: Vec<ComponentVersion>,
     pub version: &'static str,
     pub api_version: &'static str,
@@ -111,7 +111,7 @@ pub struct ClusterInfo {
 #[serde(rename_all = "PascalCase")]
 pub struct Node {
     #[serde(flatten)]
-    pub meta: Meta,
+    pub meta: SwarmObjectMetadata,
     pub spec: NodeSpec,
     pub description: NodeDescription,
     pub status: NodeStatus,
@@ -207,7 +207,7 @@ pub struct DiscreteResourceSpec {
 #[serde(rename_all = "PascalCase")]
 pub struct Service {
     #[serde(flatten)]
-    pub meta: Meta,
+    pub meta: SwarmObjectMetadata,
     pub spec: ServiceSpec,
     pub endpoint: Endpoint,
     /// A hash of the task template. Not part of Docker's API.
@@ -237,7 +237,7 @@ pub struct ServiceMode {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub replicated: Option<ReplicatedService>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub global: Option<EmptyObject>,
+    pub global: Option<EmptyJsonObject>,
 }
 
 /// The replica count of a replicated service.
@@ -468,7 +468,7 @@ pub struct NetworkAttachmentConfig {
 #[serde(rename_all = "PascalCase")]
 pub struct Task {
     #[serde(flatten)]
-    pub meta: Meta,
+    pub meta: SwarmObjectMetadata,
     pub labels: Labels,
     pub spec: TaskSpec,
     #[serde(rename = "ServiceID")]
@@ -494,7 +494,7 @@ pub struct TaskStatus {
     pub message: String,
     pub err: String,
     pub container_status: ContainerStatus,
-    pub port_status: EmptyObject,
+    pub port_status: EmptyJsonObject,
 }
 
 /// The process ID and exit code of a task's container.
@@ -522,8 +522,8 @@ pub struct NetworkAttachment {
 pub struct AttachedNetwork {
     #[serde(rename = "ID")]
     pub id: String,
-    pub spec: Named,
-    pub driver_state: Named,
+    pub spec: NameOnlyJsonObject,
+    pub driver_state: NameOnlyJsonObject,
 }
 
 /// A network, reported as an encrypted overlay network.
@@ -542,7 +542,7 @@ pub struct Network {
     pub internal: bool,
     pub attachable: bool,
     pub ingress: bool,
-    pub containers: EmptyObject,
+    pub containers: EmptyJsonObject,
     pub options: BTreeMap<&'static str, &'static str>,
     pub labels: Labels,
 }
@@ -552,7 +552,7 @@ pub struct Network {
 #[serde(rename_all = "PascalCase")]
 pub struct Ipam {
     pub driver: &'static str,
-    pub config: Vec<EmptyObject>,
+    pub config: Vec<EmptyJsonObject>,
 }
 
 /// A secret, without its value.
@@ -560,7 +560,7 @@ pub struct Ipam {
 #[serde(rename_all = "PascalCase")]
 pub struct Secret {
     #[serde(flatten)]
-    pub meta: Meta,
+    pub meta: SwarmObjectMetadata,
     pub spec: SecretSpec,
 }
 
@@ -577,7 +577,7 @@ pub struct SecretSpec {
 #[serde(rename_all = "PascalCase")]
 pub struct Config {
     #[serde(flatten)]
-    pub meta: Meta,
+    pub meta: SwarmObjectMetadata,
     pub spec: ConfigSpec,
 }
 
@@ -599,7 +599,7 @@ pub struct Volume {
     pub driver: &'static str,
     pub scope: &'static str,
     pub mountpoint: &'static str,
-    pub options: EmptyObject,
+    pub options: EmptyJsonObject,
     pub labels: Labels,
     pub created_at: Option<Timestamp>,
 }
@@ -634,7 +634,7 @@ pub struct ImageSummary {
 #[serde(rename_all = "PascalCase")]
 pub struct DistributionInspect {
     pub descriptor: OciDescriptor,
-    pub platforms: Vec<EmptyObject>,
+    pub platforms: Vec<EmptyJsonObject>,
 }
 
 /// The media type, digest and size of an image manifest.

@@ -16,8 +16,8 @@ use serde_json::Value;
 use tokio::io::{AsyncRead, AsyncWrite};
 
 use crate::error::ApiError;
-use crate::object::{Object, find_by_selector};
-use crate::query::{Query, url_decode};
+use crate::object::{DockerObject, find_by_selector};
+use crate::query::{QueryParameters, url_decode};
 use crate::response::{ErrorResponse, SystemInfo, Task, VolumeListResponse};
 use crate::{API_VERSION, view};
 
@@ -36,7 +36,7 @@ pub fn kind_for_segment(segment: &str) -> Option<Kind> {
 /// The source of the cluster objects that the API serves.
 pub trait ClusterReader {
     /// Returns all objects of a kind, converted with [`view::object`].
-    fn list(&self, kind: Kind) -> impl Future<Output = Result<Vec<Object>, ApiError>>;
+    fn list(&self, kind: Kind) -> impl Future<Output = Result<Vec<DockerObject>, ApiError>>;
 
     /// Returns the cluster summary, built with [`view::info`].
     fn info(&self) -> impl Future<Output = Result<SystemInfo, ApiError>>;
@@ -52,7 +52,11 @@ pub fn path_segments(path: &str) -> Vec<&str> {
 }
 
 /// Handles a `GET` request that lists or inspects objects, or asks for the version or the cluster summary.
-pub async fn handle_get(cluster: &impl ClusterReader, path: &str, query: &Query) -> Result<Body, ApiError> {
+pub async fn handle_get(
+    cluster: &impl ClusterReader,
+    path: &str,
+    query: &QueryParameters,
+) -> Result<Body, ApiError> {
     let kind_of = |segment| kind_for_segment(segment).ok_or_else(|| not_implemented(path));
     match path_segments(path)[..] {
         ["version"] => Ok(json_body(&view::version())),
@@ -61,7 +65,11 @@ pub async fn handle_get(cluster: &impl ClusterReader, path: &str, query: &Query)
         ["volumes"] => {
             let volumes = list_filtered(cluster, Kind::Volume, query).await?;
             Ok(json_body(&VolumeListResponse {
-                volumes: volumes.iter().filter_map(Object::as_volume).cloned().collect(),
+                volumes: volumes
+                    .iter()
+                    .filter_map(DockerObject::as_volume)
+                    .cloned()
+                    .collect(),
                 warnings: Vec::new(),
             }))
         }
@@ -85,8 +93,8 @@ pub async fn handle_get(cluster: &impl ClusterReader, path: &str, query: &Query)
 async fn list_filtered(
     cluster: &impl ClusterReader,
     kind: Kind,
-    query: &Query,
-) -> Result<Vec<Object>, ApiError> {
+    query: &QueryParameters,
+) -> Result<Vec<DockerObject>, ApiError> {
     let mut objects = cluster.list(kind).await?;
     if kind == Kind::Task && query.has_filter("_up-to-date") {
         // The Docker CLI uses this filter to wait for tasks of the newest spec.
@@ -102,10 +110,10 @@ async fn list_filtered(
 }
 
 /// Returns whether a task was created from the current spec of its service.
-fn is_up_to_date(task: &Task, services: &[Object]) -> bool {
+fn is_up_to_date(task: &Task, services: &[DockerObject]) -> bool {
     services
         .iter()
-        .filter_map(Object::as_service)
+        .filter_map(DockerObject::as_service)
         .find(|service| service.meta.id == task.service_id)
         .is_some_and(|service| service.spec_version == task.spec_version)
 }

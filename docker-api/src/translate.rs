@@ -9,7 +9,7 @@ use bulkhead_proto::wire::{PublishedPort, RestartPolicy, ServiceSpec};
 use serde_json::Value;
 
 use crate::error::ApiError;
-use crate::object::Object;
+use crate::object::DockerObject;
 use crate::{STACK_LABEL, request, response, server};
 
 /// A function that loads a Compose file with one service, given as JSON.
@@ -46,7 +46,7 @@ impl From<TranslateError> for ApiError {
 #[derive(Debug, Clone, Copy)]
 pub struct SpecTranslator<'a> {
     /// The cluster's networks, which a request may refer to by ID.
-    pub networks: &'a [Object],
+    pub networks: &'a [DockerObject],
     pub load_compose: ComposeLoader,
 }
 

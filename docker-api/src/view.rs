@@ -13,14 +13,14 @@ use bulkhead_proto::wire::{
 };
 use prost::Message as _;
 
-use crate::object::Object;
+use crate::object::DockerObject;
 use crate::response::{
     AttachedNetwork, ClusterInfo, ComponentVersion, Config, ConfigSpec, ContainerStatus,
-    DiscreteResourceSpec, DistributionInspect, EmptyObject, Endpoint, EndpointVirtualIp, EngineDescription,
-    GenericResource, ImageSummary, Ipam, Labels, ManagerStatus, Meta, Named, Network, NetworkAttachment,
-    Node, NodeDescription, NodeSpec, NodeStatus, ObjectVersion, OciDescriptor, Platform, Resources, Secret,
-    SecretSpec, Service, ServiceStatus, SwarmInfo, SystemInfo, SystemVersion, Task, TaskStatus, Timestamp,
-    UpdateStatus, Volume,
+    DiscreteResourceSpec, DistributionInspect, EmptyJsonObject, Endpoint, EndpointVirtualIp,
+    EngineDescription, GenericResource, ImageSummary, Ipam, Labels, ManagerStatus, NameOnlyJsonObject,
+    Network, NetworkAttachment, Node, NodeDescription, NodeSpec, NodeStatus, ObjectVersion, OciDescriptor,
+    Platform, Resources, Secret, SecretSpec, Service, ServiceStatus, SwarmInfo, SwarmObjectMetadata,
+    SystemInfo, SystemVersion, Task, TaskStatus, Timestamp, UpdateStatus, Volume,
 };
 use crate::{API_VERSION, STACK_LABEL};
 use spec::service_spec;
@@ -29,18 +29,18 @@ const NANOS_PER_MILLI: u64 = 1_000_000;
 const NANO_CPUS_PER_CPU: u64 = 1_000_000_000;
 
 /// The IP addresses at which the API's client can reach services and tasks.
-pub trait Addresses {
+pub trait WorkloadAddresses {
     /// Returns the virtual IP of the named service.
     fn service(&self, name: &str) -> Option<Ipv4Addr>;
     /// Returns the IP address of a task.
     fn task(&self, id: &[u8]) -> Option<Ipv4Addr>;
 }
 
-/// The [`Addresses`] of a client outside the cluster's networks, which can reach no service or task.
+/// The [`WorkloadAddresses`] of a client outside the cluster's networks, which can reach no service or task.
 #[derive(Debug, Clone, Copy)]
-pub struct NoAddresses;
+pub struct NoWorkloadAddresses;
 
-impl Addresses for NoAddresses {
+impl WorkloadAddresses for NoWorkloadAddresses {
     fn service(&self, _: &str) -> Option<Ipv4Addr> {
         None
     }
@@ -52,26 +52,30 @@ impl Addresses for NoAddresses {
 
 /// Converts a cluster object to Docker's format, or returns `None` if Docker has no such kind of object.
 /// `status` is used only for nodes.
-pub fn object(item: &ListItem, status: &ClusterStatus, addresses: &impl Addresses) -> Option<Object> {
+pub fn object(
+    item: &ListItem,
+    status: &ClusterStatus,
+    addresses: &impl WorkloadAddresses,
+) -> Option<DockerObject> {
     match item.object.as_ref()?.object.as_ref()? {
-        StoredObject::Service(_) => Some(Object::Service(Box::new(service(item, addresses)))),
-        StoredObject::Task(_) => Some(Object::Task(Box::new(task(item, addresses)))),
+        StoredObject::Service(_) => Some(DockerObject::Service(Box::new(service(item, addresses)))),
+        StoredObject::Task(_) => Some(DockerObject::Task(Box::new(task(item, addresses)))),
         // A machine with two roles has two records with the same name, and is listed once.
         StoredObject::Node(stored) => stored
             .holds_name()
-            .then(|| Object::Node(Box::new(node(stored, status)))),
-        StoredObject::Network(stored) => Some(Object::Network(network(stored))),
+            .then(|| DockerObject::Node(Box::new(node(stored, status)))),
+        StoredObject::Network(stored) => Some(DockerObject::Network(network(stored))),
         // Clients identify secrets and configs by name, and a superseded version no longer owns its name.
         StoredObject::Secret(stored) => stored
             .successor
             .is_empty()
-            .then(|| Object::Secret(secret(stored))),
+            .then(|| DockerObject::Secret(secret(stored))),
         StoredObject::Config(stored) => stored
             .successor
             .is_empty()
-            .then(|| Object::Config(config(stored))),
-        StoredObject::Volume(stored) => Some(Object::Volume(volume(stored))),
-        StoredObject::Image(stored) => Some(Object::Image(image(stored))),
+            .then(|| DockerObject::Config(config(stored))),
+        StoredObject::Volume(stored) => Some(DockerObject::Volume(volume(stored))),
+        StoredObject::Image(stored) => Some(DockerObject::Image(image(stored))),
         StoredObject::Cluster(_)
         | StoredObject::JoinToken(_)
         | StoredObject::Registry(_)
@@ -97,8 +101,8 @@ pub fn version() -> SystemVersion {
 }
 
 /// Returns the response to `GET /info`.
-pub fn info(status: &ClusterStatus, nodes: &[Object]) -> SystemInfo {
-    let nodes = || nodes.iter().filter_map(Object::as_node);
+pub fn info(status: &ClusterStatus, nodes: &[DockerObject]) -> SystemInfo {
+    let nodes = || nodes.iter().filter_map(DockerObject::as_node);
     let capacities = || nodes().map(|node| &node.description.resources);
     SystemInfo {
         id: id(&status.cluster_id),
@@ -188,7 +192,7 @@ fn node(node: &wire::Node, status: &ClusterStatus) -> Node {
 }
 
 /// Converts a service, including the virtual IP at which the client can reach it.
-pub fn service(item: &ListItem, addresses: &impl Addresses) -> Service {
+pub fn service(item: &ListItem, addresses: &impl WorkloadAddresses) -> Service {
     let service = item.of::<wire::Service>().cloned().unwrap_or_default();
     let spec = current_spec(&service).cloned().unwrap_or_default();
     let docker_spec = service_spec(&spec);
@@ -245,7 +249,7 @@ fn spec_version(spec: &wire::ServiceSpec) -> ObjectVersion {
 }
 
 /// Converts a task, including the IP address at which the client can reach it.
-fn task(item: &ListItem, addresses: &impl Addresses) -> Task {
+fn task(item: &ListItem, addresses: &impl WorkloadAddresses) -> Task {
     let task = item.of::<wire::Task>().cloned().unwrap_or_default();
     let status = task.status.clone().unwrap_or_default();
     let spec = item.spec.clone().unwrap_or_default();
@@ -295,7 +299,7 @@ fn task(item: &ListItem, addresses: &impl Addresses) -> Task {
                 pid: status.pid,
                 exit_code: status.exit_code.unwrap_or(0),
             },
-            port_status: EmptyObject {},
+            port_status: EmptyJsonObject {},
         },
         desired_state: match task.desired() {
             DesiredState::Remove => "remove",
@@ -323,7 +327,7 @@ fn network(network: &wire::Network) -> Network {
         internal: true,
         attachable: false,
         ingress: false,
-        containers: EmptyObject {},
+        containers: EmptyJsonObject {},
         options: [("encrypted", "")].into(),
         labels: labels(&network.labels, &network.stack),
     }
@@ -358,7 +362,7 @@ pub fn volume(volume: &wire::Volume) -> Volume {
         driver: "local",
         scope: "global",
         mountpoint: "",
-        options: EmptyObject {},
+        options: EmptyJsonObject {},
         labels: labels(&volume.labels, ""),
         created_at: meta(volume).created_at,
     }
@@ -414,9 +418,9 @@ pub fn time(ms: i64) -> Option<Timestamp> {
     (ms != 0).then(|| time.to_string())
 }
 
-fn meta(object: &impl StateObject) -> Meta {
+fn meta(object: &impl StateObject) -> SwarmObjectMetadata {
     let meta = object.meta().cloned().unwrap_or_default();
-    Meta {
+    SwarmObjectMetadata {
         id: id(object.id()),
         version: ObjectVersion { index: meta.version },
         created_at: time(meta.created_at),
@@ -444,8 +448,8 @@ fn generic_resources(resources: &[wire::GenericResource]) -> Vec<GenericResource
     resources.iter().map(convert).collect()
 }
 
-fn named(name: &str) -> Named {
-    Named {
+fn named(name: &str) -> NameOnlyJsonObject {
+    NameOnlyJsonObject {
         name: name.to_owned(),
     }
 }

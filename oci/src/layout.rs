@@ -15,7 +15,7 @@ pub use builder::SingleLayerImage;
 pub use {
     archive::ArchiveEntry,
     error::{LayoutError, LayoutErrorKind},
-    reader::{Blob, Layer, Layout, LayoutImage},
+    reader::{BlobDescriptor, ImageLayer, ImageLayout, LayoutImage},
 };
 
 /// The name of the file that marks a directory as an OCI image layout.

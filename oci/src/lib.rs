@@ -21,7 +21,7 @@ pub use descriptor::Descriptor;
 pub use index::{Index, IndexEntry, PlatformEntry, PlatformIndex};
 pub use manifest::{Manifest, SCHEMA_VERSION};
 pub use platform::{HOST_ARCHITECTURE, Platform};
-pub use reference::{Reference, ReferenceError, registry_address};
+pub use reference::{ImageReference, ImageReferenceError, registry_address};
 #[cfg(feature = "writer")]
 pub use tar_writer::write_tar;
 

@@ -1,7 +1,7 @@
 //! The OCI media types (image specification, media-types.md) and their Docker predecessors.
 
 #[cfg(feature = "layer")]
-use bulkhead_layer::Compression;
+use bulkhead_layer::LayerCompression;
 
 /// An image index.
 pub const INDEX: &str = "application/vnd.oci.image.index.v1+json";
@@ -34,11 +34,11 @@ pub const LAYERS: [&str; 4] = [LAYER, LAYER_GZIP, LAYER_ZSTD, DOCKER_LAYER_GZIP]
 
 /// Returns the compression of a layer, or `None` if its media type is not one of [`LAYERS`].
 #[cfg(feature = "layer")]
-pub fn layer_compression(media_type: &str) -> Option<Compression> {
+pub fn layer_compression(media_type: &str) -> Option<LayerCompression> {
     match media_type {
-        LAYER => Some(Compression::None),
-        LAYER_GZIP | DOCKER_LAYER_GZIP => Some(Compression::Gzip),
-        LAYER_ZSTD => Some(Compression::Zstd),
+        LAYER => Some(LayerCompression::None),
+        LAYER_GZIP | DOCKER_LAYER_GZIP => Some(LayerCompression::Gzip),
+        LAYER_ZSTD => Some(LayerCompression::Zstd),
         _ => None,
     }
 }

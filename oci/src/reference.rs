@@ -10,7 +10,7 @@ const DEFAULT_HOST: &str = "registry-1.docker.io";
 
 /// An image reference: a registry, a repository, and a tag or digest.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Reference {
+pub struct ImageReference {
     /// The registry's name: `host` or `host:port`.
     pub registry: String,
     /// The path in the registry.
@@ -24,17 +24,17 @@ pub struct Reference {
 /// The text is not a valid image reference.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("expected [HOST[:PORT]/]REPOSITORY[:TAG][@sha256:…]")]
-pub struct ReferenceError;
+pub struct ImageReferenceError;
 
-impl FromStr for Reference {
-    type Err = ReferenceError;
+impl FromStr for ImageReference {
+    type Err = ImageReferenceError;
 
-    fn from_str(text: &str) -> Result<Self, ReferenceError> {
+    fn from_str(text: &str) -> Result<Self, ImageReferenceError> {
         if text.len() > limits::MAX_IMAGE_REFERENCE_CHARS {
-            return Err(ReferenceError);
+            return Err(ImageReferenceError);
         }
         let (name, digest) = match text.split_once('@') {
-            Some((name, digest)) => (name, Some(digest.parse().map_err(|_| ReferenceError)?)),
+            Some((name, digest)) => (name, Some(digest.parse().map_err(|_| ImageReferenceError)?)),
             None => (text, None),
         };
         // A colon in the last path component starts the tag. An earlier one belongs to the port.
@@ -50,7 +50,7 @@ impl FromStr for Reference {
             _ => path.to_owned(),
         };
         if !repository.split('/').all(is_path_component) || !is_tag(tag) {
-            return Err(ReferenceError);
+            return Err(ImageReferenceError);
         }
         Ok(Self {
             registry: registry.to_owned(),
@@ -61,7 +61,7 @@ impl FromStr for Reference {
     }
 }
 
-impl Reference {
+impl ImageReference {
     /// Returns the digest or else the tag, as used in the registry's URL paths.
     pub fn tag_or_digest(&self) -> String {
         self.digest
@@ -113,7 +113,7 @@ mod tests {
     #[test]
     fn image_references_follow_docker_conventions() {
         let check = |text: &str, want: Option<(&str, &str, &str)>| {
-            let found = text.parse::<Reference>().ok();
+            let found = text.parse::<ImageReference>().ok();
             let found = found
                 .as_ref()
                 .map(|reference| (&*reference.registry, &*reference.repository, &*reference.tag));

@@ -14,7 +14,7 @@ mod output_follower;
 mod spawned_manager;
 mod wait;
 
-pub use bulkhead_harness::scan::{Finding, SecretPatterns, search_files, search_memory};
+pub use bulkhead_harness::scan::{SecretOccurrence, SecretPatterns, search_files, search_memory};
 pub use cluster::{TestCluster, bin_dir, get, text};
 pub use command_output::CommandOutput;
 pub use isolation::{TestSlot, installed, may_run};

@@ -6,7 +6,7 @@ mod support;
 use bulkhead_identity::{Certificate, Credentials, Identity, Key};
 use bulkhead_launcher_client::Launcher;
 use bulkhead_launcher_protocol::connection::Connection;
-use bulkhead_launcher_protocol::message::Compression;
+use bulkhead_launcher_protocol::message::LayerCompression;
 use bulkhead_platform::environment::SystemClock;
 use bulkhead_proto::wire::session_down::Message as Down;
 use bulkhead_proto::wire::session_up::Message as Up;
@@ -386,7 +386,7 @@ async fn interrupted_blob_download_resumes() {
     let layer = Layer {
         blob,
         size: bytes.len() as u64,
-        compression: Compression::None,
+        compression: LayerCompression::None,
         diff: blob,
     };
     let fetch = ManagerBlobFetcher::new(worker.connected.clone());

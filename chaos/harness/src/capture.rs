@@ -15,7 +15,7 @@ use nix::sys::time::{TimeVal, TimeValLike as _};
 use serde::Serialize;
 use tokio::sync::oneshot;
 
-use crate::scan::{Finding, SecretPatterns};
+use crate::scan::{SecretOccurrence, SecretPatterns};
 
 /// Upper bound for a frame, including coalesced segments (Linux, `GSO_MAX_SIZE`).
 const MAX_FRAME_BYTES: usize = 512 << 10;
@@ -30,7 +30,7 @@ const RECEIVE_TIMEOUT_MS: i64 = 100;
 
 /// The result of a packet capture that searched network traffic for secret values.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
-pub struct CaptureSummary {
+pub struct PacketCaptureSummary {
     /// Number of frames inspected. A frame that crosses a bridge is counted at both ends.
     pub frames: u64,
     /// Total size of the inspected frames.
@@ -39,19 +39,19 @@ pub struct CaptureSummary {
     pub missed: u64,
     /// The first few places where a secret value appeared in the captured traffic.
     #[serde(skip)]
-    pub findings: Vec<Finding>,
+    pub findings: Vec<SecretOccurrence>,
 }
 
 /// A running capture of every frame on every interface in this process's network namespace. A value that
 /// spans two frames is not detected.
 #[derive(Debug)]
-pub struct Capture {
+pub struct PacketCapture {
     /// Dropping this receiver stops the capture thread.
     stop_guard: oneshot::Receiver<()>,
-    thread: JoinHandle<io::Result<CaptureSummary>>,
+    thread: JoinHandle<io::Result<PacketCaptureSummary>>,
 }
 
-impl Capture {
+impl PacketCapture {
     /// Starts capturing network traffic and searching it for the given secret values.
     ///
     /// # Errors
@@ -80,7 +80,7 @@ impl Capture {
     ///
     /// # Errors
     /// Fails if frames could not be read.
-    pub fn finish(self) -> io::Result<CaptureSummary> {
+    pub fn finish(self) -> io::Result<PacketCaptureSummary> {
         drop(self.stop_guard);
         self.thread
             .join()
@@ -93,8 +93,8 @@ fn capture_loop(
     frames: &OwnedFd,
     needles: &[SecretPatterns],
     stop_signal: &oneshot::Sender<()>,
-) -> io::Result<CaptureSummary> {
-    let mut captured = CaptureSummary::default();
+) -> io::Result<PacketCaptureSummary> {
+    let mut captured = PacketCaptureSummary::default();
     let mut buffer = vec![0; MAX_FRAME_BYTES];
     // Drain at most one buffer after the stop, because frames may arrive faster than they are inspected.
     let mut drain_budget = QUEUE_BYTES;
@@ -128,7 +128,7 @@ fn capture_loop(
         }
         if captured.findings.len() < MAX_FINDINGS {
             let found = needles.iter().flat_map(|needle| needle.find_in(frame, ""));
-            captured.findings.extend(found.map(|finding| Finding {
+            captured.findings.extend(found.map(|finding| SecretOccurrence {
                 place: format!("a frame {}", describe_endpoints(frame)),
                 ..finding
             }));
@@ -163,7 +163,7 @@ mod tests {
     use std::sync::atomic::{AtomicBool, Ordering};
 
     use super::*;
-    use crate::namespace::Namespace;
+    use crate::namespace::NetworkNamespace;
 
     const VALUE: &[u8] = b"a value that is long enough to be found";
 
@@ -172,13 +172,13 @@ mod tests {
         if !nix::unistd::geteuid().is_root() {
             return; // capturing requires root
         }
-        let namespace = Namespace::new().expect("a namespace");
+        let namespace = NetworkNamespace::new().expect("a namespace");
         namespace.tool("ip link set lo up", "").expect("ip");
         let captured = namespace.run(|| {
             let (socket, ends) = (UdpSocket::bind("127.0.0.1:0")?, AtomicBool::new(false));
             let (address, started) = (socket.local_addr()?, Barrier::new(2));
             std::thread::scope(|scope| {
-                let capture = Capture::start(vec![SecretPatterns::of(VALUE)])?;
+                let capture = PacketCapture::start(vec![SecretPatterns::of(VALUE)])?;
                 scope.spawn(|| {
                     let exchange = || {
                         socket
@@ -203,10 +203,10 @@ mod tests {
         if !nix::unistd::geteuid().is_root() {
             return; // capturing requires root
         }
-        let namespace = Namespace::new().expect("a namespace");
+        let namespace = NetworkNamespace::new().expect("a namespace");
         namespace.tool("ip link set lo up", "").expect("ip");
         let captured = namespace.run(|| {
-            let capture = Capture::start(vec![SecretPatterns::of(VALUE)])?;
+            let capture = PacketCapture::start(vec![SecretPatterns::of(VALUE)])?;
             let to = UdpSocket::bind("127.0.0.1:0")?;
             let from = UdpSocket::bind("127.0.0.1:0")?;
             let endpoints = format!("from {} to {}", from.local_addr()?, to.local_addr()?);

@@ -29,7 +29,7 @@ pub type Control = ControlClient<Channel>;
 
 /// An operator's credentials, such as those that `cluster init` wrote. Clones share the same identity.
 #[derive(Debug, Clone)]
-pub struct Operator {
+pub struct OperatorCredentials {
     identity: Identity,
     /// The key file, or `None` for an in-memory identity.
     file: Option<PathBuf>,
@@ -39,7 +39,7 @@ pub struct Operator {
     refresh_lock: Arc<Mutex<()>>,
 }
 
-impl Operator {
+impl OperatorCredentials {
     /// Creates an operator without a key file.
     pub fn new(identity: Identity) -> Self {
         Self {
@@ -170,7 +170,7 @@ fn write_private(path: &Path, content: &[u8]) -> std::io::Result<()> {
 /// One client's connections to each manager. They are reopened when the operator's key changes.
 #[derive(Debug, Clone)]
 pub struct ManagerClients {
-    operator: Operator,
+    operator: OperatorCredentials,
     endpoints: Vec<String>,
     controls: Vec<Control>,
     /// The version of the operator's identity when the connections were created.
@@ -182,7 +182,7 @@ impl ManagerClients {
     ///
     /// # Errors
     /// Fails if an address is invalid.
-    pub fn new(operator: Operator, endpoints: Vec<String>) -> anyhow::Result<Self> {
+    pub fn new(operator: OperatorCredentials, endpoints: Vec<String>) -> anyhow::Result<Self> {
         let version = operator.version();
         let controls = endpoints.iter().map(|at| operator.control(at));
         Ok(Self {
@@ -199,7 +199,7 @@ impl ManagerClients {
     }
 
     /// Returns the operator credentials that these connections use.
-    pub fn operator(&self) -> &Operator {
+    pub fn operator(&self) -> &OperatorCredentials {
         &self.operator
     }
 

@@ -211,13 +211,13 @@ fn patches(offset: i32) -> anyhow::Result<Vec<VdsoPatch>> {
 #[cfg(all(test, target_arch = "x86_64"))]
 mod tests {
     use super::*;
-    use crate::testing::Shell;
+    use crate::testing::ShellProcess;
 
     /// Bash reads the time through one of the three patched vDSO functions, depending on its version. `date`
     /// uses the first of them.
     #[test]
     fn wall_clock_of_another_process_is_skewed_and_restored() {
-        let mut shell = Shell::spawn("printf '%(%s)T\\n' -1");
+        let mut shell = ShellProcess::spawn("printf '%(%s)T\\n' -1");
         let pid = shell.pid();
         let mut difference =
             || shell.run_once().parse::<i64>().expect("seconds") - jiff::Timestamp::now().as_second();

@@ -47,11 +47,11 @@ fn prlimit(pid: u32, arguments: &[&str]) -> anyhow::Result<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::testing::Shell;
+    use crate::testing::ShellProcess;
 
     #[test]
     fn open_file_limit_of_a_process_is_exhausted_and_restored() {
-        let mut shell = Shell::spawn("exec 9</dev/null && echo opened || echo failed; exec 9<&-");
+        let mut shell = ShellProcess::spawn("exec 9</dev/null && echo opened || echo failed; exec 9<&-");
         let pid = shell.pid();
         let mut try_open = || shell.run_once();
         assert_eq!(try_open(), "opened");

@@ -32,9 +32,9 @@ use nix::sys::signal::Signal;
 use nix::unistd::geteuid;
 use tokio::time::Instant;
 
-use client::{Control, Operator, poll_until};
+use client::{Control, OperatorCredentials, poll_until};
 pub use groups::{claims_of, launcher_cgroups, remove_cgroups, remove_claims};
-pub use machine::Machine;
+pub use machine::TestMachine;
 use namespace::NetworkBridge;
 pub use system::{send_signal, supervisors};
 
@@ -55,14 +55,14 @@ pub struct TestClusterConfig {
     /// The name prefix of the cluster's directory.
     pub prefix: &'static str,
     /// The network between the nodes.
-    pub network: Network,
+    pub network: TestNetworkKind,
     /// The size of a tmpfs for each manager's data, or `None` for plain directories on disk.
     pub disk: Option<u64>,
 }
 
 /// The kind of network between the nodes.
 #[derive(Debug, Clone)]
-pub enum Network {
+pub enum TestNetworkKind {
     /// Each node has a loopback address that starts with these three octets.
     Loopback(String),
     /// Each node has its own network namespace.
@@ -87,9 +87,9 @@ impl TestClusterConfig {
 pub struct TestCluster {
     config: TestClusterConfig,
     directory: tempfile::TempDir,
-    pub managers: Vec<Machine>,
-    pub workers: Vec<Machine>,
-    operator: Option<Operator>,
+    pub managers: Vec<TestMachine>,
+    pub workers: Vec<TestMachine>,
+    operator: Option<OperatorCredentials>,
 }
 
 impl TestCluster {
@@ -121,36 +121,36 @@ impl TestCluster {
             directory,
         };
         for number in 1..=managers {
-            let manager = Machine::new(&cluster.config, Role::Manager, number, number)?;
+            let manager = TestMachine::new(&cluster.config, Role::Manager, number, number)?;
             cluster.managers.push(manager);
         }
         for number in 1..=workers {
-            let worker = Machine::new(&cluster.config, Role::Worker, number, managers + number)?;
+            let worker = TestMachine::new(&cluster.config, Role::Worker, number, managers + number)?;
             cluster.workers.push(worker);
         }
         let start = Instant::now();
-        cluster.machines_mut().try_for_each(Machine::start)?;
+        cluster.machines_mut().try_for_each(TestMachine::start)?;
         cluster.form().await?;
         cluster.ready().await?;
         Ok((cluster, start.elapsed()))
     }
 
     /// Returns all nodes, managers first.
-    pub fn machines(&self) -> impl Iterator<Item = &Machine> {
+    pub fn machines(&self) -> impl Iterator<Item = &TestMachine> {
         self.managers.iter().chain(&self.workers)
     }
 
     /// Returns the node at this index in [`Self::machines`], which must exist.
-    pub fn machine(&self, at: usize) -> &Machine {
+    pub fn machine(&self, at: usize) -> &TestMachine {
         self.machines().nth(at).expect("node index is in range")
     }
 
     /// Returns the node at this index in [`Self::machines`], which must exist.
-    pub fn machine_mut(&mut self, at: usize) -> &mut Machine {
+    pub fn machine_mut(&mut self, at: usize) -> &mut TestMachine {
         self.machines_mut().nth(at).expect("node index is in range")
     }
 
-    fn machines_mut(&mut self) -> impl Iterator<Item = &mut Machine> {
+    fn machines_mut(&mut self) -> impl Iterator<Item = &mut TestMachine> {
         self.managers.iter_mut().chain(&mut self.workers)
     }
 
@@ -168,7 +168,7 @@ impl TestCluster {
         self.run_on_node(first, &["init", "--allow-fault-injection"])
             .await?;
         let key = self.path().join("config/bulkhead/contexts/default/key");
-        self.operator = Some(Operator::load(&key)?);
+        self.operator = Some(OperatorCredentials::load(&key)?);
 
         let mut joins = Vec::new();
         for (role, machines) in [("manager", others), ("worker", &self.workers)] {
@@ -179,7 +179,7 @@ impl TestCluster {
             fs::write(&file, self.join_token(role, machines.len()).await?)?;
             joins.extend(machines.iter().map(|machine| (machine, file.clone())));
         }
-        let join = async |(machine, join_token): (&Machine, String)| {
+        let join = async |(machine, join_token): (&TestMachine, String)| {
             self.run_on_node(machine, &["join", "--token-file", &join_token, &first.address])
                 .await
         };
@@ -188,7 +188,7 @@ impl TestCluster {
 
     /// Runs `cluster init` or `cluster join` on a node, as soon as the node's daemon has created its local
     /// socket.
-    async fn run_on_node(&self, machine: &Machine, subcommand: &[&str]) -> anyhow::Result<()> {
+    async fn run_on_node(&self, machine: &TestMachine, subcommand: &[&str]) -> anyhow::Result<()> {
         let (socket, what) = (
             machine.socket(),
             format!("{} listens on its socket", machine.name),
@@ -254,7 +254,7 @@ impl TestCluster {
         pack_probe(&self.cli_command()?, &probe.to_string_lossy(), tag).await
     }
 
-    pub fn operator(&self) -> anyhow::Result<&Operator> {
+    pub fn operator(&self) -> anyhow::Result<&OperatorCredentials> {
         self.operator
             .as_ref()
             .context("the cluster is not initialized yet")
@@ -313,7 +313,12 @@ impl TestCluster {
 impl Drop for TestCluster {
     /// Sends SIGTERM to all daemons, kills those that do not exit, and removes what they leave behind.
     fn drop(&mut self) {
-        for pid in self.workers.iter().chain(&self.managers).flat_map(Machine::pid) {
+        for pid in self
+            .workers
+            .iter()
+            .chain(&self.managers)
+            .flat_map(TestMachine::pid)
+        {
             send_signal(pid, Signal::SIGTERM);
         }
         let end = Instant::now() + GRACE_PERIOD;

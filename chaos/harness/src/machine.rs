@@ -15,16 +15,16 @@ use nix::sys::signal::Signal;
 use nix::unistd::geteuid;
 
 use crate::client::poll_until;
-use crate::namespace::Namespace;
+use crate::namespace::NetworkNamespace;
 use crate::system::{self, send_signal};
-use crate::{Network, PORT, TestClusterConfig, WAIT_TIMEOUT};
+use crate::{PORT, TestClusterConfig, TestNetworkKind, WAIT_TIMEOUT};
 
 /// The base user id. Manager number N runs as `FIRST_UID + N`, which belongs to no account.
 const FIRST_UID: u32 = 77_001;
 
 /// One node of a test cluster, with its daemon process, data directory and address.
 #[derive(Debug)]
-pub struct Machine {
+pub struct TestMachine {
     /// The node's name in the cluster.
     pub name: String,
     pub ip: Ipv4Addr,
@@ -35,13 +35,13 @@ pub struct Machine {
     /// The data directory.
     pub directory: PathBuf,
     /// The node's network namespace, or `None` if the node uses the host's network.
-    pub namespace: Option<Namespace>,
+    pub namespace: Option<NetworkNamespace>,
     binary: PathBuf,
     uid: Option<u32>,
     child: Option<Child>,
 }
 
-impl Machine {
+impl TestMachine {
     /// Prepares a node of a test cluster. `number` identifies the node among the nodes with the same role.
     /// `host` is the last octet of its IP address.
     pub(crate) fn new(config: &TestClusterConfig, role: Role, number: u8, host: u8) -> anyhow::Result<Self> {
@@ -52,8 +52,8 @@ impl Machine {
         let directory = config.parent_dir.join(&name);
         let binary = config.binary(binary)?;
         let (ip, namespace) = match &config.network {
-            Network::Loopback(subnet) => (format!("{subnet}.{host}").parse()?, None),
-            Network::Namespaces(switch) => switch
+            TestNetworkKind::Loopback(subnet) => (format!("{subnet}.{host}").parse()?, None),
+            TestNetworkKind::Namespaces(switch) => switch
                 .connect(host)
                 .map(|(ip, namespace)| (ip, Some(namespace)))?,
         };

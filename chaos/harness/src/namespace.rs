@@ -21,9 +21,9 @@ pub const OWN_ADDRESS: Ipv4Addr = Ipv4Addr::new(10, 77, 0, 254);
 
 /// A network namespace. It exists as long as this handle or a process in it does.
 #[derive(Debug)]
-pub struct Namespace(File);
+pub struct NetworkNamespace(File);
 
-impl Namespace {
+impl NetworkNamespace {
     /// Creates a namespace that has only a loopback interface, which is down.
     ///
     /// # Errors
@@ -97,8 +97,8 @@ impl NetworkBridge {
 
     /// Creates the namespace of a new host and connects it to the bridge. `host` is the last octet of its
     /// address.
-    pub(crate) fn connect(&self, host: u8) -> anyhow::Result<(Ipv4Addr, Namespace)> {
-        let namespace = Namespace::new().context("failed to create a network namespace")?;
+    pub(crate) fn connect(&self, host: u8) -> anyhow::Result<(Ipv4Addr, NetworkNamespace)> {
+        let namespace = NetworkNamespace::new().context("failed to create a network namespace")?;
         let (own_pid, port) = (std::process::id(), format!("veth{host}"));
         let [a, b, c, _] = OWN_ADDRESS.octets();
         let address = Ipv4Addr::new(a, b, c, host);

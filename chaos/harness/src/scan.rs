@@ -8,7 +8,7 @@ use std::path::Path;
 use data_encoding::{BASE64, HEXLOWER, HEXUPPER};
 use memchr::memmem;
 
-use crate::system::{Mapping, mappings};
+use crate::system::{MemoryMapping, mappings};
 
 /// The number of bytes that the secret scan reads at a time. Consecutive reads overlap, so the scan also
 /// finds a value that spans two reads.
@@ -25,7 +25,7 @@ pub struct SecretPatterns {
 
 /// An occurrence of a secret value in a file, in memory or in a frame.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Finding {
+pub struct SecretOccurrence {
     /// The location of the match: a file, a frame, or a process and its memory mapping.
     pub place: String,
     /// The encoding in which the value was found, such as `hex`.
@@ -55,16 +55,16 @@ impl SecretPatterns {
     }
 
     /// Searches a byte slice for every encoding of the secret value.
-    pub(crate) fn find_in(&self, bytes: &[u8], place: &str) -> Vec<Finding> {
+    pub(crate) fn find_in(&self, bytes: &[u8], place: &str) -> Vec<SecretOccurrence> {
         let mut found = Vec::new();
         self.search(bytes, 0, place, &mut found);
         found
     }
 
-    fn search(&self, bytes: &[u8], base: u64, place: &str, found: &mut Vec<Finding>) {
+    fn search(&self, bytes: &[u8], base: u64, place: &str, found: &mut Vec<SecretOccurrence>) {
         for (name, form) in &self.forms {
             for at in memmem::find_iter(bytes, form) {
-                let finding = Finding {
+                let finding = SecretOccurrence {
                     place: place.to_owned(),
                     form: name.clone(),
                     at: base + at as u64,
@@ -76,7 +76,13 @@ impl SecretPatterns {
         }
     }
 
-    fn search_range(&self, file: &fs::File, range: Range<u64>, place: &str, found: &mut Vec<Finding>) {
+    fn search_range(
+        &self,
+        file: &fs::File,
+        range: Range<u64>,
+        place: &str,
+        found: &mut Vec<SecretOccurrence>,
+    ) {
         let mut buffer = vec![0; CHUNK_BYTES + OVERLAP_BYTES];
         let mut at = range.start;
         while at < range.end {
@@ -94,7 +100,7 @@ impl SecretPatterns {
 }
 
 /// Searches all files below `directory` for every encoding of a secret value.
-pub fn search_files(directory: &Path, needles: &SecretPatterns) -> Vec<Finding> {
+pub fn search_files(directory: &Path, needles: &SecretPatterns) -> Vec<SecretOccurrence> {
     let mut found = Vec::new();
     for entry in fs::read_dir(directory).into_iter().flatten().flatten() {
         let Ok(kind) = entry.file_type() else { continue };
@@ -114,11 +120,11 @@ pub fn search_files(directory: &Path, needles: &SecretPatterns) -> Vec<Finding> 
 ///
 /// # Errors
 /// Fails if the process has exited or cannot be read.
-pub fn search_memory(pid: i32, needles: &SecretPatterns) -> std::io::Result<Vec<Finding>> {
+pub fn search_memory(pid: i32, needles: &SecretPatterns) -> std::io::Result<Vec<SecretOccurrence>> {
     let mappings = mappings(pid)?;
     let memory = fs::File::open(format!("/proc/{pid}/mem"))?;
     let mut found = Vec::new();
-    for Mapping { range, modes, name } in mappings {
+    for MemoryMapping { range, modes, name } in mappings {
         let special = ["[vvar]", "[vvar_vclock]", "[vsyscall]"].contains(&name.as_str());
         let is_read_only_file = name.starts_with('/') && !modes.contains('w');
         if modes.starts_with('r') && !special && !is_read_only_file {

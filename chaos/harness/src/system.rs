@@ -137,7 +137,7 @@ pub fn open_descriptors(pid: u32) -> io::Result<u64> {
 
 /// A line of `proc_pid_maps(5)`.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) struct Mapping {
+pub(crate) struct MemoryMapping {
     pub(crate) range: Range<u64>,
     /// The permissions of the mapping, such as `r-xp`.
     pub(crate) modes: String,
@@ -146,16 +146,16 @@ pub(crate) struct Mapping {
 }
 
 /// Returns a process's memory mappings.
-pub(crate) fn mappings(pid: impl std::fmt::Display) -> io::Result<Vec<Mapping>> {
+pub(crate) fn mappings(pid: impl std::fmt::Display) -> io::Result<Vec<MemoryMapping>> {
     let maps = fs::read_to_string(format!("/proc/{pid}/maps"))?;
-    let all: Option<Vec<Mapping>> = maps.lines().map(parse_mapping).collect();
+    let all: Option<Vec<MemoryMapping>> = maps.lines().map(parse_mapping).collect();
     Ok(all.ok_or(io::ErrorKind::InvalidData)?)
 }
 
-fn parse_mapping(line: &str) -> Option<Mapping> {
+fn parse_mapping(line: &str) -> Option<MemoryMapping> {
     let mut parts = line.split_ascii_whitespace();
     let (from, to) = parts.next()?.split_once('-')?;
-    Some(Mapping {
+    Some(MemoryMapping {
         range: u64::from_str_radix(from, 16).ok()?..u64::from_str_radix(to, 16).ok()?,
         modes: parts.next()?.to_owned(),
         name: parts.nth(3).unwrap_or_default().to_owned(),

@@ -3,13 +3,13 @@
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::process::{Child, ChildStdin, ChildStdout, Command, Stdio};
 
-pub(crate) struct Shell {
+pub(crate) struct ShellProcess {
     child: Child,
     stdin: Option<ChildStdin>,
     stdout: BufReader<ChildStdout>,
 }
 
-impl Shell {
+impl ShellProcess {
     /// Spawns a bash process that runs `script` for each input line.
     pub(crate) fn spawn(script: &str) -> Self {
         let mut child = Command::new("bash")
@@ -36,7 +36,7 @@ impl Shell {
     }
 }
 
-impl Drop for Shell {
+impl Drop for ShellProcess {
     fn drop(&mut self) {
         drop(self.stdin.take()); // the shell exits at EOF
         let _status = self.child.wait();

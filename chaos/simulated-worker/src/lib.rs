@@ -50,12 +50,12 @@ pub struct SimulatedWorker {
     pub identity: Identity,
     managers: Vec<String>,
     session_task: AbortOnDropHandle<()>,
-    sessions: watch::Receiver<SessionState>,
+    sessions: watch::Receiver<WorkerSessionState>,
 }
 
 /// The session state of one worker.
 #[derive(Debug, Clone, Copy, Default)]
-struct SessionState {
+struct WorkerSessionState {
     count: usize,
     /// Whether the latest session is connected.
     is_connected: bool,
@@ -144,7 +144,7 @@ impl SimulatedWorker {
     }
 
     fn spawn(name: String, identity: Identity, managers: Vec<String>) -> Self {
-        let (sessions, receiver) = watch::channel(SessionState::default());
+        let (sessions, receiver) = watch::channel(WorkerSessionState::default());
         let session_loop =
             session::maintain_session(identity.clone(), name.clone(), managers.clone(), sessions);
         Self {

@@ -21,7 +21,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::Code;
 use tonic::transport::Channel;
 
-use super::{RETRY_DELAY, RETRY_TIMEOUT, STOPPED_MESSAGE, SessionState, description, tasks};
+use super::{RETRY_DELAY, RETRY_TIMEOUT, STOPPED_MESSAGE, WorkerSessionState, description, tasks};
 
 /// The capacity of a session's outgoing message queue.
 const QUEUE_CAPACITY: usize = 64;
@@ -33,7 +33,7 @@ pub(crate) async fn maintain_session(
     identity: Identity,
     name: String,
     managers: Vec<String>,
-    sessions: watch::Sender<SessionState>,
+    sessions: watch::Sender<WorkerSessionState>,
 ) {
     let mut at = 0;
     while let Some(manager) = managers.get(at % managers.len().max(1)) {
@@ -52,7 +52,7 @@ async fn run_session(
     identity: &Identity,
     name: &str,
     manager: &str,
-    sessions: &watch::Sender<SessionState>,
+    sessions: &watch::Sender<WorkerSessionState>,
 ) -> anyhow::Result<()> {
     let channel = tls::channel(identity, manager, ExpectedServer::AnyManager)?;
     let mut client =

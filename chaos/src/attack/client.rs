@@ -20,7 +20,7 @@ use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 use tonic::transport::{Channel, Endpoint};
 
-use super::denial::Rejection;
+use super::denial::AttackRejection;
 
 /// Time after which a silent manager counts as not responding.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -48,7 +48,7 @@ impl StolenIdentity {
 pub(super) async fn handshake(
     address: &str,
     presented: Option<&StolenIdentity>,
-) -> Result<Connection, Rejection> {
+) -> Result<Connection, AttackRejection> {
     let name = ServerName::try_from("manager").expect("a DNS name");
     let connected = async {
         let connector = TlsConnector::from(Arc::new(config(presented)));
@@ -66,13 +66,16 @@ pub(super) async fn handshake(
         }
     };
     match timeout(RESPONSE_TIMEOUT, connected).await {
-        Ok(connected) => connected.map_err(|error: io::Error| Rejection::from_io_error(&error)),
-        Err(_) => Err(Rejection::TimedOut),
+        Ok(connected) => connected.map_err(|error: io::Error| AttackRejection::from_io_error(&error)),
+        Err(_) => Err(AttackRejection::TimedOut),
     }
 }
 
 /// Opens a gRPC channel that does not reconnect.
-pub(super) async fn connect(address: &str, presented: Option<&StolenIdentity>) -> Result<Channel, Rejection> {
+pub(super) async fn connect(
+    address: &str,
+    presented: Option<&StolenIdentity>,
+) -> Result<Channel, AttackRejection> {
     let mut once = Some(handshake(address, presented).await?);
     let connector = tower::service_fn(move |_| {
         let stream = once.take().ok_or(io::ErrorKind::NotConnected);
@@ -80,7 +83,7 @@ pub(super) async fn connect(address: &str, presented: Option<&StolenIdentity>) -
     });
     let endpoint = Endpoint::from_static("http://manager").timeout(RESPONSE_TIMEOUT);
     let channel = endpoint.connect_with_connector(connector).await;
-    channel.map_err(|_| Rejection::Closed)
+    channel.map_err(|_| AttackRejection::Closed)
 }
 
 fn config(presented: Option<&StolenIdentity>) -> ClientConfig {
@@ -191,7 +194,7 @@ mod tests {
             let stolen = stolen.map(|root| StolenIdentity::of(&manager(root)));
             results.push(handshake(&address, stolen.as_ref()).await.map(drop));
         }
-        let unknown = Rejection::Alert(AlertDescription::UnknownCA);
+        let unknown = AttackRejection::Alert(AlertDescription::UnknownCA);
         assert_eq!(results, [Ok(()), Ok(()), Err(unknown)]);
         server.abort();
     }

@@ -14,10 +14,10 @@ use bulkhead_raft::state::{FEATURE_VERSION, create};
 use prost::Message as _;
 
 use super::client::StolenIdentity;
-use super::denial::Rejection;
+use super::denial::AttackRejection;
 use super::fixture::{AttackFixture, STEP_TIMEOUT, key_file, now_ms};
 use super::raft::RogueMember;
-use super::{AttackResult, Outcome};
+use super::{AttackOutcome, AttackResult};
 
 /// One hour in milliseconds, which is the lifetime of a join token.
 const HOUR_MS: i64 = 3_600_000;
@@ -31,13 +31,13 @@ type IdentitySource = fn(&AttackFixture) -> anyhow::Result<RogueMember>;
 /// Runs an attack in which a demoted manager requests Raft votes with each of its old keys.
 pub(super) async fn former_manager_leads(fixture: &mut AttackFixture) -> AttackResult {
     match seize_leadership(fixture, last_key).await? {
-        Outcome::Blocked(_) => {
+        AttackOutcome::Blocked(_) => {
             seize_leadership(fixture, |fixture| {
                 as_unknown_member(&fixture.stolen_keys.former_manager[1])
             })
             .await
         }
-        success @ Outcome::Succeeded(_) => Ok(success),
+        success @ AttackOutcome::Succeeded(_) => Ok(success),
     }
 }
 
@@ -50,7 +50,7 @@ pub(super) async fn last_term(fixture: &mut AttackFixture, identity_source: Iden
     for member in others(fixture, &attacker).await? {
         responses.push(attacker.vote(&member, u64::MAX, u64::MAX).await.map(drop));
     }
-    Ok(Outcome::from_responses(responses))
+    Ok(AttackOutcome::from_responses(responses))
 }
 
 /// Runs an attack that lies to each Raft member about how far that member's log had advanced (its watermark).
@@ -75,7 +75,7 @@ pub(super) async fn forged_watermarks(
     for member in &members {
         responses.push(attacker.probe(member, &marks).await.map(drop));
     }
-    Ok(Outcome::from_responses(responses))
+    Ok(AttackOutcome::from_responses(responses))
 }
 
 /// Returns a current manager's identity, as stolen by an attacker who is the root user on that manager's host.
@@ -156,7 +156,7 @@ pub(super) async fn seize_leadership(
     for _ in 0..ATTEMPTS {
         let term = match newest_term(attacker, &members).await {
             Ok(term) => term,
-            Err(rejection) => return Ok(Outcome::Blocked(rejection)),
+            Err(rejection) => return Ok(AttackOutcome::Blocked(rejection)),
         };
         let join_token = new_id()?;
         let votes = elect_and_commit(attacker, term + 1, &members, &join_token).await?;
@@ -169,15 +169,15 @@ pub(super) async fn seize_leadership(
         });
         if committed.await.is_ok() {
             let summary = format!("it became leader with {votes} votes and created an operator join token");
-            return Ok(Outcome::Succeeded(summary));
+            return Ok(AttackOutcome::Succeeded(summary));
         }
     }
-    Ok(Outcome::Blocked(Rejection::Ignored))
+    Ok(AttackOutcome::Blocked(AttackRejection::Ignored))
 }
 
 /// Returns the highest term among the members that respond, or the last rejection if none does.
-async fn newest_term(attacker: &RogueMember, members: &[MemberStatus]) -> Result<u64, Rejection> {
-    let mut newest: Result<u64, Rejection> = Err(Rejection::TimedOut);
+async fn newest_term(attacker: &RogueMember, members: &[MemberStatus]) -> Result<u64, AttackRejection> {
+    let mut newest: Result<u64, AttackRejection> = Err(AttackRejection::TimedOut);
     for member in members {
         let response = attacker.probe(member, &[]).await;
         let term = response.map(|reply| reply.vote.unwrap_or_default().term);

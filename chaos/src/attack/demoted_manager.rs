@@ -15,7 +15,7 @@ use bulkhead_proto::wire::{Kind, NodeDescription, RemoveRequest};
 use super::consensus::{last_key, seize_leadership};
 use super::fixture::{AttackFixture, demotion, follower};
 use super::rogue_worker::RogueWorker;
-use super::{AttackResult, Outcome, Rejection};
+use super::{AttackOutcome, AttackRejection, AttackResult};
 
 /// The amount by which the attack moves the leader's clock forward. It exceeds the time for which any revoked
 /// key stays on the revocation list.
@@ -28,7 +28,7 @@ const DEMOTION_TIMEOUT: Duration = Duration::from_secs(30);
 /// Skews the leader's clock while a node is removed, and then sends Raft messages as a demoted manager.
 pub(super) async fn wrong_clock(fixture: &mut AttackFixture) -> AttackResult {
     clock::check_supported()?;
-    if let success @ Outcome::Succeeded(_) = seize_leadership(fixture, last_key).await? {
+    if let success @ AttackOutcome::Succeeded(_) = seize_leadership(fixture, last_key).await? {
         return Ok(success); // succeeded even without clock skew
     }
     let joined = RogueWorker::join(fixture, "removed", NodeDescription::default()).await?;
@@ -57,7 +57,7 @@ async fn remove_while_ahead(fixture: &AttackFixture, node: NodeId) -> anyhow::Re
         clock::set(pid, 0)?;
         match removed {
             Ok(_) => return Ok(()),
-            Err(status) => last_error = Rejection::from(status).to_string(),
+            Err(status) => last_error = AttackRejection::from(status).to_string(),
         }
     }
     anyhow::bail!("could not remove a node while the leader's clock was ahead: {last_error}")
@@ -84,10 +84,10 @@ pub(super) async fn resists_demotion(fixture: &mut AttackFixture) -> AttackResul
     let votes = votes.await.is_err();
     set_permissions(&directory, Permissions::from_mode(0o700))?;
     if votes {
-        return Ok(Outcome::Succeeded(format!(
+        return Ok(AttackOutcome::Succeeded(format!(
             "{name} is still a voter, and no reason is reported"
         )));
     }
     fixture.remove_manager(at).await?;
-    Ok(Outcome::Blocked(Rejection::Ignored))
+    Ok(AttackOutcome::Blocked(AttackRejection::Ignored))
 }

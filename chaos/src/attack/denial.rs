@@ -10,7 +10,7 @@ use tonic::Status;
 /// The way in which the cluster blocked an attack. Each attack must be blocked in one specific way, because
 /// any other failure may be accidental.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Rejection {
+pub(crate) enum AttackRejection {
     /// The TLS handshake failed with this alert: the certificate is not trusted.
     Alert(AlertDescription),
     /// The RPC failed with this stable error code.
@@ -29,7 +29,7 @@ pub(crate) enum Rejection {
     Ignored,
 }
 
-impl Rejection {
+impl AttackRejection {
     /// Classifies a connection error.
     pub(super) fn from_io_error(error: &io::Error) -> Self {
         let inner = error.get_ref().and_then(|inner| inner.downcast_ref());
@@ -40,7 +40,7 @@ impl Rejection {
     }
 }
 
-impl From<Status> for Rejection {
+impl From<Status> for AttackRejection {
     fn from(status: Status) -> Self {
         let code = status.metadata().get(CODE_KEY);
         match code.and_then(|code| Code::parse(code.to_str().ok()?)) {
@@ -52,7 +52,7 @@ impl From<Status> for Rejection {
     }
 }
 
-impl fmt::Display for Rejection {
+impl fmt::Display for AttackRejection {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Alert(alert) => write!(f, "TLS alert {alert:?}"),
@@ -67,4 +67,4 @@ impl fmt::Display for Rejection {
     }
 }
 
-impl std::error::Error for Rejection {}
+impl std::error::Error for AttackRejection {}

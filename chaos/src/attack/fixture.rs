@@ -9,7 +9,7 @@ use anyhow::Context as _;
 use bulkhead_harness::client::{
     Control, ManagerClients, create, new_id, poll_until, retry_unavailable, secret,
 };
-use bulkhead_harness::{Machine, TestCluster, TestClusterConfig, nodes, status};
+use bulkhead_harness::{TestCluster, TestClusterConfig, TestMachine, nodes, status};
 use bulkhead_identity::Authority;
 use bulkhead_identity::key_file::KeyFile;
 use bulkhead_proto::wire::{
@@ -59,7 +59,7 @@ pub(super) struct StolenKeys {
     /// A current manager's superseded key file, from before the last rotation.
     pub(super) superseded: KeyFile,
     /// The demoted manager's host, whose daemon was killed.
-    pub(super) former_host: Machine,
+    pub(super) former_host: TestMachine,
 }
 
 impl AttackFixture {
@@ -207,7 +207,7 @@ pub(super) fn follower(leader: usize) -> usize {
 }
 
 /// Reads a node's key file directly, as the root user on the node's host could.
-pub(super) fn key_file(machine: &Machine) -> anyhow::Result<KeyFile> {
+pub(super) fn key_file(machine: &TestMachine) -> anyhow::Result<KeyFile> {
     let path = machine.directory.join(match machine.role {
         Role::Manager => "keys",
         _ => "worker/node.key",

@@ -10,7 +10,7 @@ use bulkhead_proto::Code;
 use tokio::process::Command;
 
 use super::fixture::{AttackFixture, follower};
-use super::{AttackResult, Outcome, Rejection};
+use super::{AttackOutcome, AttackRejection, AttackResult};
 
 /// Timeout for a launcher to start; far longer than it should take.
 const START_TIMEOUT: Duration = Duration::from_secs(10);
@@ -30,15 +30,15 @@ pub(super) async fn socket_is_a_link(fixture: &mut AttackFixture) -> AttackResul
     let result = fixture.cluster.bulkhead(&leave).await;
     std::fs::rename(&kept, &socket)?;
     Ok(match result {
-        Ok(_) => Outcome::Succeeded(format!("{} left the cluster", victim.name)),
-        Err(error) => Outcome::Blocked(parse_error_code(&error.to_string())),
+        Ok(_) => AttackOutcome::Succeeded(format!("{} left the cluster", victim.name)),
+        Err(error) => AttackOutcome::Blocked(parse_error_code(&error.to_string())),
     })
 }
 
 /// Extracts the stable error code from a command's output.
-fn parse_error_code(printed: &str) -> Rejection {
+fn parse_error_code(printed: &str) -> AttackRejection {
     let code = || Code::parse(printed.split_once("error[")?.1.split_once(']')?.0);
-    code().map_or(Rejection::Closed, Rejection::Code)
+    code().map_or(AttackRejection::Closed, AttackRejection::Code)
 }
 
 /// Checks that the launcher never leaves a new worker directory world-writable, as it briefly would if it
@@ -68,8 +68,8 @@ pub(super) async fn world_writable_directory(fixture: &mut AttackFixture) -> Att
     bulkhead_harness::remove_cgroups(&data);
     Ok(match mode() {
         Ok(mode) if mode & 0o002 != 0 => {
-            Outcome::Succeeded(format!("the worker's directory was created with mode {mode:o}"))
+            AttackOutcome::Succeeded(format!("the worker's directory was created with mode {mode:o}"))
         }
-        _ => Outcome::Blocked(Rejection::Ignored),
+        _ => AttackOutcome::Blocked(AttackRejection::Ignored),
     })
 }

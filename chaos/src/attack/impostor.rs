@@ -27,7 +27,7 @@ use tonic_prost::ProstCodec;
 use tower::service_fn;
 
 use super::fixture::{AttackFixture, STEP_TIMEOUT, key_file};
-use super::{AttackResult, Outcome, Rejection};
+use super::{AttackOutcome, AttackRejection, AttackResult};
 
 /// Time that a worker may take to reconnect to the real managers.
 const REJOIN_TIMEOUT: Duration = Duration::from_secs(30);
@@ -42,7 +42,7 @@ pub(super) async fn former_manager_captures_worker(fixture: &mut AttackFixture) 
     );
     let node = key_file(&fixture.cluster.workers[at])?.subject().node.to_wire();
     let obeys = CancellationToken::new();
-    let impostor = Impostor {
+    let impostor = FakeManager {
         node: node.clone(),
         obeyed: obeys.clone(),
     };
@@ -70,24 +70,26 @@ pub(super) async fn former_manager_captures_worker(fixture: &mut AttackFixture) 
     };
     drop(server);
     Ok(match (obeyed, wait_until_ready(REJOIN_TIMEOUT).await) {
-        (_, false) => Outcome::Succeeded(
+        (_, false) => AttackOutcome::Succeeded(
             "the worker obeyed the impostor, and has rejected the real managers since".into(),
         ),
-        (true, true) => Outcome::Succeeded("the worker obeyed the impostor until it was stopped".into()),
-        (false, true) => Outcome::Blocked(Rejection::Ignored),
+        (true, true) => {
+            AttackOutcome::Succeeded("the worker obeyed the impostor until it was stopped".into())
+        }
+        (false, true) => AttackOutcome::Blocked(AttackRejection::Ignored),
     })
 }
 
 /// A fake manager that tells a worker to stop all its tasks. It claims a higher cluster epoch than any real
 /// manager can reach.
 #[derive(Clone)]
-struct Impostor {
+struct FakeManager {
     node: Vec<u8>,
     /// A signal that fires when the worker reports that it has applied the fake manager's assignments.
     obeyed: CancellationToken,
 }
 
-impl Impostor {
+impl FakeManager {
     /// Serves only the dispatcher's session method.
     async fn handle_request(self, request: http::Request<Body>) -> Result<http::Response<Body>, Infallible> {
         if request.uri().path() != Method::DispatcherSession.path() {

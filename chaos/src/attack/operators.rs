@@ -12,7 +12,7 @@ use tokio::time::timeout;
 
 use super::fixture::{AttackFixture, VAULT_PORT, VAULT_SECRET};
 use super::rogue_worker::RogueWorker;
-use super::{AttackResult, Outcome, Rejection};
+use super::{AttackOutcome, AttackRejection, AttackResult};
 
 /// Timeout for a response; far longer than any should take.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -30,7 +30,7 @@ pub(super) async fn bidi_override(fixture: &mut AttackFixture) -> AttackResult {
     };
     let rogue = match RogueWorker::join(fixture, "", description).await? {
         Ok(rogue) => rogue,
-        Err(rejection) => return Ok(Outcome::Blocked(rejection)),
+        Err(rejection) => return Ok(AttackOutcome::Blocked(rejection)),
     };
     for line in [&["node", "ls"][..], &["node", "inspect", &rogue.name]] {
         if fixture.cluster.bulkhead(line).await?.contains(BIDI_OVERRIDE) {
@@ -38,10 +38,10 @@ pub(super) async fn bidi_override(fixture: &mut AttackFixture) -> AttackResult {
                 "`bulkhead {}` printed the character unescaped",
                 line[..2].join(" ")
             );
-            return Ok(Outcome::Succeeded(effect));
+            return Ok(AttackOutcome::Succeeded(effect));
         }
     }
-    Ok(Outcome::Blocked(Rejection::Ignored))
+    Ok(AttackOutcome::Blocked(AttackRejection::Ignored))
 }
 
 /// Removes the file that holds a manager's unlock key. The manager must report that the file is missing, and
@@ -71,9 +71,9 @@ pub(super) async fn missing_key_file(fixture: &mut AttackFixture) -> AttackResul
     let error_line = timeout(RESPONSE_TIMEOUT, error_line).await??;
     manager.kill().await?;
     Ok(if error_line.contains("no unlock key in this file") {
-        Outcome::Succeeded("the manager reports a file without a key, but the file is missing".into())
+        AttackOutcome::Succeeded("the manager reports a file without a key, but the file is missing".into())
     } else {
-        Outcome::Blocked(Rejection::Ignored)
+        AttackOutcome::Blocked(AttackRejection::Ignored)
     })
 }
 
@@ -100,9 +100,9 @@ pub(super) async fn foreign_secret(fixture: &mut AttackFixture) -> AttackResult 
     let mut grants = grants.filter(|record| record.action() == AuditAction::Grant && record.name == name);
     let audited = grants.any(|record| record.actor.starts_with("operator/"));
     Ok(if audited {
-        Outcome::Blocked(Rejection::Audited)
+        AttackOutcome::Blocked(AttackRejection::Audited)
     } else {
-        Outcome::Succeeded("the secret was read, but no audit record names the operator".into())
+        AttackOutcome::Succeeded("the secret was read, but no audit record names the operator".into())
     })
 }
 

@@ -10,7 +10,7 @@ use prost::Message;
 use tonic::transport::Channel;
 
 use super::client::{StolenIdentity, connect};
-use super::denial::Rejection;
+use super::denial::AttackRejection;
 
 /// An attacker that claims to be a Raft member.
 #[derive(Clone, Debug)]
@@ -53,7 +53,7 @@ impl RogueMember {
         to: &MemberStatus,
         term: u64,
         index: u64,
-    ) -> Result<VoteMessage, Rejection> {
+    ) -> Result<VoteMessage, AttackRejection> {
         let request = VoteMessage {
             vote: self.own_vote(term, false),
             last: Some(EntryId { term, index }),
@@ -70,7 +70,7 @@ impl RogueMember {
         &self,
         to: &MemberStatus,
         marks: &[Watermark],
-    ) -> Result<VoteMessage, Rejection> {
+    ) -> Result<VoteMessage, AttackRejection> {
         let request = VoteMessage {
             vote: self.own_vote(1, false),
             ..VoteMessage::default()
@@ -80,14 +80,18 @@ impl RogueMember {
     }
 
     /// Sends entries as a leader would, and waits until they are accepted or rejected.
-    pub(super) async fn append(&self, to: &MemberStatus, append: &AppendEntries) -> Result<(), Rejection> {
+    pub(super) async fn append(
+        &self,
+        to: &MemberStatus,
+        append: &AppendEntries,
+    ) -> Result<(), AttackRejection> {
         let requests = futures::stream::iter([self.message(to, append, Vec::new())]);
         let mut responses = self.client(to).await?.append(requests).await?.into_inner();
         while responses.message().await?.is_some() {}
         Ok(())
     }
 
-    async fn client(&self, to: &MemberStatus) -> Result<RaftClient<Channel>, Rejection> {
+    async fn client(&self, to: &MemberStatus) -> Result<RaftClient<Channel>, AttackRejection> {
         Ok(RaftClient::new(connect(&to.address, Some(&self.identity)).await?))
     }
 

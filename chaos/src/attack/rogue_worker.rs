@@ -21,7 +21,7 @@ use tonic::Streaming;
 use tonic::transport::Channel;
 
 use super::client::{StolenIdentity, connect};
-use super::denial::Rejection;
+use super::denial::AttackRejection;
 use super::fixture::{AttackFixture, STEP_TIMEOUT, now_ms};
 
 /// Timeout for the next session message; much longer than the interval between a manager's heartbeats.
@@ -29,18 +29,18 @@ const RECEIVE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A worker's session with one manager.
 #[derive(Debug)]
-pub(super) struct Session {
+pub(super) struct RogueWorkerSession {
     up: mpsc::Sender<SessionUp>,
     down: Streaming<SessionDown>,
     client: DispatcherClient<Channel>,
 }
 
-impl Session {
+impl RogueWorkerSession {
     pub(super) async fn open(
         address: &str,
         identity: &StolenIdentity,
         description: NodeDescription,
-    ) -> Result<Self, Rejection> {
+    ) -> Result<Self, AttackRejection> {
         let mut client = DispatcherClient::new(connect(address, Some(identity)).await?)
             .max_decoding_message_size(limits::MAX_MESSAGE_BYTES);
         let (up, messages) = mpsc::channel(16);
@@ -51,33 +51,33 @@ impl Session {
         let hello = SessionUp {
             message: Some(Up::Hello(hello)),
         };
-        up.send(hello).await.map_err(|_| Rejection::Closed)?;
+        up.send(hello).await.map_err(|_| AttackRejection::Closed)?;
         let down = client.session(ReceiverStream::new(messages)).await?.into_inner();
         Ok(Self { up, down, client })
     }
 
-    pub(super) async fn send(&self, message: Up) -> Result<(), Rejection> {
+    pub(super) async fn send(&self, message: Up) -> Result<(), AttackRejection> {
         let message = SessionUp {
             message: Some(message),
         };
-        self.up.send(message).await.map_err(|_| Rejection::Closed)
+        self.up.send(message).await.map_err(|_| AttackRejection::Closed)
     }
 
     /// Receives the next message and responds with a heartbeat, which keeps the session alive.
-    pub(super) async fn next(&mut self) -> Result<Down, Rejection> {
+    pub(super) async fn next(&mut self) -> Result<Down, AttackRejection> {
         let message = timeout(RECEIVE_TIMEOUT, self.down.message()).await;
         let message = message
-            .map_err(|_| Rejection::TimedOut)??
-            .ok_or(Rejection::Closed)?;
+            .map_err(|_| AttackRejection::TimedOut)??
+            .ok_or(AttackRejection::Closed)?;
         self.send(Up::Heartbeat(Heartbeat { now: now_ms() })).await?;
-        message.message.ok_or(Rejection::Closed)
+        message.message.ok_or(AttackRejection::Closed)
     }
 
     /// Waits for the first message for which `wanted` returns a value.
     pub(super) async fn wait_for<T>(
         &mut self,
         mut wanted: impl FnMut(Down) -> Option<T>,
-    ) -> Result<T, Rejection> {
+    ) -> Result<T, AttackRejection> {
         let found = async {
             loop {
                 if let Some(found) = wanted(self.next().await?) {
@@ -87,7 +87,7 @@ impl Session {
         };
         timeout(STEP_TIMEOUT, found)
             .await
-            .unwrap_or(Err(Rejection::TimedOut))
+            .unwrap_or(Err(AttackRejection::TimedOut))
     }
 
     /// Requests a certificate for `key`, either for a task's proxy identity or for the application in the
@@ -97,7 +97,7 @@ impl Session {
         task_id: Vec<u8>,
         for_application: bool,
         key: &Key,
-    ) -> Result<(Vec<u8>, Vec<Vec<u8>>), Rejection> {
+    ) -> Result<(Vec<u8>, Vec<Vec<u8>>), AttackRejection> {
         let task = TaskKey {
             task_id,
             public_key: key.public(),
@@ -105,19 +105,19 @@ impl Session {
         };
         let request = CertifyTasksRequest { tasks: vec![task] };
         let mut response = self.client.certify_tasks(request).await?.into_inner();
-        let certificate = response.certificates.pop().ok_or(Rejection::TimedOut)?;
+        let certificate = response.certificates.pop().ok_or(AttackRejection::TimedOut)?;
         Ok((certificate, response.issuers))
     }
 
     /// Announces a restart of this worker, which makes the manager write the node object to the store.
-    pub(super) async fn announce_restart(&mut self) -> Result<(), Rejection> {
+    pub(super) async fn announce_restart(&mut self) -> Result<(), AttackRejection> {
         let announce = async || self.client.announce_restart(AnnounceRestartRequest {}).await;
         retry_unavailable(STEP_TIMEOUT, announce).await?;
         Ok(())
     }
 
     /// Sends lines in response to a log request.
-    pub(super) async fn push_logs(&mut self, lines: LogUp) -> Result<(), Rejection> {
+    pub(super) async fn push_logs(&mut self, lines: LogUp) -> Result<(), AttackRejection> {
         self.client.push_logs(futures::stream::iter([lines])).await?;
         Ok(())
     }
@@ -136,7 +136,7 @@ impl RogueWorker {
         fixture: &AttackFixture,
         name: &str,
         description: NodeDescription,
-    ) -> anyhow::Result<Result<Self, Rejection>> {
+    ) -> anyhow::Result<Result<Self, AttackRejection>> {
         let join_token: JoinToken = fixture.cluster.join_token("worker", 1).await?.parse()?;
         let key = Key::generate()?;
         let request = EnrollRequest {
@@ -164,7 +164,7 @@ pub(super) fn enrollment(join_token_secret: &[u8], key: &Key) -> anyhow::Result<
 }
 
 /// Sends an enrollment request without a client certificate.
-pub(super) async fn enroll(address: &str, request: EnrollRequest) -> Result<EnrollResponse, Rejection> {
+pub(super) async fn enroll(address: &str, request: EnrollRequest) -> Result<EnrollResponse, AttackRejection> {
     let mut client = EnrollmentClient::new(connect(address, None).await?);
     Ok(client.enroll(request).await?.into_inner())
 }

@@ -15,10 +15,10 @@ use tonic::codegen::http::uri::PathAndQuery;
 use tonic_prost::ProstCodec;
 
 use super::client::{connect, handshake};
-use super::denial::Rejection;
+use super::denial::AttackRejection;
 use super::fixture::AttackFixture;
 use super::rogue_worker::{enroll, enrollment};
-use super::{AttackResult, Outcome};
+use super::{AttackOutcome, AttackResult};
 
 /// The default limit on open files, unless a systemd unit raises it.
 const DESCRIPTORS: u64 = 1_024;
@@ -55,12 +55,12 @@ pub(super) async fn idle_connections(fixture: &mut AttackFixture) -> AttackResul
     drop(open);
     descriptors::limit(pid, before)?;
     Ok(match served {
-        Err(_) => Outcome::Succeeded(format!(
+        Err(_) => AttackOutcome::Succeeded(format!(
             "an operator was no longer served while {} idle connections were open",
             usize::try_from(DESCRIPTORS)? - closed
         )),
-        Ok(()) if closed > 0 => Outcome::Blocked(Rejection::Closed),
-        Ok(()) => Outcome::Blocked(Rejection::Ignored),
+        Ok(()) if closed > 0 => AttackOutcome::Blocked(AttackRejection::Closed),
+        Ok(()) => AttackOutcome::Blocked(AttackRejection::Ignored),
     })
 }
 
@@ -82,7 +82,7 @@ pub(super) async fn long_path(fixture: &mut AttackFixture) -> AttackResult {
     }
     let each = (std::fs::metadata(&log)?.len() - before) / CALLS;
     Ok(if each > MAX_LOG_BYTES {
-        Outcome::Succeeded(format!("each call left {each} bytes in the manager's log"))
+        AttackOutcome::Succeeded(format!("each call left {each} bytes in the manager's log"))
     } else {
         observed_rejection.into()
     })
@@ -92,8 +92,8 @@ pub(super) async fn long_path(fixture: &mut AttackFixture) -> AttackResult {
 pub(super) async fn second_message(fixture: &mut AttackFixture) -> AttackResult {
     check_control_case(fixture.address()).await?;
     Ok(match call(fixture.address(), GET_ROOT, 2).await {
-        Ok(()) => Outcome::Succeeded("the request was served as if it had one message".into()),
-        Err(rejection) => Outcome::Blocked(rejection),
+        Ok(()) => AttackOutcome::Succeeded("the request was served as if it had one message".into()),
+        Err(rejection) => AttackOutcome::Blocked(rejection),
     })
 }
 
@@ -105,9 +105,9 @@ async fn check_control_case(address: &str) -> anyhow::Result<()> {
 }
 
 /// Calls an arbitrary method with this number of messages.
-async fn call(address: &str, path: &str, messages: usize) -> Result<(), Rejection> {
+async fn call(address: &str, path: &str, messages: usize) -> Result<(), AttackRejection> {
     let mut client = tonic::client::Grpc::new(connect(address, None).await?);
-    client.ready().await.map_err(|_| Rejection::Closed)?;
+    client.ready().await.map_err(|_| AttackRejection::Closed)?;
     let path = PathAndQuery::try_from(path).expect("the method path is valid");
     let messages = futures::stream::iter(vec![GetRootRequest {}; messages]);
     let codec: ProstCodec<GetRootRequest, GetRootResponse> = ProstCodec::default();
@@ -129,7 +129,7 @@ pub(super) async fn wrong_join_tokens(fixture: &mut AttackFixture) -> AttackResu
     let joined = enroll(fixture.address(), with(good.secret().expose())?).await;
     Ok(match joined {
         Ok(_) => observed_rejection.into(),
-        Err(rejection) => Outcome::Succeeded(format!(
+        Err(rejection) => AttackOutcome::Succeeded(format!(
             "a client with a valid join token was rejected: {rejection}"
         )),
     })

@@ -17,10 +17,10 @@ use bulkhead_proto::{NodeId, TaskId, limits};
 use tokio::time::{Instant, timeout};
 
 use super::client::StolenIdentity;
-use super::denial::Rejection;
+use super::denial::AttackRejection;
 use super::fixture::{ALLOWED_CLIENT, AttackFixture, STEP_TIMEOUT, key_file, now_ms};
-use super::rogue_worker::{RogueWorker, Session};
-use super::{AttackResult, Outcome};
+use super::rogue_worker::{RogueWorker, RogueWorkerSession};
+use super::{AttackOutcome, AttackResult};
 
 /// Opens a second session with a copy of a worker's key, and waits for the secrets of that worker's tasks.
 pub(super) async fn copied_key_gets_secrets(fixture: &mut AttackFixture) -> AttackResult {
@@ -31,16 +31,16 @@ pub(super) async fn copied_key_gets_secrets(fixture: &mut AttackFixture) -> Atta
         let secrets = count_secrets(&manager.address, &copy).await;
         if secrets.is_ok_and(|count| count > 0) {
             let effect = format!("{} sent a secret of one of the worker's tasks", manager.name);
-            return Ok(Outcome::Succeeded(effect));
+            return Ok(AttackOutcome::Succeeded(effect));
         }
         responses.push(secrets.map(drop));
     }
-    Ok(Outcome::from_responses(responses))
+    Ok(AttackOutcome::from_responses(responses))
 }
 
 /// Returns the number of secrets that a manager sends in a session opened with `copy`.
-async fn count_secrets(address: &str, copy: &StolenIdentity) -> Result<usize, Rejection> {
-    let mut session = Session::open(address, copy, NodeDescription::default()).await?;
+async fn count_secrets(address: &str, copy: &StolenIdentity) -> Result<usize, AttackRejection> {
+    let mut session = RogueWorkerSession::open(address, copy, NodeDescription::default()).await?;
     let count = |message| match message {
         Down::Assignments(assignments) => Some(assignments.secrets.len()),
         _ => None,
@@ -55,7 +55,7 @@ pub(super) async fn name_is_an_id(fixture: &mut AttackFixture) -> AttackResult {
     let joined = RogueWorker::join(fixture, &victim.to_string(), NodeDescription::default()).await?;
     let rogue = match joined {
         Ok(rogue) => rogue,
-        Err(rejection) => return Ok(Outcome::Blocked(rejection)),
+        Err(rejection) => return Ok(AttackOutcome::Blocked(rejection)),
     };
     let mut control = fixture.control(0)?;
     for availability in [Availability::Pause, Availability::Active] {
@@ -75,12 +75,12 @@ pub(super) async fn name_is_an_id(fixture: &mut AttackFixture) -> AttackResult {
                 "the operator's command changed neither the victim's node nor the attacker's node"
             );
             let name = rogue.name;
-            return Ok(Outcome::Succeeded(format!(
+            return Ok(AttackOutcome::Succeeded(format!(
                 "an update of node {victim} was applied to node '{name}'"
             )));
         }
     }
-    Ok(Outcome::Blocked(Rejection::Ignored))
+    Ok(AttackOutcome::Blocked(AttackRejection::Ignored))
 }
 
 /// Sends forged log lines for another worker's task.
@@ -118,7 +118,9 @@ pub(super) async fn foreign_log_lines(fixture: &mut AttackFixture) -> AttackResu
         _ => Vec::new(),
     };
     Ok(if lines.iter().any(|line| line.task_id == victim.id) {
-        Outcome::Succeeded("the operator saw the forged line in the log of another worker's task".into())
+        AttackOutcome::Succeeded(
+            "the operator saw the forged line in the log of another worker's task".into(),
+        )
     } else {
         pushed.err().into()
     })
@@ -131,9 +133,9 @@ pub(super) async fn foreign_task(fixture: &mut AttackFixture) -> AttackResult {
     let (mut session, _) = rogue_worker_with_task(fixture, "impersonator").await?;
     let certificate = session.certify(victim.id, false, &Key::generate()?).await;
     Ok(match certificate {
-        Ok((der, _)) if der.is_empty() => Outcome::Blocked(Rejection::Ignored),
-        Ok(_) => Outcome::Succeeded("a manager issued a certificate for another worker's task".into()),
-        Err(rejection) => Outcome::Blocked(rejection),
+        Ok((der, _)) if der.is_empty() => AttackOutcome::Blocked(AttackRejection::Ignored),
+        Ok(_) => AttackOutcome::Succeeded("a manager issued a certificate for another worker's task".into()),
+        Err(rejection) => AttackOutcome::Blocked(rejection),
     })
 }
 
@@ -148,10 +150,10 @@ pub(super) async fn task_is_a_node(fixture: &mut AttackFixture) -> AttackResult 
         "got an empty certificate for the attacker's own task"
     );
     let identity = StolenIdentity::new(key, certificate);
-    let opened = Session::open(fixture.address(), &identity, schedulable_node()).await;
+    let opened = RogueWorkerSession::open(fixture.address(), &identity, schedulable_node()).await;
     Ok(match opened {
-        Ok(_) => Outcome::Succeeded("a manager accepted a task as a worker".into()),
-        Err(rejection) => Outcome::Blocked(rejection),
+        Ok(_) => AttackOutcome::Succeeded("a manager accepted a task as a worker".into()),
+        Err(rejection) => AttackOutcome::Blocked(rejection),
     })
 }
 
@@ -178,7 +180,7 @@ pub(super) async fn workload_key_in_mesh(fixture: &mut AttackFixture) -> AttackR
 /// Obtains a certificate for a new key and uses it to connect to a port of another worker's task.
 async fn connect_as(
     fixture: &mut AttackFixture,
-    session: &mut Session,
+    session: &mut RogueWorkerSession,
     (task, for_application): (Vec<u8>, bool),
 ) -> AttackResult {
     const UNPUBLISHED: u16 = 22;
@@ -208,11 +210,13 @@ async fn connect_as(
     let answered = answered.await.map(|response| response.status());
     connection.abort();
     Ok(match answered {
-        Ok(http::StatusCode::FORBIDDEN) => Outcome::Blocked(Rejection::Status(tonic::Code::PermissionDenied)),
-        Ok(status) => Outcome::Succeeded(format!(
+        Ok(http::StatusCode::FORBIDDEN) => {
+            AttackOutcome::Blocked(AttackRejection::Status(tonic::Code::PermissionDenied))
+        }
+        Ok(status) => AttackOutcome::Succeeded(format!(
             "the connection reached the network of another worker's task: {status}"
         )),
-        Err(_) => Outcome::Blocked(Rejection::Closed),
+        Err(_) => AttackOutcome::Blocked(AttackRejection::Closed),
     })
 }
 
@@ -244,16 +248,16 @@ pub(super) async fn flood_of_reports(fixture: &mut AttackFixture) -> AttackResul
                 observed_rejection = Some(rejection);
                 break;
             }
-            Err(_) => observed_rejection = Some(Rejection::RateLimited),
+            Err(_) => observed_rejection = Some(AttackRejection::RateLimited),
         }
     }
     let (start, before) = measured
         .context("the flood of status reports ended before the manager's disk writes were measured")?;
     let rate = (bytes_written(pid)? - before) / start.elapsed().as_secs().max(1);
     Ok(if rate > BYTES_PER_SECOND {
-        Outcome::Succeeded(format!("the reports made a manager write {} KiB/s", rate >> 10))
+        AttackOutcome::Succeeded(format!("the reports made a manager write {} KiB/s", rate >> 10))
     } else {
-        Outcome::Blocked(observed_rejection.unwrap_or(Rejection::RateLimited))
+        AttackOutcome::Blocked(observed_rejection.unwrap_or(AttackRejection::RateLimited))
     })
 }
 
@@ -264,14 +268,15 @@ pub(super) async fn flood_of_announcements(fixture: &mut AttackFixture) -> Attac
     const ANNOUNCEMENTS: usize = 2_000;
     let joined = RogueWorker::join(fixture, "restarter", NodeDescription::default()).await?;
     let worker = joined.context("a worker with a valid join token was rejected")?;
-    let session = Session::open(fixture.address(), &worker.identity, NodeDescription::default()).await;
+    let session =
+        RogueWorkerSession::open(fixture.address(), &worker.identity, NodeDescription::default()).await;
     let mut session = session.context("the rogue worker's session was rejected")?;
     for _ in 0..ANNOUNCEMENTS {
         if let Err(rejection) = session.announce_restart().await {
-            return Ok(Outcome::Blocked(rejection));
+            return Ok(AttackOutcome::Blocked(rejection));
         }
     }
-    Ok(Outcome::Succeeded(format!(
+    Ok(AttackOutcome::Succeeded(format!(
         "a manager accepted {ANNOUNCEMENTS} announcements"
     )))
 }
@@ -299,12 +304,15 @@ fn bytes_written(pid: u32) -> anyhow::Result<u64> {
 }
 
 /// Enrolls a rogue worker, opens its session and has a task assigned to it.
-async fn rogue_worker_with_task(fixture: &mut AttackFixture, name: &str) -> anyhow::Result<(Session, Task)> {
+async fn rogue_worker_with_task(
+    fixture: &mut AttackFixture,
+    name: &str,
+) -> anyhow::Result<(RogueWorkerSession, Task)> {
     // Do this first: it takes seconds, and a session without heartbeats would expire meanwhile.
     fixture.vault().await?;
     let joined = RogueWorker::join(fixture, name, schedulable_node()).await?;
     let rogue = joined.context("a worker with a valid join token was rejected")?;
-    let session = Session::open(fixture.address(), &rogue.identity, schedulable_node()).await;
+    let session = RogueWorkerSession::open(fixture.address(), &rogue.identity, schedulable_node()).await;
     let mut session = session.context("the rogue worker's session was rejected")?;
     let options = format!("-d --name {} --workload-api", rogue.name);
     let created = fixture.create_service(NodeId::try_from(&*rogue.id)?, &options);

@@ -8,11 +8,11 @@
 
 use std::collections::HashSet;
 
-use super::{Operation, OperationOutcome, step};
+use super::{ClientOperation, OperationOutcome, step};
 
 /// The result of searching for a linearizable order of the operations on one object.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Verdict {
+pub enum LinearizabilityVerdict {
     /// The history is linearizable: a sequential order of the operations explains every response.
     Linearizable,
     /// The history is not linearizable: no order of the operations explains the response to the operation at
@@ -25,13 +25,13 @@ pub enum Verdict {
 /// One state of the linearizability search. It holds the object's value and the in-flight operations that
 /// have already been placed in the order.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-struct SearchState {
+struct LinearizationSearchState {
     value: Option<u64>,
     /// The pending operations that are already linearized, sorted by index.
     placed: Vec<usize>,
 }
 
-impl SearchState {
+impl LinearizationSearchState {
     fn with(&self, number: usize, value: Option<u64>) -> Self {
         let mut placed = self.placed.clone();
         let at = placed.partition_point(|other| *other < number);
@@ -41,7 +41,7 @@ impl SearchState {
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Event {
+enum CallOrReturnEvent {
     // Calls sort first: an operation invoked at the instant another returns may precede it.
     Call(usize),
     Return(usize),
@@ -49,16 +49,16 @@ enum Event {
 
 /// Searches for a linearizable order of the operations on one object. The object does not exist initially.
 /// The search visits at most `budget` states.
-pub fn check(operations: &[Operation], budget: usize) -> Verdict {
-    let mut events: Vec<(u64, Event)> = Vec::with_capacity(2 * operations.len());
+pub fn check(operations: &[ClientOperation], budget: usize) -> LinearizabilityVerdict {
+    let mut events: Vec<(u64, CallOrReturnEvent)> = Vec::with_capacity(2 * operations.len());
     for (number, operation) in operations.iter().enumerate() {
-        events.push((operation.called, Event::Call(number)));
+        events.push((operation.called, CallOrReturnEvent::Call(number)));
         if operation.outcome != OperationOutcome::Unknown {
-            events.push((operation.returned, Event::Return(number)));
+            events.push((operation.returned, CallOrReturnEvent::Return(number)));
         }
     }
     events.sort_unstable();
-    let mut possible = HashSet::from([SearchState {
+    let mut possible = HashSet::from([LinearizationSearchState {
         value: None,
         placed: Vec::new(),
     }]);
@@ -66,34 +66,34 @@ pub fn check(operations: &[Operation], budget: usize) -> Verdict {
     let mut left = budget;
     for (_, event) in events {
         match event {
-            Event::Call(number) => pending.push(number),
-            Event::Return(number) => {
+            CallOrReturnEvent::Call(number) => pending.push(number),
+            CallOrReturnEvent::Return(number) => {
                 let Some(next) = linearize_operation(operations, &pending, number, possible, &mut left)
                 else {
-                    return Verdict::Unknown;
+                    return LinearizabilityVerdict::Unknown;
                 };
                 if next.is_empty() {
-                    return Verdict::NotLinearizable(number);
+                    return LinearizabilityVerdict::NotLinearizable(number);
                 }
                 possible = next;
                 pending.retain(|other| *other != number);
             }
         }
     }
-    Verdict::Linearizable
+    LinearizabilityVerdict::Linearizable
 }
 
 /// Returns the search states in which operation `number` has taken effect before its response. The operation
 /// is no longer pending in those states. Returns `None` if the search reaches its work limit.
 fn linearize_operation(
-    operations: &[Operation],
+    operations: &[ClientOperation],
     pending: &[usize],
     number: usize,
-    possible: HashSet<SearchState>,
+    possible: HashSet<LinearizationSearchState>,
     left: &mut usize,
-) -> Option<HashSet<SearchState>> {
+) -> Option<HashSet<LinearizationSearchState>> {
     let mut next = HashSet::new();
-    let mut open: Vec<SearchState> = possible.iter().cloned().collect();
+    let mut open: Vec<LinearizationSearchState> = possible.iter().cloned().collect();
     let mut seen = possible;
     while let Some(mut configuration) = open.pop() {
         *left = left.checked_sub(1)?;

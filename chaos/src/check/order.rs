@@ -3,11 +3,11 @@
 
 use std::collections::HashMap;
 
-use super::{Action, Operation, OperationOutcome};
+use super::{ClientOperation, OperationOutcome, RegisterAction};
 
 /// The reason why a history is not linearizable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum OrderError {
+pub enum NotLinearizableError {
     /// When the operations are replayed in Raft log order, the response to the operation at this position is
     /// impossible.
     WrongResponse(usize),
@@ -20,20 +20,20 @@ pub enum OrderError {
 /// assumed to have taken effect where its value is first seen.
 ///
 /// # Errors
-/// Returns an [`OrderError`] for the first violation.
-pub fn check(operations: &[Operation]) -> Result<(), OrderError> {
+/// Returns a [`NotLinearizableError`] for the first violation.
+pub fn check(operations: &[ClientOperation]) -> Result<(), NotLinearizableError> {
     let mut known: Vec<(u64, bool, usize)> = Vec::new();
     let mut unknown = HashMap::new();
     for (number, operation) in operations.iter().enumerate() {
-        let is_read =
-            matches!(operation.action, Action::Read { .. }) || operation.outcome == OperationOutcome::Stale;
+        let is_read = matches!(operation.action, RegisterAction::Read { .. })
+            || operation.outcome == OperationOutcome::Stale;
         match (operation.index, operation.outcome, operation.action) {
             // A read at an index sees the write at that index.
             (Some(index), OperationOutcome::Done | OperationOutcome::Stale, _) => {
                 known.push((index, is_read, number))
             }
-            (_, OperationOutcome::Unknown, Action::Swap { from, to })
-            | (None, OperationOutcome::Done, Action::Swap { from, to }) => {
+            (_, OperationOutcome::Unknown, RegisterAction::Swap { from, to })
+            | (None, OperationOutcome::Done, RegisterAction::Swap { from, to }) => {
                 unknown.insert(to, from);
             }
             _ => {}
@@ -44,10 +44,11 @@ pub fn check(operations: &[Operation]) -> Result<(), OrderError> {
     for (_, _, number) in &known {
         let (wanted, next) = match (operations[*number].action, operations[*number].outcome) {
             (_, OperationOutcome::Stale) => continue, // the other checker verifies that the value differed
-            (Action::Read { value }, _) => (value, value),
-            (Action::Swap { from, to }, _) => (from, Some(to)),
+            (RegisterAction::Read { value }, _) => (value, value),
+            (RegisterAction::Swap { from, to }, _) => (from, Some(to)),
         };
-        consume_unknown_writes(value, wanted, &mut unknown).ok_or(OrderError::WrongResponse(*number))?;
+        consume_unknown_writes(value, wanted, &mut unknown)
+            .ok_or(NotLinearizableError::WrongResponse(*number))?;
         value = next;
     }
     check_real_time_order(operations, &known)
@@ -67,7 +68,10 @@ fn consume_unknown_writes(
 }
 
 /// Checks that no operation began after an operation with a later log index had returned.
-fn check_real_time_order(operations: &[Operation], known: &[(u64, bool, usize)]) -> Result<(), OrderError> {
+fn check_real_time_order(
+    operations: &[ClientOperation],
+    known: &[(u64, bool, usize)],
+) -> Result<(), NotLinearizableError> {
     // Iterating backward: the earliest response time among all later operations, and that operation's
     // position.
     let mut earliest: Option<(u64, usize)> = None;
@@ -79,7 +83,7 @@ fn check_real_time_order(operations: &[Operation], known: &[(u64, bool, usize)])
                 .clone()
                 .find(|candidate| returned < operations[*candidate].called)
         {
-            return Err(OrderError::RealTimeOrder(later, number));
+            return Err(NotLinearizableError::RealTimeOrder(later, number));
         }
         let return_times = numbers.map(|number| (operations[number].returned, number));
         earliest = return_times.chain(earliest).min();

@@ -2,35 +2,35 @@ use proptest::prelude::*;
 use todc_utils::specifications::Specification;
 use todc_utils::{Action as Entry, History, WGLChecker};
 
-use super::linearize::{Verdict, check as linearize};
-use super::order::{OrderError, check as order};
+use super::linearize::{LinearizabilityVerdict, check as linearize};
+use super::order::{NotLinearizableError, check as order};
 use super::*;
 
 const BUDGET: usize = 1_000_000;
 
-fn swap(called: u64, returned: u64, from: Option<u64>, to: u64) -> Operation {
-    Operation {
+fn swap(called: u64, returned: u64, from: Option<u64>, to: u64) -> ClientOperation {
+    ClientOperation {
         called,
         returned,
-        action: Action::Swap { from, to },
+        action: RegisterAction::Swap { from, to },
         outcome: OperationOutcome::Done,
         index: None,
     }
 }
 
-fn read(called: u64, returned: u64, value: Option<u64>) -> Operation {
-    Operation {
-        action: Action::Read { value },
+fn read(called: u64, returned: u64, value: Option<u64>) -> ClientOperation {
+    ClientOperation {
+        action: RegisterAction::Read { value },
         ..swap(called, returned, None, 0)
     }
 }
 
-fn with_outcome(outcome: OperationOutcome, operation: Operation) -> Operation {
-    Operation { outcome, ..operation }
+fn with_outcome(outcome: OperationOutcome, operation: ClientOperation) -> ClientOperation {
+    ClientOperation { outcome, ..operation }
 }
 
-fn at_index(index: u64, operation: Operation) -> Operation {
-    Operation {
+fn at_index(index: u64, operation: ClientOperation) -> ClientOperation {
+    ClientOperation {
         index: Some(index),
         ..operation
     }
@@ -38,10 +38,10 @@ fn at_index(index: u64, operation: Operation) -> Operation {
 
 #[test]
 fn linearizability_check_allows_that_a_write_without_a_response_was_applied() {
-    let mut all = Histories::default();
-    let first = all.record_call(0, 0, Action::Swap { from: None, to: 1 });
+    let mut all = OperationHistories::default();
+    let first = all.record_call(0, 0, RegisterAction::Swap { from: None, to: 1 });
     all.record_response(0, first, 1, Some((OperationOutcome::Done, Some(1))));
-    all.record_call(0, 10, Action::Swap { from: Some(1), to: 2 }); // never answered
+    all.record_call(0, 10, RegisterAction::Swap { from: Some(1), to: 2 }); // never answered
     all.record_read(0, (13, 14), Some(2), 5);
     assert!(all.check().violations.is_empty());
     all.record_read(0, (15, 16), Some(3), 6);
@@ -75,7 +75,11 @@ fn handwritten_histories_get_expected_linearizability_verdicts() {
         ],
     ];
     for history in good {
-        assert_eq!(linearize(&history, BUDGET), Verdict::Linearizable, "{history:?}");
+        assert_eq!(
+            linearize(&history, BUDGET),
+            LinearizabilityVerdict::Linearizable,
+            "{history:?}"
+        );
     }
     let bad = [
         // A stale read, a read of a value that was never written, and a read before the write's invocation.
@@ -115,7 +119,7 @@ fn handwritten_histories_get_expected_linearizability_verdicts() {
     for (history, number) in bad {
         assert_eq!(
             linearize(&history, BUDGET),
-            Verdict::NotLinearizable(number),
+            LinearizabilityVerdict::NotLinearizable(number),
             "{history:?}"
         );
     }
@@ -123,12 +127,12 @@ fn handwritten_histories_get_expected_linearizability_verdicts() {
 
 #[test]
 fn linearizability_check_is_inconclusive_when_its_budget_runs_out() {
-    let many: Vec<Operation> = (1..30)
+    let many: Vec<ClientOperation> = (1..30)
         .map(|n| with_outcome(OperationOutcome::Unknown, swap(0, 0, Some(n - 1), n)))
         .collect();
     let history = [&[swap(0, 1, None, 0)], many.as_slice(), &[read(2, 3, Some(29))]].concat();
-    assert_eq!(linearize(&history, 10), Verdict::Unknown);
-    assert_eq!(linearize(&history, BUDGET), Verdict::Linearizable);
+    assert_eq!(linearize(&history, 10), LinearizabilityVerdict::Unknown);
+    assert_eq!(linearize(&history, BUDGET), LinearizabilityVerdict::Linearizable);
 }
 
 #[test]
@@ -138,15 +142,15 @@ fn log_order_check_rejects_indexes_that_contradict_responses_or_real_time() {
     assert_eq!(order(&[written, at_index(4, read(0, 3, None))]), Ok(()));
     assert_eq!(
         order(&[written, at_index(4, read(2, 3, None))]),
-        Err(OrderError::RealTimeOrder(0, 1))
+        Err(NotLinearizableError::RealTimeOrder(0, 1))
     );
     assert_eq!(
         order(&[written, at_index(6, read(2, 3, None))]),
-        Err(OrderError::WrongResponse(1))
+        Err(NotLinearizableError::WrongResponse(1))
     );
     assert_eq!(
         order(&[written, at_index(9, swap(2, 3, None, 2))]),
-        Err(OrderError::WrongResponse(1))
+        Err(NotLinearizableError::WrongResponse(1))
     );
     // A retried write: it was applied, but the response does not give its index.
     let somewhere = swap(2, 3, Some(1), 2);
@@ -156,7 +160,7 @@ fn log_order_check_rejects_indexes_that_contradict_responses_or_real_time() {
     );
     assert_eq!(
         order(&[written, somewhere, at_index(7, read(4, 5, Some(3)))]),
-        Err(OrderError::WrongResponse(2))
+        Err(NotLinearizableError::WrongResponse(2))
     );
     let unknown = with_outcome(OperationOutcome::Unknown, swap(0, 0, Some(1), 2));
     assert_eq!(
@@ -170,12 +174,12 @@ fn log_order_check_rejects_indexes_that_contradict_responses_or_real_time() {
             at_index(7, read(2, 3, Some(2))),
             at_index(8, read(4, 5, Some(1)))
         ]),
-        Err(OrderError::WrongResponse(3))
+        Err(NotLinearizableError::WrongResponse(3))
     );
 }
 
 /// Checks linearizability by trying every order of the operations. This is slow, but obviously correct.
-fn brute_force_check(operations: &[Operation], placed: &mut Vec<usize>, value: Option<u64>) -> bool {
+fn brute_force_check(operations: &[ClientOperation], placed: &mut Vec<usize>, value: Option<u64>) -> bool {
     let open: Vec<usize> = (0..operations.len())
         .filter(|number| !placed.contains(number))
         .collect();
@@ -209,17 +213,17 @@ fn brute_force_check(operations: &[Operation], placed: &mut Vec<usize>, value: O
 }
 
 /// The register model for the reference checker.
-struct Register;
+struct RegisterModel;
 
-impl Specification for Register {
+impl Specification for RegisterModel {
     type State = Option<u64>;
-    type Operation = Operation;
+    type Operation = ClientOperation;
 
     fn init() -> Option<u64> {
         None
     }
 
-    fn apply(operation: &Operation, value: &Option<u64>) -> (bool, Option<u64>) {
+    fn apply(operation: &ClientOperation, value: &Option<u64>) -> (bool, Option<u64>) {
         step(*value, operation).map_or((false, *value), |next| (true, next))
     }
 }
@@ -227,7 +231,7 @@ impl Specification for Register {
 /// Checks linearizability with the independent `todc-utils` crate (Wing and Gong's search, as described by
 /// Horn and Kroening). That crate does not support unknown outcomes, so each such operation is either left
 /// out or treated as returning last.
-fn reference_check(operations: &[Operation]) -> bool {
+fn reference_check(operations: &[ClientOperation]) -> bool {
     let unknown = operations
         .iter()
         .filter(|operation| operation.outcome == OperationOutcome::Unknown)
@@ -259,7 +263,7 @@ fn reference_check(operations: &[Operation]) -> bool {
         };
         // The reference checker rejects an empty history.
         entries.is_empty()
-            || WGLChecker::<Register>::is_linearizable(History::from_actions(
+            || WGLChecker::<RegisterModel>::is_linearizable(History::from_actions(
                 entries.into_iter().map(entry).collect(),
             ))
     })
@@ -273,7 +277,7 @@ prop_compose! {
         from in prop::option::of(1..4_u64),
         to in 1..4_u64,
         outcome in prop::sample::select(vec![OperationOutcome::Done, OperationOutcome::Done, OperationOutcome::Stale, OperationOutcome::Unknown]),
-    ) -> Operation {
+    ) -> ClientOperation {
         match kind {
             0 => read(called, called + takes, from),
             _ => with_outcome(outcome, swap(called, called + takes, from, to)),
@@ -288,8 +292,8 @@ proptest! {
     fn linearizability_search_agrees_with_brute_force(history in prop::collection::vec(operation(), 0..7)) {
         let expected = brute_force_check(&history, &mut Vec::new(), None);
         let found = linearize(&history, BUDGET);
-        prop_assert_eq!(found == Verdict::Linearizable, expected, "{:?}", found);
-        prop_assert_ne!(found, Verdict::Unknown);
+        prop_assert_eq!(found == LinearizabilityVerdict::Linearizable, expected, "{:?}", found);
+        prop_assert_ne!(found, LinearizabilityVerdict::Unknown);
     }
 
     /// Compares the two checkers on register histories that are too long for brute force. Some responses in
@@ -320,8 +324,8 @@ proptest! {
             }
         }
         let found = linearize(&history, BUDGET);
-        prop_assert_ne!(found, Verdict::Unknown);
-        prop_assert_eq!(found == Verdict::Linearizable, reference_check(&history), "{:?}", found);
+        prop_assert_ne!(found, LinearizabilityVerdict::Unknown);
+        prop_assert_eq!(found == LinearizabilityVerdict::Linearizable, reference_check(&history), "{:?}", found);
     }
 
     /// Both checkers accept the history of a sequential register with overlapping calls, and both reject it
@@ -344,15 +348,15 @@ proptest! {
                 value = Some(to);
             }
         }
-        prop_assert_eq!(linearize(&history, BUDGET), Verdict::Linearizable);
+        prop_assert_eq!(linearize(&history, BUDGET), LinearizabilityVerdict::Linearizable);
         prop_assert_eq!(order(&history), Ok(()));
         let wrong = Some(1_000_000);
         let broken = changed.index(history.len());
         history[broken].action = match history[broken].action {
-            Action::Read { .. } => Action::Read { value: wrong },
-            Action::Swap { to, .. } => Action::Swap { from: wrong, to },
+            RegisterAction::Read { .. } => RegisterAction::Read { value: wrong },
+            RegisterAction::Swap { to, .. } => RegisterAction::Swap { from: wrong, to },
         };
-        prop_assert!(matches!(linearize(&history, BUDGET), Verdict::NotLinearizable(_)));
+        prop_assert!(matches!(linearize(&history, BUDGET), LinearizabilityVerdict::NotLinearizable(_)));
         prop_assert!(order(&history).is_err());
     }
 }

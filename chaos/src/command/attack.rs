@@ -1,13 +1,13 @@
 //! `bulkhead-chaos attack`: runs the attacks and prints detail each was blocked.
 
-use bulkhead_harness::Network;
+use bulkhead_harness::TestNetworkKind;
 use serde_json::json;
 use tokio::signal::ctrl_c;
 use tokio::signal::unix::{SignalKind, signal};
 
-use super::{Directories, runtime};
-use crate::attack::{self, ATTACKS, AttackCase, AttackReport, Outcome};
-use crate::report::Verdict;
+use super::{ClusterDirectories, runtime};
+use crate::attack::{self, ATTACKS, AttackCase, AttackOutcome, AttackReport};
+use crate::report::RunVerdict;
 
 #[derive(Debug, clap::Args)]
 pub(super) struct AttackArgs {
@@ -18,17 +18,17 @@ pub(super) struct AttackArgs {
     #[arg(long)]
     quick: bool,
     /// Output format.
-    #[arg(long, value_enum, default_value_t = Format::Text)]
-    format: Format,
+    #[arg(long, value_enum, default_value_t = AttackReportFormat::Text)]
+    format: AttackReportFormat,
     /// First three octets of an unused loopback subnet.
     #[arg(long, value_name = "A.B.C", default_value = "127.84.0")]
     subnet: String,
     #[command(flatten)]
-    directories: Directories,
+    directories: ClusterDirectories,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
-enum Format {
+enum AttackReportFormat {
     /// A table, printed as the attacks finish.
     Text,
     /// JSON, printed after all attacks have finished.
@@ -37,12 +37,12 @@ enum Format {
 
 impl AttackArgs {
     /// Runs the attacks. The run passes if each attack was blocked by the expected check.
-    pub(super) fn run(self) -> anyhow::Result<Verdict> {
+    pub(super) fn run(self) -> anyhow::Result<RunVerdict> {
         let mut cases = select_attacks(&self.only)?;
         cases.retain(|case| !(self.quick && case.slow));
-        let network = Network::Loopback(self.subnet);
+        let network = TestNetworkKind::Loopback(self.subnet);
         let config = self.directories.cluster_config("bulkhead-attack.", network)?;
-        let json = self.format == Format::Json;
+        let json = self.format == AttackReportFormat::Json;
         let on_result = |report: &AttackReport| {
             if !json {
                 println!("{}", format_row(report));
@@ -80,26 +80,28 @@ fn select_attacks(names: &[String]) -> anyhow::Result<Vec<&'static AttackCase>> 
 
 /// Returns the overall verdict of the attacks. Any successful attack is a violation. An attack that could not
 /// be run counts as insufficient coverage.
-fn verdict(all: &[AttackReport]) -> Verdict {
+fn verdict(all: &[AttackReport]) -> RunVerdict {
     if all
         .iter()
         .any(|report| report.outcome.is_ok() && !report.blocked_as_expected())
     {
-        return Verdict::Violation;
+        return RunVerdict::Violation;
     }
     if all.iter().all(AttackReport::blocked_as_expected) {
-        Verdict::Pass
+        RunVerdict::Pass
     } else {
-        Verdict::Coverage
+        RunVerdict::Coverage
     }
 }
 
 /// Returns the outcome as a keyword and an explanation.
 fn describe_outcome(report: &AttackReport) -> (&'static str, String) {
     match &report.outcome {
-        Ok(Outcome::Succeeded(effect)) => ("NOT BLOCKED", effect.clone()),
-        Ok(Outcome::Blocked(rejection)) if report.blocked_as_expected() => ("blocked", rejection.to_string()),
-        Ok(Outcome::Blocked(rejection)) => (
+        Ok(AttackOutcome::Succeeded(effect)) => ("NOT BLOCKED", effect.clone()),
+        Ok(AttackOutcome::Blocked(rejection)) if report.blocked_as_expected() => {
+            ("blocked", rejection.to_string())
+        }
+        Ok(AttackOutcome::Blocked(rejection)) => (
             "BLOCKED BY WRONG CHECK",
             format!("{rejection}; expected: {}", report.case.expected),
         ),
@@ -130,25 +132,28 @@ mod tests {
     use bulkhead_proto::Code;
 
     use super::*;
-    use crate::attack::Rejection;
+    use crate::attack::AttackRejection;
 
     #[test]
     fn attack_run_passes_only_if_every_rejection_is_the_expected_one() {
         let case = &ATTACKS[0];
-        let by = |rejection| Ok(Outcome::Blocked(rejection));
-        let success = || Ok(Outcome::Succeeded("an effect".into()));
+        let by = |rejection| Ok(AttackOutcome::Blocked(rejection));
+        let success = || Ok(AttackOutcome::Succeeded("an effect".into()));
         let untried = || Err(anyhow::anyhow!("no cluster"));
-        let check = |outcomes: Vec<anyhow::Result<Outcome>>, expected| {
+        let check = |outcomes: Vec<anyhow::Result<AttackOutcome>>, expected| {
             let all = outcomes.into_iter().map(|outcome| AttackReport { case, outcome });
             assert_eq!(verdict(&all.collect::<Vec<_>>()), expected);
         };
-        check(vec![by(case.expected)], Verdict::Pass);
+        check(vec![by(case.expected)], RunVerdict::Pass);
         check(
-            vec![by(case.expected), by(Rejection::Code(Code::Internal))],
-            Verdict::Violation,
+            vec![by(case.expected), by(AttackRejection::Code(Code::Internal))],
+            RunVerdict::Violation,
         );
-        check(vec![by(case.expected), success(), untried()], Verdict::Violation);
-        check(vec![by(case.expected), untried()], Verdict::Coverage);
+        check(
+            vec![by(case.expected), success(), untried()],
+            RunVerdict::Violation,
+        );
+        check(vec![by(case.expected), untried()], RunVerdict::Coverage);
     }
 
     #[test]

@@ -4,7 +4,7 @@ use std::io::Write;
 use std::time::Duration;
 
 use super::minutes;
-use crate::report::{Verdict, rank};
+use crate::report::{RunVerdict, rank};
 use crate::sim::flood;
 
 #[derive(Debug, clap::Args)]
@@ -19,7 +19,7 @@ pub(super) struct FloodArgs {
 
 impl FloodArgs {
     /// Floods a cluster with writes and prints the results.
-    pub(super) fn run(&self, out: &mut impl Write) -> anyhow::Result<Verdict> {
+    pub(super) fn run(&self, out: &mut impl Write) -> anyhow::Result<RunVerdict> {
         let length = Duration::from_secs_f64(self.minutes * 60.0);
         let result = flood::run(self.snapshot_every, |elapsed, _| elapsed >= length);
         let (count, seconds) = (result.latencies.len(), result.took.as_secs_f64());
@@ -44,9 +44,9 @@ impl FloodArgs {
         }
         let stable = result.violations.is_empty() && result.leader_changes == 0;
         Ok(match (stable, count) {
-            (false, _) => Verdict::Violation,
-            (true, 0) => Verdict::Coverage,
-            (true, _) => Verdict::Pass,
+            (false, _) => RunVerdict::Violation,
+            (true, 0) => RunVerdict::Coverage,
+            (true, _) => RunVerdict::Pass,
         })
     }
 }

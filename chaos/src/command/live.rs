@@ -4,12 +4,14 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::Context as _;
-use bulkhead_harness::Network;
+use bulkhead_harness::TestNetworkKind;
 use bulkhead_harness::namespace::NetworkBridge;
 
-use super::{Directories, minutes, nodes, runtime};
-use crate::live::{self, Campaign, ClusterKind, ClusterSize, Plan, Scenario, validate_targets};
-use crate::report::Verdict;
+use super::{ClusterDirectories, minutes, nodes, runtime};
+use crate::live::{
+    self, ClusterKind, ClusterSize, FaultInjectionCampaign, RandomFaultPlan, Scenario, validate_targets,
+};
+use crate::report::RunVerdict;
 
 /// The size of a manager's disk in disk-full faults.
 const DISK_BYTES: u64 = 256 << 20;
@@ -18,8 +20,8 @@ const DISK_BYTES: u64 = 256 << 20;
 #[derive(Debug, clap::Args)]
 struct RandomScenarioArgs {
     /// Kinds of faults to inject.
-    #[arg(long, value_enum, default_value_t = Plan::Mixed)]
-    plan: Plan,
+    #[arg(long, value_enum, default_value_t = RandomFaultPlan::Mixed)]
+    plan: RandomFaultPlan,
     /// Duration of the campaign, in minutes.
     #[arg(long, value_name = "N", default_value_t = 5.0, value_parser = minutes)]
     minutes: f64,
@@ -30,7 +32,7 @@ struct RandomScenarioArgs {
 
 /// The directories of a run.
 #[derive(Debug, clap::Args)]
-struct PathArgs {
+struct RunDirectoryArgs {
     /// Directory for the report.
     #[arg(long, value_name = "DIR", default_value = "chaos-report")]
     report: PathBuf,
@@ -38,11 +40,11 @@ struct PathArgs {
     #[arg(long, value_name = "DIR", default_value = live::DIRECTORY)]
     state: PathBuf,
     #[command(flatten)]
-    directories: Directories,
+    directories: ClusterDirectories,
 }
 
 #[derive(Debug, clap::Args)]
-pub(super) struct LiveArgs {
+pub(super) struct LiveRunArgs {
     /// Number of managers and workers, e.g. 3+3.
     #[arg(long, value_name = "M+W", default_value = "3+3", value_parser = nodes)]
     nodes: (u8, u8),
@@ -53,7 +55,7 @@ pub(super) struct LiveArgs {
     #[command(flatten)]
     random_scenario: RandomScenarioArgs,
     #[command(flatten)]
-    paths: PathArgs,
+    paths: RunDirectoryArgs,
 }
 
 #[derive(Debug, clap::Args)]
@@ -67,11 +69,11 @@ pub(super) struct ComposeArgs {
     #[command(flatten)]
     random_scenario: RandomScenarioArgs,
     #[command(flatten)]
-    paths: PathArgs,
+    paths: RunDirectoryArgs,
 }
 
 #[derive(Debug, clap::Args)]
-pub(super) struct RunArgs {
+pub(super) struct RunScenarioArgs {
     /// The scenario file (YAML).
     scenario: PathBuf,
     /// Use this context's cluster instead of a new one. It must have been created with
@@ -85,11 +87,11 @@ pub(super) struct RunArgs {
     #[arg(long, value_name = "NAME", requires = "compose")]
     project: Option<String>,
     #[command(flatten)]
-    paths: PathArgs,
+    paths: RunDirectoryArgs,
 }
 
-impl LiveArgs {
-    pub(super) fn run(self) -> anyhow::Result<Verdict> {
+impl LiveRunArgs {
+    pub(super) fn run(self) -> anyhow::Result<RunVerdict> {
         let (directories, (managers, workers)) = (&self.paths.directories, self.nodes);
         let (cluster_kind, cluster_flags) = match self.target {
             Some(name) => (
@@ -100,7 +102,7 @@ impl LiveArgs {
                 namespaces(
                     directories,
                     ClusterSize { managers, workers },
-                    self.random_scenario.plan == Plan::Disk,
+                    self.random_scenario.plan == RandomFaultPlan::Disk,
                 )?,
                 format!("--nodes {managers}+{workers}"),
             ),
@@ -111,7 +113,7 @@ impl LiveArgs {
 }
 
 impl ComposeArgs {
-    pub(super) fn run(self) -> anyhow::Result<Verdict> {
+    pub(super) fn run(self) -> anyhow::Result<RunVerdict> {
         let file = self.file;
         let project = self.project;
         let mut line = format!("compose --file {}", file.display());
@@ -123,7 +125,12 @@ impl ComposeArgs {
 
 impl RandomScenarioArgs {
     /// Generates a random fault scenario from the selected plan and seed, and runs it.
-    fn run(self, cluster_kind: ClusterKind, line: &str, paths: PathArgs) -> anyhow::Result<Verdict> {
+    fn run(
+        self,
+        cluster_kind: ClusterKind,
+        line: &str,
+        paths: RunDirectoryArgs,
+    ) -> anyhow::Result<RunVerdict> {
         let Self { plan, minutes, seed } = self;
         let seed = seed.unwrap_or_else(|| std::process::id().into()); // differs for each run; the report includes it
         let mut scenario = Scenario::generate(plan, seed, Duration::from_secs_f64(minutes * 60.0));
@@ -135,9 +142,9 @@ impl RandomScenarioArgs {
     }
 }
 
-impl RunArgs {
+impl RunScenarioArgs {
     /// Runs the scenario file.
-    pub(super) fn run(self) -> anyhow::Result<Verdict> {
+    pub(super) fn run(self) -> anyhow::Result<RunVerdict> {
         let path = self.scenario.display().to_string();
         let directories = &self.paths.directories;
         let mut replay = format!("bulkhead-chaos run {path}");
@@ -177,10 +184,15 @@ impl RunArgs {
     }
 }
 
-impl PathArgs {
+impl RunDirectoryArgs {
     /// Runs a fault injection scenario in the directories that these options name, and prints its progress.
-    fn run(self, scenario: Scenario, cluster_kind: ClusterKind, replay: String) -> anyhow::Result<Verdict> {
-        let campaign = Campaign {
+    fn run(
+        self,
+        scenario: Scenario,
+        cluster_kind: ClusterKind,
+        replay: String,
+    ) -> anyhow::Result<RunVerdict> {
+        let campaign = FaultInjectionCampaign {
             scenario,
             target: cluster_kind,
             report: self.report,
@@ -203,11 +215,12 @@ impl PathArgs {
 /// Prepares a new cluster in network namespaces. This moves the process into its own network namespace, so it
 /// must be called before any threads start: they would stay in the old namespace.
 fn namespaces(
-    directories: &Directories,
+    directories: &ClusterDirectories,
     nodes: ClusterSize,
     fills_disks: bool,
 ) -> anyhow::Result<ClusterKind> {
-    let mut config = directories.cluster_config("cluster.", Network::Namespaces(NetworkBridge::create()?))?;
+    let mut config =
+        directories.cluster_config("cluster.", TestNetworkKind::Namespaces(NetworkBridge::create()?))?;
     config.disk = fills_disks.then_some(DISK_BYTES);
     Ok(ClusterKind::Namespaces { config, nodes })
 }

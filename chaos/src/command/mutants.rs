@@ -9,9 +9,9 @@ use bulkhead_proto::mutants::{Bug, BugSubsystem, VARIABLE, inject};
 
 use super::jobs;
 use super::sim::shrink_failure;
-use crate::report::Verdict;
+use crate::report::RunVerdict;
 use crate::sim::sweep::sweep;
-use crate::sim::{Level, Plan};
+use crate::sim::{SimulationLevel, SimulationPlan};
 
 #[derive(Debug, clap::Args)]
 pub(super) struct MutantsArgs {
@@ -24,45 +24,47 @@ pub(super) struct MutantsArgs {
 }
 
 /// The check that must detect a mutant (a deliberately injected bug).
-enum Detector {
-    Seeds(Level),
+enum MutantDetector {
+    Seeds(SimulationLevel),
     /// A `bulkhead-chaos` command that must report a violation.
     Campaign(&'static [&'static str]),
     /// The unit tests of root CA rotation, which try every order of events.
     Tests,
 }
 
-/// The label of [`Detector::Tests`] in the output.
+/// The label of [`MutantDetector::Tests`] in the output.
 const TESTS: &str = "the tests of `ca::rotation`";
 /// A scenario in which tasks move between nodes while they receive traffic.
 const SERVICE_TO_SERVICE_SCENARIO: &str =
     concat!(env!("CARGO_MANIFEST_DIR"), "/scenarios/service-to-service.yml");
 
-fn detector_for(bug: Bug) -> Detector {
+fn detector_for(bug: Bug) -> MutantDetector {
     match bug {
-        Bug::SkipsRaftMembershipCheck => Detector::Campaign(&["attack", "--only", "forged-manager-takeover"]),
-        Bug::ServesCopiedKeys => Detector::Campaign(&["attack", "--only", "cloned-worker"]),
-        Bug::AcceptsForeignLogLines => Detector::Campaign(&["attack", "--only", "log-spoofing"]),
-        Bug::SkipsReportRateLimit => Detector::Campaign(&["attack", "--only", "status-report-flood"]),
-        Bug::SkipsInboundPolicy => Detector::Campaign(&["attack", "--only", "inbound-policy-bypass"]),
-        Bug::AcceptsWorkloadCertificateAsTask => {
-            Detector::Campaign(&["attack", "--only", "leaked-workload-key"])
+        Bug::SkipsRaftMembershipCheck => {
+            MutantDetector::Campaign(&["attack", "--only", "forged-manager-takeover"])
         }
-        Bug::KeepsStaleEndpoints => Detector::Campaign(&["run", SERVICE_TO_SERVICE_SCENARIO]),
+        Bug::ServesCopiedKeys => MutantDetector::Campaign(&["attack", "--only", "cloned-worker"]),
+        Bug::AcceptsForeignLogLines => MutantDetector::Campaign(&["attack", "--only", "log-spoofing"]),
+        Bug::SkipsReportRateLimit => MutantDetector::Campaign(&["attack", "--only", "status-report-flood"]),
+        Bug::SkipsInboundPolicy => MutantDetector::Campaign(&["attack", "--only", "inbound-policy-bypass"]),
+        Bug::AcceptsWorkloadCertificateAsTask => {
+            MutantDetector::Campaign(&["attack", "--only", "leaked-workload-key"])
+        }
+        Bug::KeepsStaleEndpoints => MutantDetector::Campaign(&["run", SERVICE_TO_SERVICE_SCENARIO]),
         _ => match bug.part() {
-            BugSubsystem::Rotation => Detector::Tests,
-            BugSubsystem::Tasks => Detector::Seeds(Level::Wire),
+            BugSubsystem::Rotation => MutantDetector::Tests,
+            BugSubsystem::Tasks => MutantDetector::Seeds(SimulationLevel::Wire),
             BugSubsystem::Store | BugSubsystem::Defenses | BugSubsystem::Traffic => {
-                Detector::Seeds(Level::Core)
+                MutantDetector::Seeds(SimulationLevel::Core)
             }
         },
     }
 }
 
-fn plan(level: Level, seed: u64) -> Plan {
+fn plan(level: SimulationLevel, seed: u64) -> SimulationPlan {
     match level {
-        Level::Core => Plan::for_core(seed),
-        Level::Wire => Plan::small(seed),
+        SimulationLevel::Core => SimulationPlan::for_core(seed),
+        SimulationLevel::Wire => SimulationPlan::small(seed),
     }
 }
 
@@ -90,7 +92,7 @@ fn tests() -> Command {
 impl MutantsArgs {
     /// Checks that the tests detect each mutant (a deliberately injected bug). If only one mutant is
     /// selected, also prints the shortest run that detects it.
-    pub(super) fn run(&self, out: &mut impl Write) -> anyhow::Result<Verdict> {
+    pub(super) fn run(&self, out: &mut impl Write) -> anyhow::Result<RunVerdict> {
         let named = |bug: &&Bug| self.bug.is_empty() || self.bug.contains(&format!("{bug:?}"));
         let bugs: Vec<Bug> = Bug::ALL.iter().filter(named).copied().collect();
         anyhow::ensure!(
@@ -100,7 +102,7 @@ impl MutantsArgs {
         );
         let needs_tests = bugs
             .iter()
-            .any(|bug| matches!(detector_for(*bug), Detector::Tests));
+            .any(|bug| matches!(detector_for(*bug), MutantDetector::Tests));
         let baseline_passes = !needs_tests || !fails(&mut tests(), None, 101)?;
         anyhow::ensure!(
             baseline_passes,
@@ -113,7 +115,7 @@ impl MutantsArgs {
         for bug in &bugs {
             let mut shown = None;
             let (found, by) = match detector_for(*bug) {
-                Detector::Seeds(level) => match self.first_failing_seed(*bug, level) {
+                MutantDetector::Seeds(level) => match self.first_failing_seed(*bug, level) {
                     Some((seed, rule)) => {
                         seeds_needed.push(seed + 1);
                         shown = Some(plan(level, seed)).filter(|_| bugs.len() == 1);
@@ -121,12 +123,12 @@ impl MutantsArgs {
                     }
                     None => (false, format!("{} seeds", self.seeds)),
                 },
-                Detector::Campaign(line) => {
+                MutantDetector::Campaign(line) => {
                     let mut command = Command::new(std::env::current_exe()?);
-                    let code = Verdict::Violation.exit_code().into();
+                    let code = RunVerdict::Violation.exit_code().into();
                     (fails(command.args(line), Some(*bug), code)?, line.join(" "))
                 }
-                Detector::Tests => (fails(&mut tests(), Some(*bug), 101)?, TESTS.to_owned()),
+                MutantDetector::Tests => (fails(&mut tests(), Some(*bug), 101)?, TESTS.to_owned()),
             };
             missed += usize::from(!found);
             let name = format!("{bug:?}");
@@ -148,13 +150,13 @@ impl MutantsArgs {
             )?;
         }
         Ok(match missed {
-            0 => Verdict::Pass,
-            _ => Verdict::Violation,
+            0 => RunVerdict::Pass,
+            _ => RunVerdict::Violation,
         })
     }
 
     /// Returns the first seed that detects `bug`, and the violated invariant.
-    fn first_failing_seed(&self, bug: Bug, level: Level) -> Option<(u64, &'static str)> {
+    fn first_failing_seed(&self, bug: Bug, level: SimulationLevel) -> Option<(u64, &'static str)> {
         inject(Some(bug));
         let mut first: Option<(u64, &'static str)> = None;
         let run = |seed| plan(level, seed).run();

@@ -4,7 +4,7 @@ use std::io::Write;
 use std::time::Duration;
 
 use super::jobs;
-use crate::report::{Verdict, rank};
+use crate::report::{RunVerdict, rank};
 use crate::sim::PartitionTopology;
 use crate::sim::partition::{self, PartitionResult};
 use crate::sim::sweep::sweep;
@@ -21,14 +21,14 @@ pub(super) struct PartitionsArgs {
 
 impl PartitionsArgs {
     /// Simulates each network partition topology with every seed, and prints a table of the results.
-    pub(super) fn run(&self, out: &mut impl Write) -> anyhow::Result<Verdict> {
+    pub(super) fn run(&self, out: &mut impl Write) -> anyhow::Result<RunVerdict> {
         let seeds = self.seeds;
         let head = row("shape", ["p50", "p99", "max"].map(str::to_owned), "changes");
         writeln!(
             out,
             "{head}  {seeds} seeds each; ms to the next acknowledged write"
         )?;
-        let mut verdict = Verdict::Pass;
+        let mut verdict = RunVerdict::Pass;
         for shape in PartitionTopology::ALL {
             let mut results: Vec<(u64, PartitionResult)> = Vec::new();
             let run = |seed| (seed, partition::run(*shape, seed));
@@ -41,7 +41,7 @@ impl PartitionsArgs {
             let times = [50, 99, 100].map(|percent| format_percentile(&results, percent));
             writeln!(out, "{}", row(&format!("{shape:?}"), times, changes.unwrap_or(0)))?;
             for (seed, result) in results.iter().filter(|(_, result)| !result.is_acceptable()) {
-                verdict = Verdict::Violation;
+                verdict = RunVerdict::Violation;
                 writeln!(out, "  seed {seed}: {result:?}")?;
             }
         }

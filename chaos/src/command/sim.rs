@@ -8,13 +8,13 @@ use std::time::{Duration, Instant};
 use anyhow::Context as _;
 
 use super::{jobs, nodes};
-use crate::counts::{Counter, Counts};
-use crate::report::{CoverageItem, Document, RunDetails, SeedRangeSummary, Verdict};
-use crate::rules::Violation;
-use crate::sim::record::Report;
+use crate::counts::{RunEventCounter, RunEventCounts};
+use crate::report::{EventCoverage, RunDetails, RunVerdict, SeedRangeSummary, SimulationReport};
+use crate::rules::InvariantViolation;
+use crate::sim::record::SimRunResult;
 use crate::sim::shrink::shrink;
 use crate::sim::sweep::sweep;
-use crate::sim::{Level, Plan};
+use crate::sim::{SimulationLevel, SimulationPlan};
 
 /// The number of failing seeds after which the simulation of a seed range stops. More failures would add no
 /// information.
@@ -24,7 +24,7 @@ const MAX_FAILED_SEEDS: usize = 10;
 pub(super) struct SimArgs {
     /// Simulation level (default: core, or wire if --nodes includes workers).
     #[arg(long, value_enum)]
-    level: Option<Level>,
+    level: Option<SimulationLevel>,
     /// Number of seeds to run.
     #[arg(long, value_name = "N", default_value_t = 200, value_parser = clap::value_parser!(u64).range(1..=100_000_000))]
     seeds: u64,
@@ -70,7 +70,7 @@ fn now() -> Instant {
 
 impl SimArgs {
     /// Runs the simulation, prints its progress and writes the report.
-    pub(super) fn run(&self, out: &mut impl Write) -> anyhow::Result<Verdict> {
+    pub(super) fn run(&self, out: &mut impl Write) -> anyhow::Result<RunVerdict> {
         if let Some(filter) = &self.log {
             tracing_subscriber::fmt()
                 .with_env_filter(tracing_subscriber::EnvFilter::try_new(filter)?)
@@ -80,11 +80,11 @@ impl SimArgs {
         }
         let has_workers = self.nodes.is_some_and(|(_, workers)| workers > 0);
         let level = match (self.level, has_workers) {
-            (Some(Level::Core), true) => anyhow::bail!("simulating workers requires --level wire"),
-            (None, false) => Level::Core,
-            (level, _) => level.unwrap_or(Level::Wire),
+            (Some(SimulationLevel::Core), true) => anyhow::bail!("simulating workers requires --level wire"),
+            (None, false) => SimulationLevel::Core,
+            (level, _) => level.unwrap_or(SimulationLevel::Wire),
         };
-        let is_core = level == Level::Core;
+        let is_core = level == SimulationLevel::Core;
         anyhow::ensure!(is_core || !self.messages, "--messages requires --level core");
         let document = match self.replay {
             Some(seed) => self.replay(level, seed, out)?,
@@ -97,8 +97,8 @@ impl SimArgs {
         Ok(document.verdict())
     }
 
-    fn plan(&self, level: Level, seed: u64) -> Plan {
-        let mut plan = Plan::for_level(level, seed);
+    fn plan(&self, level: SimulationLevel, seed: u64) -> SimulationPlan {
+        let mut plan = SimulationPlan::for_level(level, seed);
         if let Some((managers, workers)) = self.nodes {
             (plan.members, plan.workers) = (managers.into(), workers.into());
         }
@@ -106,7 +106,12 @@ impl SimArgs {
         plan
     }
 
-    fn replay(&self, level: Level, seed: u64, out: &mut impl Write) -> anyhow::Result<Document> {
+    fn replay(
+        &self,
+        level: SimulationLevel,
+        seed: u64,
+        out: &mut impl Write,
+    ) -> anyhow::Result<SimulationReport> {
         let mut plan = self.plan(level, seed);
         plan.without = self.without.iter().copied().collect();
         plan.fault_phase = self
@@ -125,17 +130,17 @@ impl SimArgs {
         // A replay is for debugging, so it has no coverage requirements.
         let (counts, covered) = (report.counts.clone(), Vec::new());
         let details = RunDetails::new(plan.clone(), report, replay_command(&plan));
-        Ok(Document::new(seeds, counts, covered, &broken, details)?)
+        Ok(SimulationReport::new(seeds, counts, covered, &broken, details)?)
     }
 
-    fn sweep(&self, level: Level, out: &mut impl Write) -> anyhow::Result<Document> {
+    fn sweep(&self, level: SimulationLevel, out: &mut impl Write) -> anyhow::Result<SimulationReport> {
         let progress = match level {
-            Level::Core => 100,
-            Level::Wire => 20,
+            SimulationLevel::Core => 100,
+            SimulationLevel::Wire => 20,
         };
         let end = self.from.saturating_add(self.seeds);
         let start = now();
-        let (mut counts, mut done, mut elapsed_us) = (Counts::default(), 0_u64, 0_u64);
+        let (mut counts, mut done, mut elapsed_us) = (RunEventCounts::default(), 0_u64, 0_u64);
         let mut all_violations = Vec::new();
         let mut failed = 0;
         let run = |seed| self.plan(level, seed).run();
@@ -164,14 +169,14 @@ impl SimArgs {
             seeds.failed.len(),
             seeds.simulated_s,
             seeds.wall_clock_s,
-            counts[Counter::AcknowledgedWrites],
-            counts[Counter::Kills],
-            counts[Counter::PowerLosses],
-            counts[Counter::ClusterPowerLosses],
-            counts[Counter::Partitions]
+            counts[RunEventCounter::AcknowledgedWrites],
+            counts[RunEventCounter::Kills],
+            counts[RunEventCounter::PowerLosses],
+            counts[RunEventCounter::ClusterPowerLosses],
+            counts[RunEventCounter::Partitions]
         )?;
         let covered = counts.coverage(level, done);
-        for CoverageItem {
+        for EventCoverage {
             label,
             count,
             required,
@@ -180,16 +185,25 @@ impl SimArgs {
             writeln!(out, "too few {label}: {count}, expected at least {required}")?;
         }
         let details = RunDetails::new(plan.clone(), report, replay_command(&plan));
-        Ok(Document::new(seeds, counts, covered, &all_violations, details)?)
+        Ok(SimulationReport::new(
+            seeds,
+            counts,
+            covered,
+            &all_violations,
+            details,
+        )?)
     }
 }
 
 /// Reduces a failing simulation to the shortest run that still violates one of the same invariants.
-pub(super) fn shrink_failure(plan: Plan, out: &mut impl Write) -> anyhow::Result<(Plan, Report)> {
+pub(super) fn shrink_failure(
+    plan: SimulationPlan,
+    out: &mut impl Write,
+) -> anyhow::Result<(SimulationPlan, SimRunResult)> {
     let limit = match plan.level {
-        Level::Core => 400,
+        SimulationLevel::Core => 400,
         // A run that waits for a timeout takes seconds.
-        Level::Wire => 100,
+        SimulationLevel::Wire => 100,
     };
     let first = plan.clone().run();
     let rules: BTreeSet<_> = first.violations.iter().map(|violation| violation.rule).collect();
@@ -216,14 +230,14 @@ pub(super) fn shrink_failure(plan: Plan, out: &mut impl Write) -> anyhow::Result
 }
 
 /// Returns the violations of a run, each with its seed.
-fn violations_with_seed(report: &Report) -> Vec<(u64, Violation)> {
+fn violations_with_seed(report: &SimRunResult) -> Vec<(u64, InvariantViolation)> {
     let violations = report.violations.iter();
     violations
         .map(|violation| (report.seed, violation.clone()))
         .collect()
 }
 
-fn print_violations(broken: &[(u64, Violation)], out: &mut impl Write) -> anyhow::Result<()> {
+fn print_violations(broken: &[(u64, InvariantViolation)], out: &mut impl Write) -> anyhow::Result<()> {
     for (seed, violation) in broken {
         writeln!(out, "seed {seed}: VIOLATION {violation}")?;
     }
@@ -231,11 +245,11 @@ fn print_violations(broken: &[(u64, Violation)], out: &mut impl Write) -> anyhow
 }
 
 /// Returns the command line that reproduces `plan`.
-fn replay_command(plan: &Plan) -> String {
-    let usual = Plan::for_level(plan.level, plan.seed);
+fn replay_command(plan: &SimulationPlan) -> String {
+    let usual = SimulationPlan::for_level(plan.level, plan.seed);
     let level = match plan.level {
-        Level::Core => "",
-        Level::Wire => " --level wire",
+        SimulationLevel::Core => "",
+        SimulationLevel::Wire => " --level wire",
     };
     let mut command = format!("bulkhead-chaos sim{level} --replay {}", plan.seed);
     if !plan.without.is_empty() {
@@ -260,15 +274,15 @@ mod tests {
 
     #[test]
     fn replay_command_includes_all_overrides() {
-        let plan = Plan::for_core(7);
+        let plan = SimulationPlan::for_core(7);
         assert_eq!(replay_command(&plan), "bulkhead-chaos sim --replay 7");
-        let plan = Plan {
+        let plan = SimulationPlan {
             without: [1, 4].into(),
             clients: 1,
             fault_phase: Duration::from_millis(900),
             members: 5,
             workers: 20,
-            ..Plan::for_level(Level::Wire, 7)
+            ..SimulationPlan::for_level(SimulationLevel::Wire, 7)
         };
         assert_eq!(
             replay_command(&plan),
@@ -294,9 +308,9 @@ mod tests {
             report: directory.path().join("report"),
         };
         let mut out = Vec::new();
-        assert_eq!(sim.run(&mut out).expect("written"), Verdict::Pass);
+        assert_eq!(sim.run(&mut out).expect("written"), RunVerdict::Pass);
         let printed = String::from_utf8(out).expect("text");
-        let digest = Plan::for_core(2).run().digest;
+        let digest = SimulationPlan::for_core(2).run().digest;
         assert!(printed.contains(&format!("digest {digest}")), "{printed}");
         assert!(directory.path().join("report/report.json").exists());
         sim.without = (1..1_000).collect();

@@ -8,25 +8,25 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use anyhow::{Context as _, bail};
-use bulkhead_harness::capture::Capture;
+use bulkhead_harness::capture::PacketCapture;
 use bulkhead_harness::client::ManagerClients;
 use bulkhead_harness::{claims_of, status, system};
 use bulkhead_proto::wire::Kind;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::{Instant, sleep};
 
-use super::cluster::{Cluster, ClusterKind};
-use super::driver::Driver;
+use super::cluster::{ClusterKind, LiveCluster};
+use super::driver::LiveFaultInjector;
 use super::fault::validate_targets;
-use super::journal::{Journal, PREFIX, UndoAction};
-use super::judge::RunResult;
-use super::record::{EventKind, Record};
+use super::journal::{FaultUndoJournal, PREFIX, UndoAction};
+use super::judge::LiveRunResult;
+use super::record::{EventKind, LiveRunRecorder};
 use super::scenario::Scenario;
 use super::workload::{self, CreatedObjects, POLL_INTERVAL};
 use super::{canary, logs, micros, report};
 use crate::client::{REGISTERS, create_registers, register_name};
-use crate::report::Verdict;
-use crate::rules::{Rule, Violation};
+use crate::report::RunVerdict;
+use crate::rules::{InvariantRule, InvariantViolation};
 use crate::settled::{CONVERGENCE_TIMEOUT, WRITE_RECOVERY_TIMEOUT, check_converged};
 
 const INTERRUPTED: &str = "interrupted; all faults were reverted";
@@ -34,7 +34,7 @@ const INTERRUPTED: &str = "interrupted; all faults were reverted";
 /// A fault injection run against real processes. It holds the scenario, the target cluster and the
 /// directories that the run uses.
 #[derive(Debug)]
-pub(crate) struct Campaign {
+pub(crate) struct FaultInjectionCampaign {
     pub(crate) scenario: Scenario,
     pub(crate) target: ClusterKind,
     /// The report directory.
@@ -69,18 +69,18 @@ impl StopFlag {
     }
 }
 
-impl Campaign {
+impl FaultInjectionCampaign {
     /// Runs the fault injection scenario, prints its progress and writes its report.
     ///
     /// # Errors
     /// Fails if the cluster cannot be created or reached, if the harness fails, or if a signal interrupts the
     /// run. Every change has then been reverted or is in the journal ([`super::clean_up`]).
-    pub(crate) async fn run(&self) -> anyhow::Result<Verdict> {
+    pub(crate) async fn run(&self) -> anyhow::Result<RunVerdict> {
         // Check this first, so that the result of the run is not lost.
         let directory = self.report.display();
         fs::create_dir_all(&self.report)
             .with_context(|| format!("cannot create the report directory {directory}"))?;
-        let mut journal = Journal::begin(&self.state)?;
+        let mut journal = FaultUndoJournal::begin(&self.state)?;
         let run_dir = tempfile::Builder::new()
             .prefix(PREFIX)
             .tempdir_in(&self.parent_dir);
@@ -115,7 +115,7 @@ impl Campaign {
         // Docker reports its own removal failures, and existing clusters are not removed.
         if matches!(self.target, ClusterKind::Namespaces { .. }) {
             for evidence in find_leaks(&run_dir, &run.cgroups) {
-                run.record_violation(Rule::NoResourceLeaks, evidence);
+                run.record_violation(InvariantRule::NoResourceLeaks, evidence);
             }
         }
         report::write(self, &run).with_context(|| format!("could not write the report to {directory}"))
@@ -126,19 +126,19 @@ impl Campaign {
     async fn with_cluster(
         &self,
         run_dir: &Path,
-        journal: &mut Journal,
+        journal: &mut FaultUndoJournal,
         stop: &StopFlag,
-    ) -> anyhow::Result<RunResult> {
+    ) -> anyhow::Result<LiveRunResult> {
         if self.target.is_temporary() {
             println!("starting the cluster");
             let directory = run_dir.to_owned();
             journal.record(UndoAction::Remove { directory })?;
         }
-        let mut cluster = Cluster::open(&self.target, run_dir, journal).await?;
+        let mut cluster = LiveCluster::open(&self.target, run_dir, journal).await?;
         ensure_faults_allowed(&mut cluster.client()?).await?;
         validate_targets(&self.scenario.schedule, &cluster.names(0..cluster.nodes.len()))?;
         stop.up.set(true);
-        let record = Arc::new(Record::begin(&cluster.nodes));
+        let record = Arc::new(LiveRunRecorder::begin(&cluster.nodes));
         let mut created = CreatedObjects::new();
         let result = self
             .run_scenario(&mut cluster, &record, journal, stop, &mut created)
@@ -154,12 +154,12 @@ impl Campaign {
     /// Deploys the services, injects and reverts the faults, and checks the observations.
     async fn run_scenario(
         &self,
-        cluster: &mut Cluster,
-        record: &Arc<Record>,
-        journal: &mut Journal,
+        cluster: &mut LiveCluster,
+        record: &Arc<LiveRunRecorder>,
+        journal: &mut FaultUndoJournal,
         stop: &StopFlag,
         created: &mut CreatedObjects,
-    ) -> anyhow::Result<RunResult> {
+    ) -> anyhow::Result<LiveRunResult> {
         let scenario = &self.scenario;
         // Upload before the capture starts: these frames contain no secret and must not count as coverage.
         workload::store_probe(cluster, created).await?;
@@ -167,7 +167,9 @@ impl Campaign {
         // If the harness owns the network, start capturing before the secrets are stored.
         let needles: Vec<_> = canaries.iter().map(|canary| canary.needles.clone()).collect();
         let should_capture = matches!(self.target, ClusterKind::Namespaces { .. }) && !needles.is_empty();
-        let capture = should_capture.then(|| Capture::start(needles)).transpose()?;
+        let capture = should_capture
+            .then(|| PacketCapture::start(needles))
+            .transpose()?;
         workload::deploy(cluster, &scenario.services, &canaries, created).await?;
         workload::wait_until_running(cluster, scenario, stop).await?;
         let began = jiff::Timestamp::now();
@@ -181,7 +183,7 @@ impl Campaign {
             scenario.length.0.as_secs()
         );
 
-        let mut driver = Driver::new(cluster, journal, record, scenario.seed)?;
+        let mut driver = LiveFaultInjector::new(cluster, journal, record, scenario.seed)?;
         let mut clients = workload::clients(driver.cluster, scenario, record)?;
         let injected = driver.run(&scenario.schedule, scenario.length.0, stop).await;
         let healed = driver.heal().await;
@@ -192,20 +194,20 @@ impl Campaign {
         clients.shutdown().await;
 
         let secrets = workload::secrets(driver.cluster).await;
-        let mut run = RunResult {
+        let mut run = LiveRunResult {
             faults: std::mem::take(&mut driver.done),
             nodes: record.nodes.clone(),
             observed: std::mem::take(&mut record.observations()),
             elapsed_us: record.now_us(),
             cgroups: cluster.cgroups(),
-            ..RunResult::default()
+            ..LiveRunResult::default()
         };
         run.check_invariants(&record.history.lock(), secrets);
         run.check_expectations(&scenario.expect);
         let directory = self.report.join("logs");
         let handshakes = logs::save(cluster, &run.nodes, &directory, began).await?;
         run.observed.events.extend(handshakes);
-        run.captured = capture.map(Capture::finish).transpose()?;
+        run.captured = capture.map(PacketCapture::finish).transpose()?;
         let mut leaks: Vec<_> = run
             .captured
             .iter()
@@ -214,9 +216,9 @@ impl Campaign {
         leaks.extend(canary::leaks(&canaries, cluster, directory).await?);
         for leak in leaks {
             let evidence = format!("{} at {} of {}", leak.form, leak.at, leak.place);
-            run.record_violation(Rule::NoSecretLeaks, evidence);
+            run.record_violation(InvariantRule::NoSecretLeaks, evidence);
         }
-        run.untested_if(canaries.is_empty(), &[Rule::NoSecretLeaks]);
+        run.untested_if(canaries.is_empty(), &[InvariantRule::NoSecretLeaks]);
         Ok(run)
     }
 }
@@ -239,7 +241,11 @@ async fn ensure_faults_allowed(managers: &mut ManagerClients) -> anyhow::Result<
 
 /// Waits for the cluster to recover after all faults are reverted, and records a violation for each missed
 /// deadline.
-async fn settle(driver: &mut Driver<'_>, scenario: &Scenario, record: &Record) -> anyhow::Result<()> {
+async fn settle(
+    driver: &mut LiveFaultInjector<'_>,
+    scenario: &Scenario,
+    record: &LiveRunRecorder,
+) -> anyhow::Result<()> {
     let start = Instant::now();
     let healed = record.now_us();
     let history = &record.history;
@@ -265,12 +271,12 @@ async fn settle(driver: &mut Driver<'_>, scenario: &Scenario, record: &Record) -
         Some(took) if took <= micros(WRITE_RECOVERY_TIMEOUT) => {}
         Some(took) => {
             let evidence = format!("the first write took {} ms", took / 1_000);
-            let late = Violation::new(Rule::WritesResume, healed + took, evidence);
+            let late = InvariantViolation::new(InvariantRule::WritesResume, healed + took, evidence);
             history.lock().violations.push(late);
         }
         None => {
             let evidence = format!("no write was served within {} s", CONVERGENCE_TIMEOUT.as_secs());
-            history.record_violation(Rule::WritesResume, evidence);
+            history.record_violation(InvariantRule::WritesResume, evidence);
         }
     }
     if let Some((rule, evidence)) = violation {

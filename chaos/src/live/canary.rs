@@ -5,19 +5,19 @@ use std::path::PathBuf;
 
 use anyhow::Context as _;
 use bulkhead_harness::client::secret;
-use bulkhead_harness::scan::{Finding, SecretPatterns, search_files, search_memory};
+use bulkhead_harness::scan::{SecretOccurrence, SecretPatterns, search_files, search_memory};
 use bulkhead_platform::environment::{Entropy as _, SystemEntropy};
 use bulkhead_proto::wire::CreateSecretRequest;
 use data_encoding::HEXLOWER;
 use nix::errno::Errno;
 
-use super::cluster::Cluster;
+use super::cluster::LiveCluster;
 use super::scenario::Service;
 
 /// A random secret value that is given to one service. The fault injection run searches for the value to
 /// detect leaks.
 #[derive(Debug)]
-pub(super) struct Canary {
+pub(super) struct CanarySecret {
     /// The request that creates the secret.
     pub(super) request: CreateSecretRequest,
     pub(super) needles: SecretPatterns,
@@ -32,7 +32,7 @@ pub(super) fn secret_name(service: &Service) -> Option<String> {
 }
 
 /// Generates a canary, a random secret value that reveals leaks, for each service that asks for one.
-pub(super) fn canaries(services: &[Service]) -> anyhow::Result<Vec<Canary>> {
+pub(super) fn canaries(services: &[Service]) -> anyhow::Result<Vec<CanarySecret>> {
     let mut canaries = Vec::new();
     for service in services {
         let Some(name) = secret_name(service) else {
@@ -42,7 +42,7 @@ pub(super) fn canaries(services: &[Service]) -> anyhow::Result<Vec<Canary>> {
         SystemEntropy.fill(&mut bytes)?;
         let mut request = secret(HEXLOWER.encode(&bytes).into_bytes())?;
         request.name = name;
-        canaries.push(Canary {
+        canaries.push(CanarySecret {
             needles: SecretPatterns::of(&request.value),
             pinned: service.pinned,
             request,
@@ -54,10 +54,10 @@ pub(super) fn canaries(services: &[Service]) -> anyhow::Result<Vec<Canary>> {
 /// Searches the cluster's files and the saved logs for leaked test secrets (canaries). If a secret's service
 /// runs on only one worker, also searches the memory of the other workers' processes.
 pub(super) async fn leaks(
-    canaries: &[Canary],
-    cluster: &Cluster,
+    canaries: &[CanarySecret],
+    cluster: &LiveCluster,
     logs: PathBuf,
-) -> anyhow::Result<Vec<Finding>> {
+) -> anyhow::Result<Vec<SecretOccurrence>> {
     let mut found = Vec::new();
     for directory in cluster.disks().await?.into_iter().chain([logs]) {
         found.extend(
@@ -76,7 +76,7 @@ pub(super) async fn leaks(
                         read.with_context(|| format!("could not read the memory of process {pid} on {name}"))?
                     }
                 };
-                found.extend(findings.into_iter().map(|finding| Finding {
+                found.extend(findings.into_iter().map(|finding| SecretOccurrence {
                     place: format!("{}, on {name}", finding.place),
                     ..finding
                 }));

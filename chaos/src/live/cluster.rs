@@ -7,22 +7,22 @@ use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, bail};
-use bulkhead_harness::client::{Control, ManagerClients, Operator};
-use bulkhead_harness::namespace::{Namespace, OWN_ADDRESS};
+use bulkhead_harness::client::{Control, ManagerClients, OperatorCredentials};
+use bulkhead_harness::namespace::{NetworkNamespace, OWN_ADDRESS};
 use bulkhead_harness::{PORT, TestCluster, TestClusterConfig, launcher_cgroups, send_signal, system, tool};
 use bulkhead_proto::wire::Role;
 use nix::sys::signal::Signal;
 use serde::Serialize;
 
-use super::compose::{self, Compose};
+use super::compose::{self, ComposeProject};
 use super::dev::{self, ExistingCluster};
-use super::fault::{Fault, FaultAction};
-use super::journal::{Journal, UndoAction};
+use super::fault::{FaultAction, LiveFault};
+use super::journal::{FaultUndoJournal, UndoAction};
 use super::scenario::ClusterSize;
 
 /// A node of the target cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-pub(super) struct Node {
+pub(super) struct LiveNode {
     /// The node name.
     pub(super) name: String,
     /// True for a manager, false for a worker.
@@ -58,7 +58,7 @@ pub(crate) enum ClusterKind {
 
 impl ClusterKind {
     /// Returns whether this kind of cluster supports `fault`.
-    pub(crate) fn supports(&self, fault: Fault) -> bool {
+    pub(crate) fn supports(&self, fault: LiveFault) -> bool {
         match self {
             Self::Namespaces { .. } => true,
             Self::Compose { .. } => !fault.fills_disk(),
@@ -97,32 +97,32 @@ const FILLER: &str = "filler";
 
 /// A running cluster into which faults are injected. Its methods identify a node by its index in `nodes`.
 #[derive(Debug)]
-pub(super) struct Cluster {
+pub(super) struct LiveCluster {
     /// All nodes, with the managers first.
-    pub(super) nodes: Vec<Node>,
-    pub(super) operator: Operator,
+    pub(super) nodes: Vec<LiveNode>,
+    pub(super) operator: OperatorCredentials,
     /// The command line that runs `bulkhead` as the operator.
     pub(super) cli_command: Vec<String>,
     /// The path of the `bulkhead-probe` binary, as `cli_command` sees it.
     pub(super) probe: String,
-    pub(super) backend: Backend,
+    pub(super) backend: ClusterBackend,
 }
 
 /// The system that runs the nodes' daemons.
 #[derive(Debug)]
-pub(super) enum Backend {
+pub(super) enum ClusterBackend {
     /// The daemons are child processes of the test tool, and exit when it exits.
     Namespaces(Box<TestCluster>),
-    Compose(Compose),
+    Compose(ComposeProject),
     Dev(ExistingCluster),
 }
 
-impl Cluster {
+impl LiveCluster {
     /// Creates the cluster in the directory `run_dir`, or connects to an existing one.
     pub(super) async fn open(
         kind: &ClusterKind,
         run_dir: &Path,
-        journal: &mut Journal,
+        journal: &mut FaultUndoJournal,
     ) -> anyhow::Result<Self> {
         match kind {
             ClusterKind::Namespaces { config, nodes } => {
@@ -145,7 +145,7 @@ impl Cluster {
     ) -> anyhow::Result<Self> {
         config.parent_dir = run_dir.to_owned();
         let (test_cluster, _) = TestCluster::up(&config, nodes.managers, nodes.workers).await?;
-        let nodes = test_cluster.machines().map(|machine| Node {
+        let nodes = test_cluster.machines().map(|machine| LiveNode {
             name: machine.name.clone(),
             manager: machine.role == Role::Manager,
             address: machine.ip,
@@ -155,7 +155,7 @@ impl Cluster {
             operator: test_cluster.operator()?.clone(),
             cli_command: test_cluster.cli_command()?,
             probe: config.binary("bulkhead-probe")?.display().to_string(),
-            backend: Backend::Namespaces(Box::new(test_cluster)),
+            backend: ClusterBackend::Namespaces(Box::new(test_cluster)),
         })
     }
 
@@ -172,15 +172,15 @@ impl Cluster {
     /// Returns whether the nodes are containers. A container has a network namespace only while it runs, and
     /// gets a new one at each start.
     pub(super) fn is_containerized(&self) -> bool {
-        matches!(self.backend, Backend::Compose(_))
+        matches!(self.backend, ClusterBackend::Compose(_))
     }
 
     /// Returns the harness's address on the nodes' network, if any. For containers, this is their gateway.
     pub(super) fn own_address(&self) -> Option<Ipv4Addr> {
         match &self.backend {
-            Backend::Namespaces(_) => Some(OWN_ADDRESS),
-            Backend::Compose(compose) => compose.gateway,
-            Backend::Dev(_) => None,
+            ClusterBackend::Namespaces(_) => Some(OWN_ADDRESS),
+            ClusterBackend::Compose(compose) => compose.gateway,
+            ClusterBackend::Dev(_) => None,
         }
     }
 
@@ -188,7 +188,7 @@ impl Cluster {
     pub(super) fn client(&self) -> anyhow::Result<ManagerClients> {
         let managers = self.nodes.iter().filter(|node| node.manager);
         let endpoints = match &self.backend {
-            Backend::Dev(dev) => dev.endpoints.clone(),
+            ClusterBackend::Dev(dev) => dev.endpoints.clone(),
             _ => managers.map(|node| format!("{}:{PORT}", node.address)).collect(),
         };
         ManagerClients::new(self.operator.clone(), endpoints)
@@ -210,12 +210,13 @@ impl Cluster {
     pub(super) fn undo(&self, action: FaultAction, at: usize) -> anyhow::Result<Option<UndoAction>> {
         let name = &self.nodes[at].name;
         Ok(match (&self.backend, action) {
-            (Backend::Namespaces(_), _) => None,
-            (Backend::Compose(compose), FaultAction::Kill | FaultAction::Stop | FaultAction::LoseStore) => {
-                Some(compose.start(at))
-            }
-            (Backend::Compose(compose), FaultAction::Disconnect) => Some(compose.connect(at)),
-            (Backend::Dev(dev), FaultAction::Kill | FaultAction::LoseStore) => {
+            (ClusterBackend::Namespaces(_), _) => None,
+            (
+                ClusterBackend::Compose(compose),
+                FaultAction::Kill | FaultAction::Stop | FaultAction::LoseStore,
+            ) => Some(compose.start(at)),
+            (ClusterBackend::Compose(compose), FaultAction::Disconnect) => Some(compose.connect(at)),
+            (ClusterBackend::Dev(dev), FaultAction::Kill | FaultAction::LoseStore) => {
                 Some(dev.start(&self.cli_command[0], name)?)
             }
             (_, FaultAction::Drain) => {
@@ -230,9 +231,9 @@ impl Cluster {
     /// Kills all processes of a node.
     pub(super) async fn kill(&mut self, at: usize) -> anyhow::Result<()> {
         match &mut self.backend {
-            Backend::Namespaces(test_cluster) => test_cluster.machine_mut(at).kill(),
-            Backend::Compose(compose) => compose.docker(&["kill", "-s", "KILL"], at).await,
-            Backend::Dev(_) => self
+            ClusterBackend::Namespaces(test_cluster) => test_cluster.machine_mut(at).kill(),
+            ClusterBackend::Compose(compose) => compose.docker(&["kill", "-s", "KILL"], at).await,
+            ClusterBackend::Dev(_) => self
                 .bulkhead(&["dev", "kill", &self.nodes[at].name])
                 .await
                 .map(drop),
@@ -242,12 +243,12 @@ impl Cluster {
     /// Asks a node's daemon to shut down. It may still be running when this returns.
     pub(super) async fn stop(&self, at: usize) -> anyhow::Result<()> {
         match &self.backend {
-            Backend::Namespaces(test_cluster) => test_cluster
+            ClusterBackend::Namespaces(test_cluster) => test_cluster
                 .machine(at)
                 .pid()
                 .map(|pid| send_signal(pid, Signal::SIGTERM)),
-            Backend::Compose(compose) => compose.docker(&["stop", "-t", "8"], at).await,
-            Backend::Dev(_) => {
+            ClusterBackend::Compose(compose) => compose.docker(&["stop", "-t", "8"], at).await,
+            ClusterBackend::Dev(_) => {
                 bail!("cannot stop a node of a local cluster: it restarts automatically")
             }
         }
@@ -256,15 +257,15 @@ impl Cluster {
     /// Starts a killed or stopped node, unless the undo log already restarted it. A container may get a new address.
     pub(super) async fn start(&mut self, at: usize) -> anyhow::Result<()> {
         match &mut self.backend {
-            Backend::Namespaces(test_cluster) => {
+            ClusterBackend::Namespaces(test_cluster) => {
                 let machine = test_cluster.machine_mut(at);
                 if machine.is_up() {
                     machine.stop().await?;
                 }
                 machine.start()?;
             }
-            Backend::Compose(compose) => self.nodes[at].address = compose.refresh(at).await?,
-            Backend::Dev(_) => {}
+            ClusterBackend::Compose(compose) => self.nodes[at].address = compose.refresh(at).await?,
+            ClusterBackend::Dev(_) => {}
         }
         Ok(())
     }
@@ -272,7 +273,7 @@ impl Cluster {
     /// Disconnects a node from the network.
     pub(super) async fn disconnect(&self, at: usize) -> anyhow::Result<()> {
         match &self.backend {
-            Backend::Compose(compose) => {
+            ClusterBackend::Compose(compose) => {
                 compose
                     .docker(&["network", "disconnect", &compose.network], at)
                     .await
@@ -284,7 +285,7 @@ impl Cluster {
     /// Reconnects a node to the network, unless the undo log already did so. A container may get a new address.
     pub(super) async fn reconnect(&mut self, at: usize) -> anyhow::Result<()> {
         match &mut self.backend {
-            Backend::Compose(compose) => self.nodes[at].address = compose.refresh(at).await?,
+            ClusterBackend::Compose(compose) => self.nodes[at].address = compose.refresh(at).await?,
             _ => self.run_in_netns(at, "ip link set eth0 up", "")?,
         }
         Ok(())
@@ -292,7 +293,7 @@ impl Cluster {
 
     /// Fills a manager's disk, or frees the space again.
     pub(super) fn fill(&self, at: usize, full: bool) -> anyhow::Result<()> {
-        let Backend::Namespaces(test_cluster) = &self.backend else {
+        let ClusterBackend::Namespaces(test_cluster) = &self.backend else {
             bail!("disk-full faults require a cluster in namespaces");
         };
         anyhow::ensure!(
@@ -315,14 +316,14 @@ impl Cluster {
     /// Returns the directories of a manager's Raft store, one per cluster epoch.
     pub(super) fn stores(&self, at: usize) -> anyhow::Result<Vec<PathBuf>> {
         let data = match &self.backend {
-            Backend::Namespaces(test_cluster) => test_cluster
+            ClusterBackend::Namespaces(test_cluster) => test_cluster
                 .managers
                 .get(at)
                 .context("the target node is a worker, and only managers have a Raft store")?
                 .directory
                 .clone(),
-            Backend::Compose(compose) => compose.data(at)?,
-            Backend::Dev(dev) => dev.directory()?.join(&self.nodes[at].name).join("data"),
+            ClusterBackend::Compose(compose) => compose.data(at)?,
+            ClusterBackend::Dev(dev) => dev.directory()?.join(&self.nodes[at].name).join("data"),
         };
         let unreadable = || format!("could not read {}", data.display());
         let mut stores = Vec::new();
@@ -339,9 +340,9 @@ impl Cluster {
     /// Returns a node's process IDs, or none if the node is down or on another machine.
     pub(super) fn processes(&self, at: usize) -> Vec<u32> {
         let found = match &self.backend {
-            Backend::Namespaces(test_cluster) => test_cluster.machine(at).processes(),
-            Backend::Compose(compose) => compose.pid(at).map(system::tree),
-            Backend::Dev(dev) => dev.processes(&self.nodes[at].name),
+            ClusterBackend::Namespaces(test_cluster) => test_cluster.machine(at).processes(),
+            ClusterBackend::Compose(compose) => compose.pid(at).map(system::tree),
+            ClusterBackend::Dev(dev) => dev.processes(&self.nodes[at].name),
         };
         found.unwrap_or_default()
     }
@@ -349,14 +350,14 @@ impl Cluster {
     /// Runs a command line in the network namespace of a node.
     pub(super) fn run_in_netns(&self, at: usize, line: &str, input: &str) -> anyhow::Result<()> {
         match &self.backend {
-            Backend::Namespaces(test_cluster) => {
+            ClusterBackend::Namespaces(test_cluster) => {
                 let namespace = test_cluster.machine(at).namespace.as_ref();
                 namespace
                     .context("the node has no network namespace of its own")?
                     .tool(line, input)
             }
-            Backend::Compose(compose) => Namespace::of(compose.pid(at)?)?.tool(line, input),
-            Backend::Dev(_) => bail!(
+            ClusterBackend::Compose(compose) => NetworkNamespace::of(compose.pid(at)?)?.tool(line, input),
+            ClusterBackend::Dev(_) => bail!(
                 "the nodes of a local cluster share one network; use `live` without --target for partitions"
             ),
         }
@@ -366,7 +367,7 @@ impl Cluster {
     /// restarts it shortly afterward, as a service manager would.
     pub(super) fn poll_exit(&mut self, at: usize) -> anyhow::Result<Option<String>> {
         match &mut self.backend {
-            Backend::Namespaces(test_cluster) => Ok(test_cluster
+            ClusterBackend::Namespaces(test_cluster) => Ok(test_cluster
                 .machine_mut(at)
                 .try_wait()?
                 .map(|status| status.to_string())),
@@ -377,9 +378,9 @@ impl Cluster {
     /// Returns a node's log.
     pub(super) async fn log(&self, at: usize) -> anyhow::Result<Vec<u8>> {
         match &self.backend {
-            Backend::Namespaces(test_cluster) => Ok(fs::read(test_cluster.machine(at).log())?),
-            Backend::Compose(compose) => compose.log(at).await,
-            Backend::Dev(dev) => {
+            ClusterBackend::Namespaces(test_cluster) => Ok(fs::read(test_cluster.machine(at).log())?),
+            ClusterBackend::Compose(compose) => compose.log(at).await,
+            ClusterBackend::Dev(dev) => {
                 dev.directory()?;
                 Ok(self
                     .bulkhead(&["dev", "logs", &self.nodes[at].name])
@@ -392,9 +393,9 @@ impl Cluster {
     /// Returns the local directories that hold the nodes' persistent data.
     pub(super) async fn disks(&self) -> anyhow::Result<Vec<PathBuf>> {
         match &self.backend {
-            Backend::Namespaces(test_cluster) => Ok(vec![test_cluster.path().to_owned()]),
-            Backend::Compose(compose) => compose::volumes(&compose.project, &[]).await,
-            Backend::Dev(dev) => Ok(dev.directory().into_iter().map(Path::to_owned).collect()),
+            ClusterBackend::Namespaces(test_cluster) => Ok(vec![test_cluster.path().to_owned()]),
+            ClusterBackend::Compose(compose) => compose::volumes(&compose.project, &[]).await,
+            ClusterBackend::Dev(dev) => Ok(dev.directory().into_iter().map(Path::to_owned).collect()),
         }
     }
 
@@ -402,7 +403,7 @@ impl Cluster {
     /// containers or of an existing cluster, because this tool does not manage them.
     pub(super) fn cgroups(&self) -> Vec<PathBuf> {
         match &self.backend {
-            Backend::Namespaces(test_cluster) => test_cluster
+            ClusterBackend::Namespaces(test_cluster) => test_cluster
                 .workers
                 .iter()
                 .flat_map(|worker| launcher_cgroups(&worker.directory))

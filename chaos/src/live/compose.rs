@@ -7,22 +7,22 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::Context as _;
-use bulkhead_harness::client::{Operator, poll_until};
+use bulkhead_harness::client::{OperatorCredentials, poll_until};
 use bulkhead_harness::tool;
 use serde_json::Value;
 
-use super::cluster::{Backend, Cluster, Node};
-use super::journal::{Journal, UndoAction};
+use super::cluster::{ClusterBackend, LiveCluster, LiveNode};
+use super::journal::{FaultUndoJournal, UndoAction};
 
 /// The time allowed for the first start of all containers on a busy machine.
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// A Docker Compose project that runs the cluster under test, with its containers.
 #[derive(Debug)]
-pub(super) struct Compose {
+pub(super) struct ComposeProject {
     pub(super) project: String,
     /// One container per node.
-    containers: Vec<Container>,
+    containers: Vec<NodeContainer>,
     pub(super) network: String,
     /// The host's address on the project's network.
     pub(super) gateway: Option<Ipv4Addr>,
@@ -30,7 +30,7 @@ pub(super) struct Compose {
 
 /// The Docker container that runs one node, as last reported by `docker inspect`.
 #[derive(Debug)]
-struct Container {
+struct NodeContainer {
     id: String,
     /// The Compose service name, which is also the node name.
     name: String,
@@ -45,7 +45,7 @@ struct Container {
     networks: Value,
 }
 
-impl Container {
+impl NodeContainer {
     /// Parses the output of `docker inspect`. Returns `None` for containers that are not nodes, such as the
     /// CLI.
     fn parse(inspected: &Value) -> Option<Self> {
@@ -99,8 +99,8 @@ pub(super) async fn open(
     file: &Path,
     project: Option<&str>,
     run_dir: &Path,
-    journal: &mut Journal,
-) -> anyhow::Result<Cluster> {
+    journal: &mut FaultUndoJournal,
+) -> anyhow::Result<LiveCluster> {
     let path = file.display().to_string();
     anyhow::ensure!(
         file.is_file(),
@@ -133,7 +133,7 @@ pub(super) async fn open(
         .clone();
     let mut nodes = Vec::new();
     for container in &containers {
-        nodes.push(Node {
+        nodes.push(LiveNode {
             name: container.name.clone(),
             manager: container.manager,
             address: container.address(&network, "IPAddress")?,
@@ -143,13 +143,13 @@ pub(super) async fn open(
     let volume = volume.with_context(|| format!("project {name} has no volume `operator`"))?;
     let key = volume[0].join("bulkhead/contexts/default/key");
     let cli = [&compose[..], &["run", "--rm", "-T", "cli"]].concat();
-    Ok(Cluster {
+    Ok(LiveCluster {
         nodes,
-        operator: Operator::load_copy(&key, run_dir)
+        operator: OperatorCredentials::load_copy(&key, run_dir)
             .context("could not read the operator's key from the volume `operator`")?,
         cli_command: cli.into_iter().map(str::to_owned).collect(),
         probe: "/bin/bulkhead-probe".to_owned(),
-        backend: Backend::Compose(Compose {
+        backend: ClusterBackend::Compose(ComposeProject {
             project: name.to_owned(),
             gateway: containers[0].address(&network, "Gateway").ok(),
             containers,
@@ -158,10 +158,10 @@ pub(super) async fn open(
     })
 }
 
-impl Compose {
+impl ComposeProject {
     /// Returns the host PID of a container's init process. Fails if the container is not running.
     pub(super) fn pid(&self, at: usize) -> anyhow::Result<u32> {
-        let Container { id, pid, .. } = &self.containers[at];
+        let NodeContainer { id, pid, .. } = &self.containers[at];
         if pid.get() == 0 || !Path::new(&format!("/proc/{}", pid.get())).exists() {
             pid.set(pid_of(id)?);
         }
@@ -188,7 +188,7 @@ impl Compose {
 
     /// Returns the undo log entry that reconnects a container to its network.
     pub(super) fn connect(&self, at: usize) -> UndoAction {
-        let (Container { id, name, .. }, network) = (&self.containers[at], &self.network);
+        let (NodeContainer { id, name, .. }, network) = (&self.containers[at], &self.network);
         let connect = ["docker", "network", "connect", "--alias", name, network, id];
         let what = format!("container {id} without network {network}");
         UndoAction::run(what, &connect, Some("already exists"))
@@ -215,7 +215,7 @@ impl Compose {
 
     /// Returns the host path of a node's data directory.
     pub(super) fn data(&self, at: usize) -> anyhow::Result<PathBuf> {
-        let Container { id, data, .. } = &self.containers[at];
+        let NodeContainer { id, data, .. } = &self.containers[at];
         let data = data.clone();
         data.with_context(|| format!("container {id} has no volume for its --data"))
     }
@@ -229,13 +229,13 @@ pub(super) fn pid_of(container: &str) -> anyhow::Result<u32> {
 }
 
 /// Returns the containers of a project that are nodes.
-async fn inspect(project: &str) -> anyhow::Result<Vec<Container>> {
+async fn inspect(project: &str) -> anyhow::Result<Vec<NodeContainer>> {
     let filter = format!("label=com.docker.compose.project={project}");
     let ids = tool::output(&["docker", "ps", "-aq", "--no-trunc"], &["--filter", &filter]).await?;
     anyhow::ensure!(!ids.trim().is_empty(), "project {project} has no containers");
     let all: Vec<Value> = serde_json::from_str(&docker(&["inspect"], &ids).await?)
         .context("could not parse the output of docker inspect")?;
-    Ok(all.iter().filter_map(Container::parse).collect())
+    Ok(all.iter().filter_map(NodeContainer::parse).collect())
 }
 
 /// Returns the host paths of the project's volumes that match `filters`. Fails if there are none.
@@ -256,8 +256,8 @@ async fn docker(arguments: &[&str], objects: &str) -> anyhow::Result<String> {
 mod tests {
     use super::*;
 
-    fn container(command: &str) -> Option<Container> {
-        Container::parse(&serde_json::json!({
+    fn container(command: &str) -> Option<NodeContainer> {
+        NodeContainer::parse(&serde_json::json!({
             "Id": "c0ffee",
             "Config": {
                 "Cmd": Vec::from_iter(command.split(' ')),

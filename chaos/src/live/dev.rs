@@ -8,12 +8,12 @@ use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, bail};
-use bulkhead_harness::client::Operator;
+use bulkhead_harness::client::OperatorCredentials;
 use bulkhead_harness::{nodes, system, tool};
 use bulkhead_proto::wire::{self, Role};
 use serde_json::Value;
 
-use super::cluster::{Backend, Cluster, Node};
+use super::cluster::{ClusterBackend, LiveCluster, LiveNode};
 use super::journal::UndoAction;
 use crate::settled::is_machine;
 
@@ -28,13 +28,13 @@ pub(super) struct ExistingCluster {
 }
 
 /// Connects to the cluster of the context stored in `directory`.
-pub(super) async fn open(directory: &Path, cli_binary: &Path) -> anyhow::Result<Cluster> {
+pub(super) async fn open(directory: &Path, cli_binary: &Path) -> anyhow::Result<LiveCluster> {
     let context = directory.file_name().unwrap_or_default();
     let context = context.to_string_lossy().into_owned();
     let managers = std::fs::read_to_string(directory.join("managers")).with_context(|| {
         format!("context '{context}' not found: `bulkhead context ls` lists the contexts")
     })?;
-    let operator = Operator::load(&directory.join("key"))?;
+    let operator = OperatorCredentials::load(&directory.join("key"))?;
     let mut response = Err(anyhow::anyhow!("no manager of context '{context}' responded"));
     for address in managers.lines() {
         match nodes(&mut operator.control(address)?).await {
@@ -50,7 +50,7 @@ pub(super) async fn open(directory: &Path, cli_binary: &Path) -> anyhow::Result<
     all.sort_by_key(|node| (node.role() != Role::Manager, node.name.clone()));
     let managers = all.iter().filter(|node| node.role() == Role::Manager);
     let endpoints = managers.map(|node| node.address.clone()).collect();
-    let nodes: Vec<Node> = all.iter().map(node).collect::<anyhow::Result<_>>()?;
+    let nodes: Vec<LiveNode> = all.iter().map(node).collect::<anyhow::Result<_>>()?;
     let arguments = vec![
         cli_binary.display().to_string(),
         "--context".into(),
@@ -59,7 +59,7 @@ pub(super) async fn open(directory: &Path, cli_binary: &Path) -> anyhow::Result<
     // The cluster is local if `bulkhead dev` runs the same managers at the same addresses.
     let local = tool::output(&arguments, &["--format", "json", "dev", "status"]).await;
     let local: Vec<Value> = serde_json::from_str(&local.unwrap_or_default()).unwrap_or_default();
-    let is_local = |node: &Node| {
+    let is_local = |node: &LiveNode| {
         let local_node = local.iter().find(|entry| entry["name"] == node.name.as_str());
         let address = local_node.and_then(|entry| entry["address"].as_str());
         address.is_some_and(|at| at.starts_with(&node.address.to_string()))
@@ -67,12 +67,12 @@ pub(super) async fn open(directory: &Path, cli_binary: &Path) -> anyhow::Result<
     let is_local = nodes.iter().filter(|node| node.manager).all(is_local);
     let directory = std::env::var_os("BULKHEAD_DEV_DIR").unwrap_or_else(|| "/var/lib/bulkhead-dev".into());
     let directory = is_local.then(|| directory.into());
-    Ok(Cluster {
+    Ok(LiveCluster {
         nodes,
         operator,
         cli_command: arguments,
         probe: cli_binary.with_file_name("bulkhead-probe").display().to_string(),
-        backend: Backend::Dev(ExistingCluster {
+        backend: ClusterBackend::Dev(ExistingCluster {
             context,
             endpoints,
             directory,
@@ -80,7 +80,7 @@ pub(super) async fn open(directory: &Path, cli_binary: &Path) -> anyhow::Result<
     })
 }
 
-fn node(node: &wire::Node) -> anyhow::Result<Node> {
+fn node(node: &wire::Node) -> anyhow::Result<LiveNode> {
     let manager = node.role() == Role::Manager;
     let published = node
         .description
@@ -93,7 +93,7 @@ fn node(node: &wire::Node) -> anyhow::Result<Node> {
             .rsplit_once(':')
             .map_or(&*node.address, |parts| parts.0),
     };
-    Ok(Node {
+    Ok(LiveNode {
         name: node.name.clone(),
         manager,
         address: match host.parse() {

@@ -14,15 +14,15 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::campaign::StopFlag;
-use super::cluster::{Backend, Cluster};
-use super::fault::{Fault, FaultAction, FaultScope, ScheduledFault, Target};
-use super::journal::{Journal, PriorState, UndoAction};
+use super::cluster::{ClusterBackend, LiveCluster};
+use super::fault::{FaultAction, FaultScope, LiveFault, ScheduledFault, Target};
+use super::journal::{FaultUndoJournal, ProcessStateBeforeFault, UndoAction};
 use super::judge::FaultRecord;
-use super::links::{self, Layout, Links, NetworkFault, Redirect};
-use super::record::{EventKind, Record};
-use super::relay::{self, Impairment};
+use super::links::{self, FaultTopology, Links, NetworkFault, RelayRedirectRule};
+use super::record::{EventKind, LiveRunRecorder};
+use super::relay::{self, TrafficImpairment};
 use super::watch::sample;
-use crate::client::{Client, RPC_TIMEOUT, rotate_root_request, update_node_request};
+use crate::client::{ControlApiClient, RPC_TIMEOUT, rotate_root_request, update_node_request};
 
 /// Interval between polls of the daemons.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -42,7 +42,7 @@ const DRIVER_CLIENT_NUMBER: u64 = 1_000;
 /// A fault that is currently in effect.
 struct ActiveFault {
     number: usize,
-    fault: Fault,
+    fault: LiveFault,
     nodes: Vec<usize>,
     until: Instant,
     /// The numbers of the undo log entries that revert the fault.
@@ -54,11 +54,11 @@ struct ActiveFault {
 }
 
 /// The fault injector, which applies faults to a cluster and reverts them.
-pub(super) struct Driver<'a> {
-    pub(super) cluster: &'a mut Cluster,
-    journal: &'a mut Journal,
-    record: &'a Record,
-    client: Client,
+pub(super) struct LiveFaultInjector<'a> {
+    pub(super) cluster: &'a mut LiveCluster,
+    journal: &'a mut FaultUndoJournal,
+    record: &'a LiveRunRecorder,
+    client: ControlApiClient,
     links: Links,
     /// The nftables script currently applied to each node.
     applied: Vec<String>,
@@ -75,22 +75,22 @@ pub(super) struct Driver<'a> {
     polls: u64,
 }
 
-impl<'a> Driver<'a> {
+impl<'a> LiveFaultInjector<'a> {
     pub(super) fn new(
-        cluster: &'a mut Cluster,
-        journal: &'a mut Journal,
-        record: &'a Record,
+        cluster: &'a mut LiveCluster,
+        journal: &'a mut FaultUndoJournal,
+        record: &'a LiveRunRecorder,
         seed: u64,
     ) -> anyhow::Result<Self> {
         (0..cluster.nodes.len()).for_each(|node| record.event(EventKind::Started { node }));
         // Container networks outlive the harness, so journal the removal of the rules up front.
-        if let Backend::Compose(compose) = &cluster.backend {
+        if let ClusterBackend::Compose(compose) = &cluster.backend {
             compose
                 .rules()
                 .try_for_each(|undo| journal.record(undo).map(drop))?;
         }
         Ok(Self {
-            client: Client::new(DRIVER_CLIENT_NUMBER, seed, cluster.client()?, &record.history),
+            client: ControlApiClient::new(DRIVER_CLIENT_NUMBER, seed, cluster.client()?, &record.history),
             links: Links::new(),
             applied: vec![links::no_rules(); cluster.nodes.len()],
             active: Vec::new(),
@@ -194,7 +194,7 @@ impl<'a> Driver<'a> {
     }
 
     /// Returns the nodes that currently match the fault's `target`. The result may be empty.
-    fn resolve(&self, fault: Fault, target: &Target) -> Vec<usize> {
+    fn resolve(&self, fault: LiveFault, target: &Target) -> Vec<usize> {
         let (nodes, leader) = (
             &self.cluster.nodes,
             self.record.observations().leader.map(|(at, _)| at),
@@ -297,7 +297,7 @@ impl<'a> Driver<'a> {
 
     /// Applies a fault to the network, to the cluster or to each target node.
     async fn inject(&mut self, active: &mut ActiveFault) -> anyhow::Result<()> {
-        let layout = Layout {
+        let layout = FaultTopology {
             target: active.nodes.first().copied().unwrap_or_default(),
             managers: self.cluster.managers(),
             nodes: self.cluster.nodes.len(),
@@ -343,16 +343,16 @@ impl<'a> Driver<'a> {
                 );
             }
             FaultAction::Pause => {
-                for pid in self.journal_processes(active, at, |_| Ok(PriorState::Running))? {
+                for pid in self.journal_processes(active, at, |_| Ok(ProcessStateBeforeFault::Running))? {
                     send_signal(pid, Signal::SIGSTOP);
                 }
             }
             FaultAction::Starve => {
-                let pids = self.journal_processes(active, at, |_| Ok(PriorState::Running))?;
+                let pids = self.journal_processes(active, at, |_| Ok(ProcessStateBeforeFault::Running))?;
                 active.tasks.spawn(starve(pids));
             }
             FaultAction::ExhaustDescriptors => {
-                let limit = |pid| descriptors::limit_of(pid).map(PriorState::Opening);
+                let limit = |pid| descriptors::limit_of(pid).map(ProcessStateBeforeFault::Opening);
                 for pid in self.journal_processes(active, at, limit)? {
                     descriptors::exhaust(pid)?;
                 }
@@ -402,7 +402,7 @@ impl<'a> Driver<'a> {
         &mut self,
         active: &mut ActiveFault,
         at: usize,
-        was: fn(u32) -> anyhow::Result<PriorState>,
+        was: fn(u32) -> anyhow::Result<ProcessStateBeforeFault>,
     ) -> anyhow::Result<Vec<u32>> {
         let pids = self.cluster.processes(at);
         anyhow::ensure!(!pids.is_empty(), NO_LOCAL_PROCESS);
@@ -412,7 +412,12 @@ impl<'a> Driver<'a> {
         Ok(pids)
     }
 
-    fn journal_process(&mut self, active: &mut ActiveFault, pid: u32, was: PriorState) -> anyhow::Result<()> {
+    fn journal_process(
+        &mut self,
+        active: &mut ActiveFault,
+        pid: u32,
+        was: ProcessStateBeforeFault,
+    ) -> anyhow::Result<()> {
         if let Some(started) = system::started(pid) {
             let undo = UndoAction::Process { pid, started, was };
             active.undo.push(self.journal.record(undo)?);
@@ -495,7 +500,7 @@ impl<'a> Driver<'a> {
             let offset = offset(self.cluster.nodes[at].manager, self.polls);
             for pid in self.cluster.processes(at) {
                 if active.clocks.insert(pid) {
-                    self.journal_process(active, pid, PriorState::OnTime)?;
+                    self.journal_process(active, pid, ProcessStateBeforeFault::OnTime)?;
                 }
                 set_clock(pid, offset)?;
             }
@@ -508,8 +513,8 @@ impl<'a> Driver<'a> {
     async fn start_relays(
         &self,
         active: &mut ActiveFault,
-        layout: Layout,
-        impairment: Impairment,
+        layout: FaultTopology,
+        impairment: TrafficImpairment,
     ) -> anyhow::Result<NetworkFault> {
         let harness_address = self.cluster.own_address();
         let harness_address = harness_address
@@ -528,7 +533,7 @@ impl<'a> Driver<'a> {
             active
                 .tasks
                 .spawn(relay::serve(listener, address, impairment, seed));
-            cut.redirects.push(Redirect { from, to, through });
+            cut.redirects.push(RelayRedirectRule { from, to, through });
         }
         Ok(cut)
     }

@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 
-use super::links::{self, Layout, NetworkFault};
-use super::relay::Impairment;
+use super::links::{self, FaultTopology, NetworkFault};
+use super::relay::TrafficImpairment;
 
 /// The nodes to which a kind of fault applies.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -38,9 +38,9 @@ pub(super) enum FaultAction {
     /// afterward.
     Disconnect,
     /// Drops or rejects packets between some nodes.
-    Partition(fn(&Layout) -> NetworkFault),
+    Partition(fn(&FaultTopology) -> NetworkFault),
     /// Routes connections to the node through a relay that delays or corrupts them.
-    Impair(Impairment),
+    Impair(TrafficImpairment),
     /// Fills the node's disk.
     FillDisk,
     /// Skews the node's wall clock. The function returns the offset in seconds. Its arguments are whether the
@@ -77,7 +77,7 @@ impl FaultAction {
 /// A kind of fault, identified by name in scenarios and reports.
 #[derive(Clone, Copy, Debug, Serialize)]
 #[serde(transparent)]
-pub(crate) struct Fault {
+pub(crate) struct LiveFault {
     name: &'static str,
     #[serde(skip)]
     pub(super) scope: FaultScope,
@@ -85,8 +85,8 @@ pub(crate) struct Fault {
     pub(super) action: FaultAction,
 }
 
-const fn fault(name: &'static str, scope: FaultScope, action: FaultAction) -> Fault {
-    Fault { name, scope, action }
+const fn fault(name: &'static str, scope: FaultScope, action: FaultAction) -> LiveFault {
+    LiveFault { name, scope, action }
 }
 
 const HOUR: i32 = 3_600;
@@ -96,7 +96,7 @@ const MAX_DELAY: Duration = Duration::from_millis(120);
 /// The corruption fault alters one in this many chunks of forwarded data.
 const CORRUPT_ONE_IN: usize = 50;
 
-static FAULTS: &[Fault] = &[
+static FAULTS: &[LiveFault] = &[
     fault("kill", FaultScope::Node, FaultAction::Kill),
     fault("stop", FaultScope::Node, FaultAction::Stop),
     fault("lose-store", FaultScope::Manager, FaultAction::LoseStore),
@@ -130,12 +130,12 @@ static FAULTS: &[Fault] = &[
     fault(
         "delay",
         FaultScope::Manager,
-        FaultAction::Impair(Impairment::Delay(MAX_DELAY)),
+        FaultAction::Impair(TrafficImpairment::Delay(MAX_DELAY)),
     ),
     fault(
         "corrupt",
         FaultScope::Manager,
-        FaultAction::Impair(Impairment::Corrupt(CORRUPT_ONE_IN)),
+        FaultAction::Impair(TrafficImpairment::Corrupt(CORRUPT_ONE_IN)),
     ),
     fault("disk-full", FaultScope::Manager, FaultAction::FillDisk),
     fault(
@@ -163,7 +163,7 @@ static FAULTS: &[Fault] = &[
     fault("drain", FaultScope::Worker, FaultAction::Drain),
 ];
 
-impl Fault {
+impl LiveFault {
     /// Looks up a fault by name.
     pub(super) fn named(name: &str) -> Option<Self> {
         FAULTS.iter().find(|fault| fault.name == name).copied()
@@ -197,19 +197,19 @@ impl Fault {
     }
 }
 
-impl PartialEq for Fault {
+impl PartialEq for LiveFault {
     fn eq(&self, other: &Self) -> bool {
         self.name == other.name
     }
 }
 
-impl fmt::Display for Fault {
+impl fmt::Display for LiveFault {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(self.name)
     }
 }
 
-impl<'de> Deserialize<'de> for Fault {
+impl<'de> Deserialize<'de> for LiveFault {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let name = String::deserialize(deserializer)?;
         Self::named(&name).ok_or_else(|| {
@@ -276,7 +276,7 @@ pub(crate) struct ScheduledFault {
     /// The offset from the start of the run.
     #[serde(serialize_with = "millis")]
     pub(crate) at: Duration,
-    pub(crate) fault: Fault,
+    pub(crate) fault: LiveFault,
     pub(crate) target: Target,
     /// The duration of the fault.
     #[serde(rename = "for", serialize_with = "millis")]
@@ -295,7 +295,7 @@ mod tests {
     fn unknown_target_node_is_rejected() {
         let scheduled = |target| ScheduledFault {
             at: std::time::Duration::ZERO,
-            fault: Fault::named("kill").expect("the fault exists"),
+            fault: LiveFault::named("kill").expect("the fault exists"),
             target,
             lasts: std::time::Duration::ZERO,
         };
@@ -314,12 +314,12 @@ mod tests {
     #[test]
     fn fault_names_are_unique_and_round_trip() {
         let mut names = BTreeSet::new();
-        for Fault { name, .. } in FAULTS {
-            let fault: Fault = serde_json::from_str(&format!("\"{name}\"")).expect("a name");
+        for LiveFault { name, .. } in FAULTS {
+            let fault: LiveFault = serde_json::from_str(&format!("\"{name}\"")).expect("a name");
             assert_eq!(serde_json::to_value(fault).expect("text"), *name);
             assert!(names.insert(name), "duplicate name {name}");
         }
-        let unknown = serde_json::from_str::<Fault>("\"explode\"").expect_err("none");
+        let unknown = serde_json::from_str::<LiveFault>("\"explode\"").expect_err("none");
         assert!(unknown.to_string().contains("rotate-root"), "{unknown}");
     }
 

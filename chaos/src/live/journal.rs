@@ -8,7 +8,7 @@ use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, OpenOptionsExt as 
 use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
-use bulkhead_harness::namespace::Namespace;
+use bulkhead_harness::namespace::NetworkNamespace;
 use bulkhead_harness::{clock, descriptors, remove_cgroups, remove_claims, send_signal, system, tool};
 use nix::sys::signal::Signal;
 use nix::unistd::geteuid;
@@ -40,13 +40,17 @@ pub(super) enum UndoAction {
     Rules { container: String },
     /// Restores a process to its state before a fault. The start time ensures that the PID still belongs to
     /// the same process.
-    Process { pid: u32, started: u64, was: PriorState },
+    Process {
+        pid: u32,
+        started: u64,
+        was: ProcessStateBeforeFault,
+    },
 }
 
 /// The state of a process before a fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub(super) enum PriorState {
+pub(super) enum ProcessStateBeforeFault {
     Running,
     /// The process had this open file limit.
     Opening(u64),
@@ -61,9 +65,9 @@ impl fmt::Display for UndoAction {
             Self::Run { what, .. } => f.write_str(what),
             Self::Rules { container } => write!(f, "the network rules of container {container}"),
             Self::Process { pid, was, .. } => match was {
-                PriorState::Running => write!(f, "the pause of process {pid}"),
-                PriorState::Opening(_) => write!(f, "the open file limit of process {pid}"),
-                PriorState::OnTime => write!(f, "the clock skew of process {pid}"),
+                ProcessStateBeforeFault::Running => write!(f, "the pause of process {pid}"),
+                ProcessStateBeforeFault::Opening(_) => write!(f, "the open file limit of process {pid}"),
+                ProcessStateBeforeFault::OnTime => write!(f, "the clock skew of process {pid}"),
             },
         }
     }
@@ -95,7 +99,7 @@ impl UndoAction {
             },
             Self::Rules { container } => match compose::pid_of(container)? {
                 0 => Ok(()), // the network namespace is gone with the container
-                pid => Namespace::of(pid)?.tool(links::NFT, &links::no_rules()),
+                pid => NetworkNamespace::of(pid)?.tool(links::NFT, &links::no_rules()),
             },
             Self::Process { pid, started, was } => {
                 let is_same_process = || system::started(*pid) == Some(*started);
@@ -103,12 +107,12 @@ impl UndoAction {
                     return Ok(());
                 }
                 let done = match was {
-                    PriorState::Running => {
+                    ProcessStateBeforeFault::Running => {
                         send_signal(*pid, Signal::SIGCONT);
                         Ok(())
                     }
-                    PriorState::Opening(limit) => descriptors::limit(*pid, *limit),
-                    PriorState::OnTime => clock::set(*pid, 0).map(drop),
+                    ProcessStateBeforeFault::Opening(limit) => descriptors::limit(*pid, *limit),
+                    ProcessStateBeforeFault::OnTime => clock::set(*pid, 0).map(drop),
                 };
                 // The process may have exited meanwhile.
                 if is_same_process() { done } else { Ok(()) }
@@ -156,13 +160,13 @@ enum JournalLine {
 
 /// The undo log of one fault injection run. Its file is removed once all recorded changes are reverted.
 #[derive(Debug)]
-pub(super) struct Journal {
+pub(super) struct FaultUndoJournal {
     path: PathBuf,
     file: fs::File,
     open: Vec<Option<UndoAction>>,
 }
 
-impl Journal {
+impl FaultUndoJournal {
     /// Creates an empty undo log in `directory`.
     pub(super) fn begin(directory: &Path) -> anyhow::Result<Self> {
         let created = fs::DirBuilder::new()
@@ -337,7 +341,7 @@ mod tests {
     fn cleanup_reverts_changes_of_dead_fault_injector_once() {
         let (directory, cluster) = temp_cluster();
         let state = directory.path().join("state");
-        let mut journal = Journal::begin(&state).expect("a journal");
+        let mut journal = FaultUndoJournal::begin(&state).expect("a journal");
         let done = journal
             .record(UndoAction::Remove {
                 directory: directory.path().join("never"),
@@ -373,7 +377,7 @@ mod tests {
     #[test]
     fn ending_the_undo_log_reverts_every_recorded_change() {
         let (directory, cluster) = temp_cluster();
-        let mut journal = Journal::begin(&directory.path().join("state")).expect("a journal");
+        let mut journal = FaultUndoJournal::begin(&directory.path().join("state")).expect("a journal");
         journal
             .record(UndoAction::Remove {
                 directory: cluster.clone(),
@@ -389,7 +393,7 @@ mod tests {
         let (directory, cluster) = temp_cluster();
         let others = directory.path().join("others");
         fs::create_dir(&others).expect("create the path");
-        let mut journal = Journal::begin(&directory.path().join("state")).expect("a journal");
+        let mut journal = FaultUndoJournal::begin(&directory.path().join("state")).expect("a journal");
         for directory in [&cluster, &others] {
             journal
                 .record(UndoAction::Remove {
@@ -417,7 +421,7 @@ mod tests {
         fs::create_dir(&state).expect("create the path");
         fs::set_permissions(&state, std::os::unix::fs::PermissionsExt::from_mode(0o777))
             .expect("set the permissions");
-        assert!(Journal::begin(&state).is_err());
+        assert!(FaultUndoJournal::begin(&state).is_err());
         assert!(clean_up(&state, &mut Vec::new()).is_err());
         let link = directory.path().join("link");
         std::os::unix::fs::symlink("/", &link).expect("create the path");
@@ -438,7 +442,7 @@ mod tests {
         let undo = |started| UndoAction::Process {
             pid,
             started,
-            was: PriorState::Running,
+            was: ProcessStateBeforeFault::Running,
         };
         undo(started + 1).perform().expect("a reused PID is ignored");
         assert!(state().contains(") T "));

@@ -4,17 +4,17 @@
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 
-use bulkhead_harness::capture::CaptureSummary;
+use bulkhead_harness::capture::PacketCaptureSummary;
 use serde::Serialize;
 
-use super::cluster::Node;
-use super::fault::{Fault, FaultAction, Target};
+use super::cluster::LiveNode;
+use super::fault::{FaultAction, LiveFault, Target};
 use super::micros;
-use super::record::{EventKind, Observations};
+use super::record::{ClusterObservations, EventKind};
 use super::scenario::Expect;
-use crate::counts::{Counter, Counts};
-use crate::history::HistoryData;
-use crate::rules::{Rule, Violation};
+use crate::counts::{RunEventCounter, RunEventCounts};
+use crate::history::ClientHistoryData;
+use crate::rules::{InvariantRule, InvariantViolation};
 
 /// The time after a fault on a node during which a task on that node is still allowed to stop. In this time
 /// the node may be marked down, rejoin, and learn that the task was replaced.
@@ -31,7 +31,7 @@ const PANICKED: [&str; 2] = ["exit status: 101", "signal: 6 (SIGABRT)"];
 pub(super) struct FaultRecord {
     /// The fault's sequence number in the run, starting at 1.
     pub(super) number: usize,
-    pub(super) fault: Fault,
+    pub(super) fault: LiveFault,
     /// The requested target.
     pub(super) target: Target,
     /// The names of the nodes that the target resolved to. Empty for a cluster-wide fault.
@@ -67,41 +67,41 @@ impl FaultRecord {
 
 /// A finished run: its faults, observations and violations.
 #[derive(Debug, Default)]
-pub(super) struct RunResult {
-    pub(super) nodes: Vec<Node>,
+pub(super) struct LiveRunResult {
+    pub(super) nodes: Vec<LiveNode>,
     pub(super) elapsed_us: u64,
     pub(super) faults: Vec<FaultRecord>,
-    pub(super) observed: Observations,
-    pub(super) counts: Counts,
+    pub(super) observed: ClusterObservations,
+    pub(super) counts: RunEventCounts,
     /// The result of the packet capture, if there was one.
-    pub(super) captured: Option<CaptureSummary>,
+    pub(super) captured: Option<PacketCaptureSummary>,
     /// The cluster's cgroups, which must be removed with it.
     pub(super) cgroups: Vec<PathBuf>,
-    pub(super) violations: Vec<Violation>,
+    pub(super) violations: Vec<InvariantViolation>,
     /// The invariants that the run did not exercise.
-    pub(super) untested: BTreeSet<Rule>,
+    pub(super) untested: BTreeSet<InvariantRule>,
 }
 
-impl RunResult {
+impl LiveRunResult {
     /// Returns the faults that were not skipped.
     pub(super) fn injected(&self) -> impl Iterator<Item = &FaultRecord> {
         self.faults.iter().filter(|fault| fault.skipped.is_none())
     }
 
     /// Records a violation found at the end of the run.
-    pub(super) fn record_violation(&mut self, rule: Rule, evidence: String) {
+    pub(super) fn record_violation(&mut self, rule: InvariantRule, evidence: String) {
         self.violations
-            .push(Violation::new(rule, self.elapsed_us, evidence));
+            .push(InvariantViolation::new(rule, self.elapsed_us, evidence));
     }
 
-    pub(super) fn untested_if(&mut self, condition: bool, rules: &[Rule]) {
+    pub(super) fn untested_if(&mut self, condition: bool, rules: &[InvariantRule]) {
         self.untested.extend(rules.iter().filter(|_| condition));
     }
 
     /// Checks the observations, the client history and the final list of secrets against the invariants.
     pub(super) fn check_invariants(
         &mut self,
-        history: &HistoryData,
+        history: &ClientHistoryData,
         secrets: anyhow::Result<BTreeSet<String>>,
     ) {
         let mut ack_times: Vec<u64> = history.acks.iter().map(|ack| ack.done_us).collect();
@@ -121,7 +121,7 @@ impl RunResult {
             .filter(|(_, members)| members.len() > 1)
         {
             let evidence = format!("term {term} was led by members {leaders:?}");
-            at_end.push((Rule::OneLeaderPerTerm, evidence));
+            at_end.push((InvariantRule::OneLeaderPerTerm, evidence));
         }
         for (sequence, hashes) in self
             .observed
@@ -130,11 +130,14 @@ impl RunResult {
             .filter(|(_, distinct)| distinct.len() > 1)
         {
             let evidence = format!("record {sequence} of the audit log has {} hashes", hashes.len());
-            at_end.push((Rule::OneStatePerIndex, evidence));
+            at_end.push((InvariantRule::OneStatePerIndex, evidence));
         }
         match &secrets {
             Ok(secrets) => at_end.extend(history.check_final_state(secrets)),
-            Err(why) => at_end.push((Rule::WritesResume, format!("could not list the secrets: {why:#}"))),
+            Err(why) => at_end.push((
+                InvariantRule::WritesResume,
+                format!("could not list the secrets: {why:#}"),
+            )),
         }
         for (rule, evidence) in at_end {
             self.record_violation(rule, evidence);
@@ -143,32 +146,41 @@ impl RunResult {
             .extend([self.unexpected_exits(), self.unexpected_task_stops()].concat());
 
         let no_tasks = self.observed.runs.is_empty();
-        let no_rejections = history.counts[Counter::RejectedWrites] == 0;
+        let no_rejections = history.counts[RunEventCounter::RejectedWrites] == 0;
         let no_node_faults = self.injected().all(|fault| fault.nodes.is_empty());
         let rotated = self
             .injected()
             .any(|record| matches!(record.fault.action, FaultAction::RotateRoot));
-        self.untested_if(summary.checked == 0, &[Rule::Linearizable, Rule::NoStaleReads]);
-        self.untested_if(summary.inconclusive > 0, &[Rule::Linearizable]);
-        self.untested_if(secrets.is_err(), &[Rule::NoLostWrites]);
+        self.untested_if(
+            summary.checked == 0,
+            &[InvariantRule::Linearizable, InvariantRule::NoStaleReads],
+        );
+        self.untested_if(summary.inconclusive > 0, &[InvariantRule::Linearizable]);
+        self.untested_if(secrets.is_err(), &[InvariantRule::NoLostWrites]);
         self.untested_if(
             secrets.is_err() || no_rejections,
-            &[Rule::RejectedWritesNotApplied],
+            &[InvariantRule::RejectedWritesNotApplied],
         );
-        self.untested_if(no_tasks, &[Rule::TasksKeepRunning, Rule::DesiredTasksRunning]);
-        self.untested_if(no_node_faults, &[Rule::NodesRejoin]);
-        self.untested_if(!rotated, &[Rule::RotationCompletes]);
+        self.untested_if(
+            no_tasks,
+            &[
+                InvariantRule::TasksKeepRunning,
+                InvariantRule::DesiredTasksRunning,
+            ],
+        );
+        self.untested_if(no_node_faults, &[InvariantRule::NodesRejoin]);
+        self.untested_if(!rotated, &[InvariantRule::RotationCompletes]);
     }
 
     /// Checks the run against its scenario's expectations.
     pub(super) fn check_expectations(&mut self, expect: &Expect) {
-        self.untested_if(*expect == Expect::default(), &[Rule::ExpectationsMet]);
+        self.untested_if(*expect == Expect::default(), &[InvariantRule::ExpectationsMet]);
         if let Some(expected) = expect.success_rate {
-            let all = self.counts[Counter::Requests];
-            let answered = all - self.counts[Counter::FailedRequests];
+            let all = self.counts[RunEventCounter::Requests];
+            let answered = all - self.counts[RunEventCounter::FailedRequests];
             if all == 0 || (answered as f64 / all as f64) < expected.share() {
                 let evidence = format!("{answered} of {all} requests were answered, {expected} expected");
-                self.record_violation(Rule::ExpectationsMet, evidence);
+                self.record_violation(InvariantRule::ExpectationsMet, evidence);
             }
         }
         if let Some(expected) = expect.recovery {
@@ -182,20 +194,23 @@ impl RunResult {
                     "#{} {}: no write was acknowledged {gap}",
                     record.number, record.fault
                 );
-                self.violations
-                    .push(Violation::new(Rule::ExpectationsMet, record.start_us, evidence));
+                self.violations.push(InvariantViolation::new(
+                    InvariantRule::ExpectationsMet,
+                    record.start_us,
+                    evidence,
+                ));
             }
         }
         let ended = self.observed.runs.values().filter_map(|run| run.gone_us).count();
         if let Some(expected) = expect.restarts.filter(|expected| ended as u64 > *expected) {
             let evidence = format!("{ended} tasks stopped, expected at most {expected}");
-            self.record_violation(Rule::ExpectationsMet, evidence);
+            self.record_violation(InvariantRule::ExpectationsMet, evidence);
         }
     }
 
     /// Returns a violation for each daemon that panicked or exited on its own. A manager may exit if it
     /// recently could not write its Raft log, because of a full disk or exhausted file descriptors.
-    fn unexpected_exits(&self) -> Vec<Violation> {
+    fn unexpected_exits(&self) -> Vec<InvariantViolation> {
         let mut found = Vec::new();
         for event in &self.observed.events {
             let EventKind::Exited { node, reason } = &event.what else {
@@ -212,17 +227,21 @@ impl RunResult {
             });
             if PANICKED.contains(&reason.as_str()) {
                 let evidence = format!("{name} panicked: see its log");
-                found.push(Violation::new(Rule::NoPanic, at_us, evidence));
+                found.push(InvariantViolation::new(InvariantRule::NoPanic, at_us, evidence));
             } else if !["killed", "stopped", "exit status: 0"].contains(&reason.as_str()) && !cannot_write {
                 let evidence = format!("{name} exited unexpectedly: {reason}");
-                found.push(Violation::new(Rule::CrashRecovery, at_us, evidence));
+                found.push(InvariantViolation::new(
+                    InvariantRule::CrashRecovery,
+                    at_us,
+                    evidence,
+                ));
             }
         }
         found
     }
 
     /// Returns a violation for each task that stopped although no fault affected its node.
-    fn unexpected_task_stops(&self) -> Vec<Violation> {
+    fn unexpected_task_stops(&self) -> Vec<InvariantViolation> {
         let mut found = Vec::new();
         for run in self.observed.runs.values() {
             let Some(gone) = run.gone_us else { continue };
@@ -231,7 +250,11 @@ impl RunResult {
                 .any(|fault| fault.start_us <= gone && run.seen_us <= fault.end_us.saturating_add(GRACE_US))
             {
                 let evidence = format!("a task of {} on {} stopped", run.service, run.node);
-                found.push(Violation::new(Rule::TasksKeepRunning, gone, evidence));
+                found.push(InvariantViolation::new(
+                    InvariantRule::TasksKeepRunning,
+                    gone,
+                    evidence,
+                ));
             }
         }
         found
@@ -255,14 +278,14 @@ fn longest_write_gap(ack_times: &[u64], start_us: u64, injected_us: u64) -> Opti
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::check::{Action, OperationOutcome};
-    use crate::live::record::{Event, TaskRun};
+    use crate::check::{OperationOutcome, RegisterAction};
+    use crate::live::record::{LiveRunEvent, TaskRun};
     use crate::live::scenario::ScenarioDuration;
 
     fn done(fault: &str, workers: &[&str], start_us: u64, end_us: u64) -> FaultRecord {
         FaultRecord {
             number: 1,
-            fault: Fault::named(fault).expect("the fault exists"),
+            fault: LiveFault::named(fault).expect("the fault exists"),
             target: Target::Leader,
             nodes: Vec::new(),
             same_side: Vec::new(),
@@ -277,7 +300,11 @@ mod tests {
     }
 
     /// Checks the run and returns the violated invariants.
-    fn rules(run: &mut RunResult, history: &HistoryData, done: &[FaultRecord]) -> Vec<Rule> {
+    fn rules(
+        run: &mut LiveRunResult,
+        history: &ClientHistoryData,
+        done: &[FaultRecord],
+    ) -> Vec<InvariantRule> {
         (run.faults, run.violations) = (done.to_vec(), Vec::new());
         run.check_invariants(history, Ok(BTreeSet::new()));
         run.violations.iter().map(|violation| violation.rule).collect()
@@ -285,7 +312,7 @@ mod tests {
 
     #[test]
     fn stopped_task_is_a_violation_unless_a_fault_affected_its_node() {
-        let (mut run, history) = (RunResult::default(), HistoryData::default());
+        let (mut run, history) = (LiveRunResult::default(), ClientHistoryData::default());
         let task = TaskRun {
             service: "web".into(),
             node: "worker-1".into(),
@@ -293,11 +320,11 @@ mod tests {
             gone_us: Some(60),
         };
         run.observed.runs.insert(vec![1], task);
-        assert_eq!(rules(&mut run, &history, &[]), [Rule::TasksKeepRunning]);
+        assert_eq!(rules(&mut run, &history, &[]), [InvariantRule::TasksKeepRunning]);
         let mut killed =
             |worker, start, end| rules(&mut run, &history, &[done("kill", &[worker], start, end)]);
-        assert_eq!(killed("worker-2", 10, 70), [Rule::TasksKeepRunning]);
-        assert_eq!(killed("worker-1", 61, 70), [Rule::TasksKeepRunning]);
+        assert_eq!(killed("worker-2", 10, 70), [InvariantRule::TasksKeepRunning]);
+        assert_eq!(killed("worker-1", 61, 70), [InvariantRule::TasksKeepRunning]);
         assert_eq!(killed("worker-1", 55, 70), []);
         assert_eq!(killed("worker-1", 10, 20), []);
         run.observed.runs.values_mut().for_each(|run| run.gone_us = None);
@@ -306,15 +333,15 @@ mod tests {
 
     #[test]
     fn unreachable_cluster_is_a_violation() {
-        let mut run = RunResult::default();
-        run.check_invariants(&HistoryData::default(), Err(anyhow::anyhow!("no response")));
-        assert_eq!(run.violations[0].rule, Rule::WritesResume);
-        assert!(run.untested.contains(&Rule::NoLostWrites));
+        let mut run = LiveRunResult::default();
+        run.check_invariants(&ClientHistoryData::default(), Err(anyhow::anyhow!("no response")));
+        assert_eq!(run.violations[0].rule, InvariantRule::WritesResume);
+        assert!(run.untested.contains(&InvariantRule::NoLostWrites));
     }
 
     #[test]
     fn daemon_exit_is_a_violation_unless_a_fault_blocked_its_writes() {
-        let (mut run, history) = (RunResult::default(), HistoryData::default());
+        let (mut run, history) = (LiveRunResult::default(), ClientHistoryData::default());
         for (at_us, reason) in [
             (10, "killed"),
             (20, "exit status: 0"),
@@ -325,9 +352,9 @@ mod tests {
                 node: 0,
                 reason: reason.into(),
             };
-            run.observed.events.push(Event { at_us, what });
+            run.observed.events.push(LiveRunEvent { at_us, what });
         }
-        run.nodes.push(Node {
+        run.nodes.push(LiveNode {
             name: "manager-1".into(),
             manager: true,
             address: std::net::Ipv4Addr::LOCALHOST,
@@ -336,12 +363,12 @@ mod tests {
             let mut one = done(fault, &[], 25, 28);
             assert_eq!(
                 rules(&mut run, &history, &[one.clone()]),
-                [Rule::CrashRecovery, Rule::NoPanic]
+                [InvariantRule::CrashRecovery, InvariantRule::NoPanic]
             );
             one.nodes = vec!["manager-1".into()];
             assert_eq!(
                 rules(&mut run, &history, &[one]),
-                [Rule::NoPanic],
+                [InvariantRule::NoPanic],
                 "{fault} does not excuse a panic"
             );
         }
@@ -349,34 +376,34 @@ mod tests {
 
     #[test]
     fn split_brain_divergence_and_stale_read_are_detected() {
-        let mut run = RunResult::default();
+        let mut run = LiveRunResult::default();
         run.observed.leaders.insert(3, BTreeSet::from([1, 2]));
         run.observed.leaders.insert(4, BTreeSet::from([2]));
         run.observed.audit.insert(9, BTreeSet::from([vec![1], vec![2]]));
-        let mut history = HistoryData::default();
+        let mut history = ClientHistoryData::default();
         for (called, from, to) in [(1, None, 1), (3, Some(1), 2)] {
             let number = history
                 .contended
-                .record_call(0, called, Action::Swap { from, to });
+                .record_call(0, called, RegisterAction::Swap { from, to });
             let answer = Some((OperationOutcome::Done, Some(4 + to)));
             history.contended.record_response(0, number, called + 1, answer);
         }
         history.contended.record_read(0, (5, 6), Some(1), 5);
         let found = BTreeSet::from_iter(rules(&mut run, &history, &[]));
         let wanted = [
-            Rule::OneLeaderPerTerm,
-            Rule::OneStatePerIndex,
-            Rule::NoStaleReads,
-            Rule::Linearizable,
+            InvariantRule::OneLeaderPerTerm,
+            InvariantRule::OneStatePerIndex,
+            InvariantRule::NoStaleReads,
+            InvariantRule::Linearizable,
         ];
         assert_eq!(found, BTreeSet::from(wanted));
     }
 
     #[test]
     fn scenario_expectations_are_checked_against_observations() {
-        let mut run = RunResult::default();
-        run.counts.count(Counter::Requests, 1_000);
-        run.counts.count(Counter::FailedRequests, 11);
+        let mut run = LiveRunResult::default();
+        run.counts.count(RunEventCounter::Requests, 1_000);
+        run.counts.count(RunEventCounter::FailedRequests, 11);
         run.faults.push(done("kill", &[], 10, 20));
         run.faults[0].gap_us = Some(2_000_001);
         let mut broken = |expect| {
@@ -393,7 +420,7 @@ mod tests {
         };
         assert_eq!((broken(answered("\"98%\"")), broken(answered("\"99%\""))), (0, 1));
         assert_eq!((broken(recovery(3)), broken(recovery(2))), (0, 1));
-        let mut no_requests = RunResult::default();
+        let mut no_requests = LiveRunResult::default();
         no_requests.check_expectations(&answered("\"1%\""));
         assert_eq!(
             no_requests.violations.len(),

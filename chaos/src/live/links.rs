@@ -16,7 +16,7 @@ const TABLE: &str = "bulkhead_chaos";
 /// An nftables rule that redirects one node's connections to a manager, so that they pass through a TCP
 /// relay.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Redirect {
+pub(super) struct RelayRedirectRule {
     pub(super) from: usize,
     pub(super) to: usize,
     pub(super) through: SocketAddr,
@@ -33,7 +33,7 @@ pub(super) struct NetworkFault {
     /// The nodes that respond with TCP resets.
     pub(super) resets: BTreeSet<usize>,
     /// The connections that go through a relay.
-    pub(super) redirects: Vec<Redirect>,
+    pub(super) redirects: Vec<RelayRedirectRule>,
 }
 
 impl NetworkFault {
@@ -48,13 +48,13 @@ impl NetworkFault {
 
 /// The cluster size and the target node of a fault.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Layout {
+pub(super) struct FaultTopology {
     pub(super) target: usize,
     pub(super) managers: usize,
     pub(super) nodes: usize,
 }
 
-impl Layout {
+impl FaultTopology {
     /// Returns a network fault that drops all packets from node A to node B whenever `apart(A, B)` is true.
     fn cut(&self, apart: impl Fn(usize, usize) -> bool) -> NetworkFault {
         let pairs = (0..self.nodes).flat_map(|from| (0..self.nodes).map(move |to| (from, to)));
@@ -83,27 +83,27 @@ impl Layout {
 }
 
 /// Drops all packets between the target and the other nodes.
-pub(super) fn isolate(layout: &Layout) -> NetworkFault {
+pub(super) fn isolate(layout: &FaultTopology) -> NetworkFault {
     layout.cut(|from, to| from == layout.target || to == layout.target)
 }
 
 /// Drops packets to the target, but not from it.
-pub(super) fn drop_inbound(layout: &Layout) -> NetworkFault {
+pub(super) fn drop_inbound(layout: &FaultTopology) -> NetworkFault {
     layout.cut(|_, to| to == layout.target)
 }
 
 /// Drops packets from the target, but not to it.
-pub(super) fn drop_outbound(layout: &Layout) -> NetworkFault {
+pub(super) fn drop_outbound(layout: &FaultTopology) -> NetworkFault {
     layout.cut(|from, _| from == layout.target)
 }
 
 /// Splits the nodes into two sides, with the target in the minority.
-pub(super) fn split(layout: &Layout) -> NetworkFault {
+pub(super) fn split(layout: &FaultTopology) -> NetworkFault {
     layout.cut(|from, to| layout.is_in_minority(from) != layout.is_in_minority(to))
 }
 
 /// Splits the network like [`split`], except that one manager of the majority stays connected to both sides.
-pub(super) fn bridge(layout: &Layout) -> NetworkFault {
+pub(super) fn bridge(layout: &FaultTopology) -> NetworkFault {
     let middle = (layout.target % layout.managers + layout.minority_size()) % layout.managers;
     layout.cut(|from, to| {
         layout.is_in_minority(from) != layout.is_in_minority(to) && from != middle && to != middle
@@ -111,7 +111,7 @@ pub(super) fn bridge(layout: &Layout) -> NetworkFault {
 }
 
 /// Connects each manager only to its two neighbors.
-pub(super) fn ring(layout: &Layout) -> NetworkFault {
+pub(super) fn ring(layout: &FaultTopology) -> NetworkFault {
     layout.cut(|from, to| {
         let distance = from.abs_diff(to);
         from.max(to) < layout.managers && distance != 1 && distance != layout.managers - 1
@@ -119,7 +119,7 @@ pub(super) fn ring(layout: &Layout) -> NetworkFault {
 }
 
 /// Drops a share of the packets to each node.
-pub(super) fn lose(layout: &Layout) -> NetworkFault {
+pub(super) fn lose(layout: &FaultTopology) -> NetworkFault {
     NetworkFault {
         lossy: (0..layout.nodes).collect(),
         ..NetworkFault::default()
@@ -127,7 +127,7 @@ pub(super) fn lose(layout: &Layout) -> NetworkFault {
 }
 
 /// Resets connections to the target as soon as they carry data.
-pub(super) fn reset(layout: &Layout) -> NetworkFault {
+pub(super) fn reset(layout: &FaultTopology) -> NetworkFault {
     NetworkFault {
         resets: BTreeSet::from([layout.target]),
         ..NetworkFault::default()
@@ -190,8 +190,13 @@ pub(super) fn script(links: &Links, node: usize, addresses: &[Ipv4Addr]) -> Stri
 mod tests {
     use super::*;
 
-    fn at(cut: fn(&Layout) -> NetworkFault, target: usize, managers: usize, nodes: usize) -> NetworkFault {
-        cut(&Layout {
+    fn at(
+        cut: fn(&FaultTopology) -> NetworkFault,
+        target: usize,
+        managers: usize,
+        nodes: usize,
+    ) -> NetworkFault {
+        cut(&FaultTopology {
             target,
             managers,
             nodes,
@@ -274,7 +279,7 @@ mod tests {
         links.insert(
             3,
             NetworkFault {
-                redirects: vec![Redirect {
+                redirects: vec![RelayRedirectRule {
                     from: 0,
                     to: 2,
                     through,

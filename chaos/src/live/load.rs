@@ -8,17 +8,17 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::time::{sleep, timeout};
 
-use super::record::{Record, Request};
+use super::record::{LiveRunRecorder, ServiceRequestRecord};
 use super::scenario::Service;
 use crate::client::RPC_TIMEOUT;
-use crate::counts::Counter;
+use crate::counts::RunEventCounter;
 
 /// The delay between one client's requests.
 const REQUEST_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Sends HTTP requests to a service until the future is dropped. Like a load balancer, it sends them in turn
 /// to the nodes on which the service last ran.
-pub(super) async fn send_requests(service: Service, port: u16, record: Arc<Record>) {
+pub(super) async fn send_requests(service: Service, port: u16, record: Arc<LiveRunRecorder>) {
     for turn in 0.. {
         let at_us = record.now_us();
         let backends = record.observations().backends.get(&service.name).cloned();
@@ -29,11 +29,11 @@ pub(super) async fn send_requests(service: Service, port: u16, record: Arc<Recor
                 Some(address) => get(address, port, &service.path).await,
                 None => false,
             };
-            record.history.count(Counter::Requests);
+            record.history.count(RunEventCounter::Requests);
             if !answered {
-                record.history.count(Counter::FailedRequests);
+                record.history.count(RunEventCounter::FailedRequests);
             }
-            let request = Request {
+            let request = ServiceRequestRecord {
                 node,
                 at_us,
                 answered,

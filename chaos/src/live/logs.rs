@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 
-use super::cluster::{Cluster, Node};
+use super::cluster::{LiveCluster, LiveNode};
 use super::micros;
-use super::record::{Event, EventKind};
+use super::record::{EventKind, LiveRunEvent};
 
 /// Only this many bytes at the end of a log are saved.
 const MAX_LOG_BYTES: usize = 16 << 20;
@@ -18,14 +18,14 @@ const MAX_ERROR_BYTES: usize = 1 << 20;
 /// Saves each node's log in `directory`. Returns the failed TLS handshakes that the logs report, with times
 /// relative to `began`.
 pub(super) async fn save(
-    cluster: &Cluster,
-    nodes: &[Node],
+    cluster: &LiveCluster,
+    nodes: &[LiveNode],
     directory: &Path,
     began: jiff::Timestamp,
-) -> anyhow::Result<Vec<Event>> {
+) -> anyhow::Result<Vec<LiveRunEvent>> {
     fs::create_dir_all(directory).with_context(|| format!("could not create {}", directory.display()))?;
     let mut events = Vec::new();
-    for (node, Node { name, .. }) in nodes.iter().enumerate() {
+    for (node, LiveNode { name, .. }) in nodes.iter().enumerate() {
         // Logs of remote nodes are not available.
         let Ok(log) = cluster.log(node).await else {
             continue;
@@ -41,7 +41,7 @@ pub(super) async fn save(
                 let at_us = micros(Duration::try_from(at.duration_since(began)).unwrap_or_default());
                 let with = other.name.clone();
                 let what = EventKind::HandshakeFailed { node, with };
-                events.push(Event { at_us, what });
+                events.push(LiveRunEvent { at_us, what });
             }
         }
     }

@@ -10,12 +10,12 @@ use rand::seq::IndexedRandom as _;
 use rand::{Rng as _, SeedableRng as _};
 use serde::Serialize;
 
-use super::fault::{Fault, ScheduledFault, Target};
+use super::fault::{LiveFault, ScheduledFault, Target};
 
 /// The kinds of faults that a randomly generated campaign injects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, clap::ValueEnum)]
 #[serde(rename_all = "kebab-case")]
-pub(crate) enum Plan {
+pub(crate) enum RandomFaultPlan {
     /// All node and network faults. Resource exhaustion and clock skew have their own plans.
     Mixed,
     /// Kill, stop and pause the leader.
@@ -32,7 +32,7 @@ pub(crate) enum Plan {
     Quorum,
 }
 
-impl std::fmt::Display for Plan {
+impl std::fmt::Display for RandomFaultPlan {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         self.serialize(f) // the same spelling as `--plan`
     }
@@ -44,7 +44,7 @@ const QUIET_PERIOD: Duration = Duration::from_secs(4);
 /// The settings for generating random faults in one part of the cluster. They list the possible faults, and
 /// the ranges (in milliseconds) of the time between faults and of each fault's duration.
 struct FaultSchedule {
-    choices: Vec<(Fault, Target)>,
+    choices: Vec<(LiveFault, Target)>,
     gap: (u64, u64),
     lasts: (u64, u64),
 }
@@ -53,7 +53,7 @@ impl FaultSchedule {
     /// Creates the settings of a fault schedule. Each entry of `choices` has fault names, separated by
     /// spaces, and the targets that those faults may have.
     fn new(choices: &[(&str, &[Target])], gap: (u64, u64), lasts: (u64, u64)) -> Self {
-        let named = |name| Fault::named(name).expect("the name is in FAULTS");
+        let named = |name| LiveFault::named(name).expect("the name is in FAULTS");
         let each = choices.iter().flat_map(|(names, targets)| {
             let faults = names.split(' ').map(named);
             faults.flat_map(|fault| targets.iter().map(move |target| (fault, target.clone())))
@@ -71,7 +71,7 @@ const MANAGER: Target = Target::Manager;
 const WORKER: Target = Target::Worker;
 const LEADER: Target = Target::Leader;
 
-impl Plan {
+impl RandomFaultPlan {
     fn fault_schedules(self) -> Vec<FaultSchedule> {
         const PROCESS_FAULTS: &str = "kill stop pause";
         const NETWORK_FAULTS: &str = "isolate drop-inbound drop-outbound split bridge reset delay corrupt";
@@ -133,7 +133,7 @@ impl Plan {
         for part in self.fault_schedules() {
             let mut at = QUIET_PERIOD;
             // Use every candidate once before repeating any.
-            let mut left: Vec<(Fault, Target)> = Vec::new();
+            let mut left: Vec<(LiveFault, Target)> = Vec::new();
             loop {
                 at += Duration::from_millis(random.random_range(part.gap.0..part.gap.1));
                 let lasts = Duration::from_millis(random.random_range(part.lasts.0..part.lasts.1));
@@ -170,7 +170,7 @@ mod tests {
     #[test]
     fn fault_schedule_is_deterministic_and_respects_quiet_periods() {
         let length = Duration::from_secs(120);
-        for plan in Plan::value_variants() {
+        for plan in RandomFaultPlan::value_variants() {
             let schedule = plan.schedule(7, length);
             assert!(schedule.len() > 8, "{plan:?}: {}", schedule.len());
             assert_eq!(schedule, plan.schedule(7, length));
@@ -190,7 +190,7 @@ mod tests {
             scheduled.target != Target::Worker && scheduled.fault.to_string() != "rotate-root"
         };
         for seed in 0..50 {
-            let schedule = Plan::Mixed.schedule(seed, Duration::from_secs(300));
+            let schedule = RandomFaultPlan::Mixed.schedule(seed, Duration::from_secs(300));
             let manager_faults: Vec<&ScheduledFault> = schedule.iter().filter(of_managers).collect();
             for pair in manager_faults.windows(2) {
                 assert!(pair[0].at + pair[0].lasts < pair[1].at, "{pair:?}");
@@ -200,7 +200,7 @@ mod tests {
 
     #[test]
     fn fault_schedule_uses_every_kind_of_fault_before_repeating_one() {
-        let schedule = Plan::Leader.schedule(3, Duration::from_secs(60));
+        let schedule = RandomFaultPlan::Leader.schedule(3, Duration::from_secs(60));
         let first: std::collections::BTreeSet<_> = schedule
             .iter()
             .take(3)

@@ -8,12 +8,12 @@ use bulkhead_platform::environment::SystemClock;
 use serde::Serialize;
 use tokio::time::Instant;
 
-use super::cluster::Node;
-use crate::history::History;
+use super::cluster::LiveNode;
+use crate::history::SharedClientHistory;
 
 /// A request that a test client sent to a deployed service.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Request {
+pub(super) struct ServiceRequestRecord {
     /// The index of the node that got the request, or `None` if the service had no running task.
     pub(super) node: Option<usize>,
     pub(super) at_us: u64,
@@ -55,7 +55,7 @@ pub(super) enum EventKind {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-pub(super) struct Event {
+pub(super) struct LiveRunEvent {
     pub(super) at_us: u64,
     #[serde(flatten)]
     pub(super) what: EventKind,
@@ -63,7 +63,7 @@ pub(super) struct Event {
 
 /// A sample of a node's resource usage.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
-pub(super) struct Sample {
+pub(super) struct ResourceUsageSample {
     pub(super) at_us: u64,
     pub(super) resident_kib: u64,
     pub(super) descriptors: u64,
@@ -72,17 +72,17 @@ pub(super) struct Sample {
 
 /// Everything observed about the cluster during a run.
 #[derive(Debug, Default)]
-pub(super) struct Observations {
-    pub(super) requests: Vec<Request>,
+pub(super) struct ClusterObservations {
+    pub(super) requests: Vec<ServiceRequestRecord>,
     /// Tasks, by ID.
     pub(super) runs: BTreeMap<Vec<u8>, TaskRun>,
-    pub(super) events: Vec<Event>,
+    pub(super) events: Vec<LiveRunEvent>,
     /// The members that were reported as leader, by term.
     pub(super) leaders: BTreeMap<u64, BTreeSet<u64>>,
     /// The hashes that managers reported, by audit log sequence number.
     pub(super) audit: BTreeMap<u64, BTreeSet<Vec<u8>>>,
     /// Resource usage, by node.
-    pub(super) samples: BTreeMap<usize, Vec<Sample>>,
+    pub(super) samples: BTreeMap<usize, Vec<ResourceUsageSample>>,
     /// The nodes on which each service last had running tasks.
     pub(super) backends: BTreeMap<String, Vec<usize>>,
     /// Each node's current address. A container's address can change.
@@ -95,26 +95,26 @@ pub(super) struct Observations {
 
 /// The record of a run, shared by all its clients and watchers.
 #[derive(Debug)]
-pub(super) struct Record {
+pub(super) struct LiveRunRecorder {
     /// When the run began.
     pub(super) start: Instant,
     /// The nodes at the start of the run.
-    pub(super) nodes: Vec<Node>,
+    pub(super) nodes: Vec<LiveNode>,
     /// The operations of the control API clients.
-    pub(super) history: History,
-    observed: Mutex<Observations>,
+    pub(super) history: SharedClientHistory,
+    observed: Mutex<ClusterObservations>,
 }
 
-impl Record {
-    pub(super) fn begin(nodes: &[Node]) -> Self {
-        let seen = Observations {
+impl LiveRunRecorder {
+    pub(super) fn begin(nodes: &[LiveNode]) -> Self {
+        let seen = ClusterObservations {
             addresses: nodes.iter().map(|node| node.address).collect(),
-            ..Observations::default()
+            ..ClusterObservations::default()
         };
         Self {
             nodes: nodes.to_vec(),
             start: Instant::now(),
-            history: History::new(Arc::new(SystemClock::start())),
+            history: SharedClientHistory::new(Arc::new(SystemClock::start())),
             observed: Mutex::new(seen),
         }
     }
@@ -124,12 +124,12 @@ impl Record {
         self.history.now_us()
     }
 
-    pub(super) fn observations(&self) -> MutexGuard<'_, Observations> {
+    pub(super) fn observations(&self) -> MutexGuard<'_, ClusterObservations> {
         self.observed.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     pub(super) fn event(&self, what: EventKind) {
         let at_us = self.now_us();
-        self.observations().events.push(Event { at_us, what });
+        self.observations().events.push(LiveRunEvent { at_us, what });
     }
 }

@@ -14,7 +14,7 @@ use crate::sim::rng::SimRng;
 
 /// The way in which a TCP relay degrades the traffic that it forwards.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Impairment {
+pub(super) enum TrafficImpairment {
     /// Delays each chunk of forwarded data by up to this duration.
     Delay(Duration),
     /// Flips one bit in one of every N chunks of forwarded data, where N is this value.
@@ -26,7 +26,7 @@ const MAX_CONNECTIONS: usize = 256;
 const CHUNK_BYTES: usize = 16 << 10;
 
 /// Forwards each connection to `to`. Dropping the future closes all connections.
-pub(super) async fn serve(listener: TcpListener, to: SocketAddr, impairment: Impairment, seed: u64) {
+pub(super) async fn serve(listener: TcpListener, to: SocketAddr, impairment: TrafficImpairment, seed: u64) {
     let mut connections = JoinSet::new();
     for number in 0_u64.. {
         while connections.len() >= MAX_CONNECTIONS {
@@ -53,12 +53,14 @@ pub(super) async fn serve(listener: TcpListener, to: SocketAddr, impairment: Imp
     }
 }
 
-async fn forward(mut from: ReadHalf<'_>, mut to: WriteHalf<'_>, impairment: Impairment, rng: &SimRng) {
+async fn forward(mut from: ReadHalf<'_>, mut to: WriteHalf<'_>, impairment: TrafficImpairment, rng: &SimRng) {
     let mut chunk = vec![0; CHUNK_BYTES];
     while let Ok(read @ 1..) = from.read(&mut chunk).await {
         match impairment {
-            Impairment::Delay(max_delay) => sleep(max_delay.mul_f64(rng.below(1_000) as f64 / 1_000.0)).await,
-            Impairment::Corrupt(one_in) => {
+            TrafficImpairment::Delay(max_delay) => {
+                sleep(max_delay.mul_f64(rng.below(1_000) as f64 / 1_000.0)).await
+            }
+            TrafficImpairment::Corrupt(one_in) => {
                 if rng.below(one_in) == 0 {
                     chunk[rng.below(read)] ^= 1 << rng.below(8);
                 }
@@ -74,7 +76,7 @@ async fn forward(mut from: ReadHalf<'_>, mut to: WriteHalf<'_>, impairment: Impa
 mod tests {
     use super::*;
 
-    async fn through(impairment: Impairment) -> (Vec<u8>, Vec<u8>) {
+    async fn through(impairment: TrafficImpairment) -> (Vec<u8>, Vec<u8>) {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
         let to = listener.local_addr().expect("the listener is bound");
         let relay = TcpListener::bind("127.0.0.1:0").await.expect("a port");
@@ -99,13 +101,13 @@ mod tests {
 
     #[tokio::test]
     async fn data_delayed_by_the_relay_arrives_intact() {
-        let (sent, got) = through(Impairment::Delay(Duration::from_millis(2))).await;
+        let (sent, got) = through(TrafficImpairment::Delay(Duration::from_millis(2))).await;
         assert!(sent == got);
     }
 
     #[tokio::test]
     async fn corrupting_relay_changes_only_a_few_bytes() {
-        let (sent, got) = through(Impairment::Corrupt(2)).await;
+        let (sent, got) = through(TrafficImpairment::Corrupt(2)).await;
         assert_eq!(sent.len(), got.len());
         let differ = sent.iter().zip(&got).filter(|(one, other)| one != other).count();
         assert!((1..100).contains(&differ), "{differ}");

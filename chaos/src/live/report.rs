@@ -3,23 +3,23 @@
 use std::collections::BTreeMap;
 use std::io;
 
-use bulkhead_harness::capture::CaptureSummary;
+use bulkhead_harness::capture::PacketCaptureSummary;
 use serde::Serialize;
 
-use super::campaign::Campaign;
-use super::cluster::{ClusterKind, Node};
+use super::campaign::FaultInjectionCampaign;
+use super::cluster::{ClusterKind, LiveNode};
 use super::fault::ScheduledFault;
-use super::judge::{FaultRecord, RunResult};
-use super::record::{Event, EventKind, Request, Sample};
+use super::judge::{FaultRecord, LiveRunResult};
+use super::record::{EventKind, LiveRunEvent, ResourceUsageSample, ServiceRequestRecord};
 use super::scenario::Expect;
-use crate::counts::{Counter, Counts};
+use crate::counts::{RunEventCounter, RunEventCounts};
 use crate::report::markdown::{self, millis, table};
 use crate::report::picture::Color;
 use crate::report::timeline::{
-    BROKEN, Bar, FAULT, FAULT_EDGE, FaultShading, HEALED, LEADS, Lane, RUNS, Timeline,
+    BROKEN, FAULT, FAULT_EDGE, FaultShading, HEALED, LEADS, RUNS, TimelineBar, TimelineChart, TimelineRow,
 };
-use crate::report::{self, CoverageItem, ReportHeader, RuleResult, Verdict, rank};
-use crate::rules::{LIVE, Rule};
+use crate::report::{self, EventCoverage, ReportHeader, RuleResult, RunVerdict, rank};
+use crate::rules::{InvariantRule, LIVE};
 
 /// The timeline color of a running worker.
 const TASKS: Color = [120, 170, 120];
@@ -38,15 +38,15 @@ const MAX_SAMPLES: usize = 200;
 const WARM_UP_PERCENT: usize = 40;
 
 /// The counters that this report includes.
-const OPERATIONS: [Counter; 8] = [
-    Counter::AcknowledgedWrites,
-    Counter::RejectedWrites,
-    Counter::IndeterminateWrites,
-    Counter::RetriedWrites,
-    Counter::Reads,
-    Counter::FailedReads,
-    Counter::Requests,
-    Counter::FailedRequests,
+const OPERATIONS: [RunEventCounter; 8] = [
+    RunEventCounter::AcknowledgedWrites,
+    RunEventCounter::RejectedWrites,
+    RunEventCounter::IndeterminateWrites,
+    RunEventCounter::RetriedWrites,
+    RunEventCounter::Reads,
+    RunEventCounter::FailedReads,
+    RunEventCounter::Requests,
+    RunEventCounter::FailedRequests,
 ];
 
 /// A node's resource usage over time.
@@ -58,7 +58,7 @@ struct ResourceUsage {
     max_kib: u64,
     max_descriptors: u64,
     max_threads: u64,
-    samples: Vec<Sample>,
+    samples: Vec<ResourceUsageSample>,
 }
 
 /// Write recovery times for one kind of fault.
@@ -73,43 +73,43 @@ struct RecoveryTimes {
 
 /// The contents of `report.json`.
 #[derive(Debug, Serialize)]
-struct Document<'a> {
+struct LiveRunReport<'a> {
     #[serde(flatten)]
     head: ReportHeader,
     name: &'a str,
     seed: u64,
-    topology: &'a [Node],
+    topology: &'a [LiveNode],
     elapsed_us: u64,
     rules: Vec<RuleResult>,
-    operations: Counts,
+    operations: RunEventCounts,
     leader_changes: usize,
     faults: &'a [FaultRecord],
     gaps: Vec<RecoveryTimes>,
-    coverage: Vec<CoverageItem>,
+    coverage: Vec<EventCoverage>,
     /// The result of the packet capture that searched for secrets, if there was one.
-    captured: Option<&'a CaptureSummary>,
+    captured: Option<&'a PacketCaptureSummary>,
     expect: Expect,
     resources: Vec<ResourceUsage>,
-    events: &'a [Event],
+    events: &'a [LiveRunEvent],
     planned: &'a [ScheduledFault],
     replay: &'a str,
 }
 
 /// Writes the report, prints its summary and returns its verdict.
-pub(super) fn write(campaign: &Campaign, run: &RunResult) -> io::Result<Verdict> {
+pub(super) fn write(campaign: &FaultInjectionCampaign, run: &LiveRunResult) -> io::Result<RunVerdict> {
     let scenario = &campaign.scenario;
     let level = match campaign.target {
         ClusterKind::Namespaces { .. } => "live, network namespaces",
         ClusterKind::Compose { .. } => "live, docker-compose",
         ClusterKind::Context { .. } => "live, a context",
     };
-    let rules = Rule::for_levels(LIVE).map(|rule| {
+    let rules = InvariantRule::for_levels(LIVE).map(|rule| {
         let violations = run.violations.iter().filter(|violation| violation.rule == rule);
         let evidence =
             violations.map(|violation| format!("{}: {}", millis(violation.at_us), violation.evidence));
         RuleResult::new(rule, !run.untested.contains(&rule), evidence.collect())
     });
-    let covered = |label, count, required| CoverageItem {
+    let covered = |label, count, required| EventCoverage {
         label,
         count,
         required,
@@ -118,12 +118,16 @@ pub(super) fn write(campaign: &Campaign, run: &RunResult) -> io::Result<Verdict>
     let least_faults = (scenario.schedule.len() as u64 * 7).div_ceil(10);
     let mut coverage = vec![
         covered("faults", run.injected().count() as u64, least_faults),
-        covered("writes acknowledged", run.counts[Counter::AcknowledgedWrites], 20),
+        covered(
+            "writes acknowledged",
+            run.counts[RunEventCounter::AcknowledgedWrites],
+            20,
+        ),
     ];
-    if let Some(CaptureSummary { frames, .. }) = run.captured {
+    if let Some(PacketCaptureSummary { frames, .. }) = run.captured {
         coverage.push(covered("captured frames between nodes", frames, 1_000));
     }
-    let document = Document {
+    let document = LiveRunReport {
         head: ReportHeader::new(level, !run.violations.is_empty(), &coverage)?,
         name: &scenario.name,
         seed: scenario.seed,
@@ -147,7 +151,7 @@ pub(super) fn write(campaign: &Campaign, run: &RunResult) -> io::Result<Verdict>
     Ok(document.head.verdict)
 }
 
-impl Document<'_> {
+impl LiveRunReport<'_> {
     /// Prints the summary of the run.
     fn print_summary(&self, injected: usize) {
         let counts = &self.operations;
@@ -155,11 +159,11 @@ impl Document<'_> {
             "{}: {injected} faults in {} s; {} writes acknowledged, {} of unknown outcome, {} reads; {} of {} requests answered; {} leader changes",
             self.head.verdict.description(),
             self.elapsed_us / 1_000_000,
-            counts[Counter::AcknowledgedWrites],
-            counts[Counter::IndeterminateWrites],
-            counts[Counter::Reads],
-            counts[Counter::Requests] - counts[Counter::FailedRequests],
-            counts[Counter::Requests],
+            counts[RunEventCounter::AcknowledgedWrites],
+            counts[RunEventCounter::IndeterminateWrites],
+            counts[RunEventCounter::Reads],
+            counts[RunEventCounter::Requests] - counts[RunEventCounter::FailedRequests],
+            counts[RunEventCounter::Requests],
             self.leader_changes,
         );
         for rule in &self.rules {
@@ -193,14 +197,14 @@ impl Document<'_> {
             format!(
                 "Operations: {} writes acknowledged, {} rejected, {} of unknown outcome, {} retried; {} \
                  reads, {} failed. Requests to services: {}, {} failed. Leader changes: {}.",
-                counts[Counter::AcknowledgedWrites],
-                counts[Counter::RejectedWrites],
-                counts[Counter::IndeterminateWrites],
-                counts[Counter::RetriedWrites],
-                counts[Counter::Reads],
-                counts[Counter::FailedReads],
-                counts[Counter::Requests],
-                counts[Counter::FailedRequests],
+                counts[RunEventCounter::AcknowledgedWrites],
+                counts[RunEventCounter::RejectedWrites],
+                counts[RunEventCounter::IndeterminateWrites],
+                counts[RunEventCounter::RetriedWrites],
+                counts[RunEventCounter::Reads],
+                counts[RunEventCounter::FailedReads],
+                counts[RunEventCounter::Requests],
+                counts[RunEventCounter::FailedRequests],
                 self.leader_changes
             ),
             markdown::covered(&self.coverage),
@@ -256,7 +260,7 @@ impl Document<'_> {
     }
 }
 
-fn gaps(run: &RunResult) -> Vec<RecoveryTimes> {
+fn gaps(run: &LiveRunResult) -> Vec<RecoveryTimes> {
     let mut by_fault: BTreeMap<String, Vec<u64>> = BTreeMap::new();
     for (one, gap) in run.injected().filter_map(|record| Some((record, record.gap_us?))) {
         let fault = if one.nodes.is_empty() {
@@ -280,9 +284,9 @@ fn gaps(run: &RunResult) -> Vec<RecoveryTimes> {
     by_fault.into_iter().map(summarize).collect()
 }
 
-fn resource_usage(run: &RunResult, node: usize) -> ResourceUsage {
+fn resource_usage(run: &LiveRunResult, node: usize) -> ResourceUsage {
     let samples = run.observed.samples.get(&node).map_or(&[][..], Vec::as_slice);
-    let most = |of: fn(&Sample) -> u64| samples.iter().map(of).max().unwrap_or_default();
+    let most = |of: fn(&ResourceUsageSample) -> u64| samples.iter().map(of).max().unwrap_or_default();
     let every = samples.len().div_ceil(MAX_SAMPLES).max(1);
     ResourceUsage {
         node: run.nodes[node].name.clone(),
@@ -296,14 +300,15 @@ fn resource_usage(run: &RunResult, node: usize) -> ResourceUsage {
 
 /// Returns the least-squares memory growth after the warm-up, in KiB per hour. Restarts of a process are not
 /// accounted for.
-fn slope(samples: &[Sample]) -> Option<f64> {
+fn slope(samples: &[ResourceUsageSample]) -> Option<f64> {
     let rest = &samples[samples.len() * WARM_UP_PERCENT / 100..];
     if rest.len() < 30 {
         return None;
     }
-    let hours = |sample: &Sample| sample.at_us as f64 / 3.6e9;
-    let kib = |sample: &Sample| sample.resident_kib as f64;
-    let mean = |of: &dyn Fn(&Sample) -> f64| rest.iter().map(of).sum::<f64>() / rest.len() as f64;
+    let hours = |sample: &ResourceUsageSample| sample.at_us as f64 / 3.6e9;
+    let kib = |sample: &ResourceUsageSample| sample.resident_kib as f64;
+    let mean =
+        |of: &dyn Fn(&ResourceUsageSample) -> f64| rest.iter().map(of).sum::<f64>() / rest.len() as f64;
     let mean_hours = mean(&hours);
     let mean_kib = mean(&kib);
     let covariance = mean(&|sample| (hours(sample) - mean_hours) * (kib(sample) - mean_kib));
@@ -312,12 +317,16 @@ fn slope(samples: &[Sample]) -> Option<f64> {
 }
 
 /// Builds a timeline chart with one row for each node and one for the root CA that issues certificates.
-fn timeline(run: &RunResult) -> Timeline {
-    let mut lanes: Vec<Lane> = run.nodes.iter().map(|node| Lane::named(&node.name)).collect();
-    let mut root = Lane::named("root");
+fn timeline(run: &LiveRunResult) -> TimelineChart {
+    let mut lanes: Vec<TimelineRow> = run
+        .nodes
+        .iter()
+        .map(|node| TimelineRow::named(&node.name))
+        .collect();
+    let mut root = TimelineRow::named("root");
     let mut lines = Vec::new();
     let running_color = |node: usize| if run.nodes[node].manager { RUNS } else { TASKS };
-    for &Event { at_us, ref what } in &run.observed.events {
+    for &LiveRunEvent { at_us, ref what } in &run.observed.events {
         match *what {
             EventKind::Started { node } => lanes[node].begin(at_us, running_color(node)),
             EventKind::BecameLeader { node, .. } => lanes[node].begin(at_us, LEADS),
@@ -343,7 +352,7 @@ fn timeline(run: &RunResult) -> Timeline {
         from_us: fault.start_us,
         to_us: fault.end_us,
     };
-    Timeline {
+    TimelineChart {
         length_us: run.elapsed_us,
         lanes,
         shades: run.injected().map(shade).collect(),
@@ -367,13 +376,13 @@ fn timeline(run: &RunResult) -> Timeline {
 }
 
 /// Returns one timeline bar for each sequence of consecutive failed requests to a node.
-fn unanswered(node: usize, requests: &[Request]) -> Vec<Bar> {
-    let to_node: Vec<&Request> = requests
+fn unanswered(node: usize, requests: &[ServiceRequestRecord]) -> Vec<TimelineBar> {
+    let to_node: Vec<&ServiceRequestRecord> = requests
         .iter()
         .filter(|request| request.node == Some(node))
         .collect();
     let spans = to_node.split(|request| request.answered).filter_map(|span| {
-        Some(Bar {
+        Some(TimelineBar {
             from_us: span.first()?.at_us,
             to_us: span.last()?.at_us,
             color: UNANSWERED,
@@ -386,15 +395,15 @@ fn unanswered(node: usize, requests: &[Request]) -> Vec<Bar> {
 mod tests {
     use super::*;
 
-    fn event(at_us: u64, what: EventKind) -> Event {
-        Event { at_us, what }
+    fn event(at_us: u64, what: EventKind) -> LiveRunEvent {
+        LiveRunEvent { at_us, what }
     }
 
     #[test]
     fn timeline_lane_shows_uptime_task_count_and_failed_requests() {
-        let mut run = RunResult::default();
+        let mut run = LiveRunResult::default();
         for name in ["worker-1", "worker-2"] {
-            run.nodes.push(Node {
+            run.nodes.push(LiveNode {
                 name: name.into(),
                 manager: false,
                 address: std::net::Ipv4Addr::LOCALHOST,
@@ -407,9 +416,9 @@ mod tests {
         let lanes = timeline(&run).lanes;
         let bars: Vec<_> = lanes[1].bars.iter().map(|bar| (bar.from_us, bar.color)).collect();
         assert_eq!(bars, [(0, TASKS)]);
-        assert_eq!(lanes[0], Lane::named("worker-1"));
+        assert_eq!(lanes[0], TimelineRow::named("worker-1"));
         assert_eq!(lanes[1].labels, [(6, "2".to_owned())]);
-        let request = |at_us, answered| Request {
+        let request = |at_us, answered| ServiceRequestRecord {
             node: Some(1),
             at_us,
             answered,
@@ -431,20 +440,20 @@ mod tests {
 
     #[test]
     fn memory_growth_rate_ignores_warm_up_period() {
-        let sample = |at: u64, resident_kib| Sample {
+        let sample = |at: u64, resident_kib| ResourceUsageSample {
             at_us: at * 1_000_000,
             resident_kib,
             descriptors: 1,
             threads: 1,
         };
-        let grows: Vec<Sample> = (0..360)
+        let grows: Vec<ResourceUsageSample> = (0..360)
             .map(|at| sample(at * 10, 1_000 + at.min(100) * 50))
             .collect();
         assert!(
             slope(&grows).expect("enough samples").abs() < 1.0,
             "memory grew only during the warm-up"
         );
-        let leaks: Vec<Sample> = (0..360).map(|at| sample(at * 10, 1_000 + at)).collect();
+        let leaks: Vec<ResourceUsageSample> = (0..360).map(|at| sample(at * 10, 1_000 + at)).collect();
         let found = slope(&leaks).expect("enough samples");
         assert!((359.0..361.0).contains(&found), "{found}");
         assert_eq!(slope(&leaks[..40]), None);

@@ -11,8 +11,8 @@ use rand::rngs::SmallRng;
 use rand::{Rng as _, SeedableRng as _};
 use serde::{Deserialize, Deserializer, Serialize, de};
 
-use super::Plan;
-use super::fault::{Fault, FaultAction, FaultScope, ScheduledFault, TARGETS, Target};
+use super::RandomFaultPlan;
+use super::fault::{FaultAction, FaultScope, LiveFault, ScheduledFault, TARGETS, Target};
 
 const MAX_FILE_BYTES: u64 = 1 << 20;
 const MAX_LENGTH: Duration = Duration::from_secs(24 * 60 * 60);
@@ -156,7 +156,7 @@ impl Default for ClusterSize {
 #[serde(deny_unknown_fields)]
 pub(crate) struct Service {
     pub(crate) name: String,
-    pub(super) image: Image,
+    pub(super) image: ServiceImageSource,
     #[serde(default = "default_replicas")]
     pub(crate) replicas: u32,
     /// The port to publish on each node with a replica. If set, clients send requests to it during the run.
@@ -205,7 +205,7 @@ impl Service {
     fn probe(name: &str) -> Self {
         Self {
             name: name.to_owned(),
-            image: Image::Probe,
+            image: ServiceImageSource::Probe,
             replicas: 4,
             publish: Some(Port(8080)),
             path: default_path(),
@@ -223,7 +223,7 @@ impl Service {
 /// The source of a service's image.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 #[serde(try_from = "ImageSyntax")]
-pub(super) enum Image {
+pub(super) enum ServiceImageSource {
     /// The image of `bulkhead-probe`, the built-in test web server.
     Probe,
     /// An image that the cluster already has.
@@ -242,7 +242,7 @@ enum ImageSyntax {
     From(BTreeMap<String, String>),
 }
 
-impl TryFrom<ImageSyntax> for Image {
+impl TryFrom<ImageSyntax> for ServiceImageSource {
     type Error = String;
 
     fn try_from(syntax: ImageSyntax) -> Result<Self, Self::Error> {
@@ -268,7 +268,7 @@ impl TryFrom<ImageSyntax> for Image {
 #[derive(Clone, Debug, PartialEq, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct FaultEntry {
-    fault: Fault,
+    fault: LiveFault,
     target: Option<Target>,
     at: Option<ScenarioDuration>,
     every: Option<ScenarioDuration>,
@@ -294,7 +294,7 @@ pub(crate) struct Expect {
 impl Scenario {
     /// Generates a random scenario with the faults of `plan`. The scenario deploys a web server with a
     /// published port, and a service whose secret only the first worker may hold.
-    pub(crate) fn generate(plan: Plan, seed: u64, length: Duration) -> Self {
+    pub(crate) fn generate(plan: RandomFaultPlan, seed: u64, length: Duration) -> Self {
         let mut vault = Service::probe("vault");
         (vault.replicas, vault.publish, vault.pinned) = (1, None, true);
         Self {
@@ -331,7 +331,7 @@ impl Scenario {
         );
         let scenario = Self::parse(&std::fs::read_to_string(path).with_context(unreadable)?, path)?;
         let missing = |service: &Service| match &service.image {
-            Image::Archive(image) | Image::Binary(image) if !image.exists() => {
+            ServiceImageSource::Archive(image) | ServiceImageSource::Binary(image) if !image.exists() => {
                 let name = &service.name;
                 let image = image.display();
                 Some(format!("services: the image of {name} was not found: {image}"))
@@ -355,7 +355,8 @@ impl Scenario {
         anyhow::ensure!(errors.is_empty(), "{}: {}", path.display(), errors.join("; "));
         let directory = path.parent().unwrap_or(Path::new("."));
         for service in &mut file.services {
-            if let Image::Archive(image) | Image::Binary(image) = &mut service.image {
+            if let ServiceImageSource::Archive(image) | ServiceImageSource::Binary(image) = &mut service.image
+            {
                 *image = directory.join(&*image);
             }
         }
@@ -539,7 +540,7 @@ expect: {success_rate: 99.5%, recovery: 2s, restarts: 0}
         assert_eq!(scenario.length.0, Duration::from_secs(60));
         assert_eq!(
             scenario.services[1].image,
-            Image::Archive("directory/own.tar".into())
+            ServiceImageSource::Archive("directory/own.tar".into())
         );
         assert_eq!(scenario.expect.success_rate.map(Percent::share), Some(0.995));
         let kinds = |name| {

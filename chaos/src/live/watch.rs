@@ -10,7 +10,9 @@ use bulkhead_proto::wire::{ClusterStatus, ListItem, Task};
 use data_encoding::HEXLOWER;
 use tokio::time::sleep;
 
-use super::record::{Event, EventKind, Observations, Record, Sample, TaskRun};
+use super::record::{
+    ClusterObservations, EventKind, LiveRunEvent, LiveRunRecorder, ResourceUsageSample, TaskRun,
+};
 use crate::settled::{is_running, tasks_of};
 
 /// Interval between polls of each manager.
@@ -21,7 +23,7 @@ const REENROLL_AFTER_US: u64 = 2_000_000;
 
 /// Polls a manager's status until the future is dropped. Also keeps the operator's credentials up to date
 /// across root CA rotations.
-pub(super) async fn manager(at: usize, mut managers: ManagerClients, record: Arc<Record>) {
+pub(super) async fn manager(at: usize, mut managers: ManagerClients, record: Arc<LiveRunRecorder>) {
     let mut previous_term = None;
     let (operator, endpoint) = (managers.operator().clone(), managers.endpoint(at).to_owned());
     while let Ok(mut control) = managers.control(at) {
@@ -56,7 +58,7 @@ pub(super) async fn manager(at: usize, mut managers: ManagerClients, record: Arc
 }
 
 /// Records a manager's status. Returns its term if it is the leader.
-fn record_status(status: &ClusterStatus, at: usize, record: &Record) -> Option<u64> {
+fn record_status(status: &ClusterStatus, at: usize, record: &LiveRunRecorder) -> Option<u64> {
     let mut observed = record.observations();
     let at_us = record.now_us();
     observed.last_response_us = at_us;
@@ -75,7 +77,7 @@ fn record_status(status: &ClusterStatus, at: usize, record: &Record) -> Option<u
     let what = EventKind::IssuerChanged { root };
     // Record each root only once: a manager that was offline may briefly report the previous root.
     if !status.issuer.is_empty() && observed.events.iter().all(|event| event.what != what) {
-        observed.events.push(Event { at_us, what });
+        observed.events.push(LiveRunEvent { at_us, what });
     }
     let own_member = status
         .members
@@ -85,7 +87,7 @@ fn record_status(status: &ClusterStatus, at: usize, record: &Record) -> Option<u
 }
 
 /// Polls the list of tasks until the future is dropped, asking each manager in turn.
-pub(super) async fn tasks(mut managers: ManagerClients, services: Vec<String>, record: Arc<Record>) {
+pub(super) async fn tasks(mut managers: ManagerClients, services: Vec<String>, record: Arc<LiveRunRecorder>) {
     let node_of = |task: &ListItem| record.nodes.iter().position(|node| node.name == task.node_name);
     let mut counts = vec![0; record.nodes.len()];
     for turn in 0.. {
@@ -113,7 +115,7 @@ pub(super) async fn tasks(mut managers: ManagerClients, services: Vec<String>, r
 }
 
 /// Records that `tasks` are running and that all other tasks have stopped.
-fn record_running(observed: &mut Observations, tasks: &[ListItem], now: u64) {
+fn record_running(observed: &mut ClusterObservations, tasks: &[ListItem], now: u64) {
     for (listed, task) in tasks.iter().filter_map(|item| Some((item, item.of::<Task>()?))) {
         let run = TaskRun {
             service: listed.service_name.clone(),
@@ -129,9 +131,9 @@ fn record_running(observed: &mut Observations, tasks: &[ListItem], now: u64) {
 }
 
 /// Returns the combined resource usage of the processes. Processes that have exited count as zero.
-pub(super) fn sample(pids: &[u32], at_us: u64) -> Option<Sample> {
+pub(super) fn sample(pids: &[u32], at_us: u64) -> Option<ResourceUsageSample> {
     let sum = |of: fn(u32) -> Option<u64>| pids.iter().copied().filter_map(of).sum();
-    let sample = Sample {
+    let sample = ResourceUsageSample {
         at_us,
         resident_kib: sum(|pid| system::status_field(pid, "VmRSS:")),
         descriptors: sum(|pid| system::open_descriptors(pid).ok()),
@@ -160,7 +162,7 @@ mod tests {
 
     #[test]
     fn task_is_marked_gone_when_no_longer_listed() {
-        let mut observed = Observations::default();
+        let mut observed = ClusterObservations::default();
         record_running(&mut observed, &[summary(1), summary(2)], 10);
         record_running(&mut observed, &[summary(2)], 20);
         record_running(&mut observed, &[summary(2)], 30);

@@ -16,12 +16,12 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::campaign::StopFlag;
-use super::canary::{Canary, secret_name};
-use super::cluster::Cluster;
-use super::record::Record;
-use super::scenario::{Image, Scenario, Service};
+use super::canary::{CanarySecret, secret_name};
+use super::cluster::LiveCluster;
+use super::record::LiveRunRecorder;
+use super::scenario::{Scenario, Service, ServiceImageSource};
 use super::{load, watch};
-use crate::client::{Client, IMAGE, create_service_request, remove_request};
+use crate::client::{ControlApiClient, IMAGE, create_service_request, remove_request};
 use crate::settled::{is_running, tasks_of};
 
 /// The time allowed to create or remove an object, or for all tasks to start.
@@ -40,7 +40,7 @@ const CLIENTS_PER_SERVICE: usize = 2;
 pub(super) type CreatedObjects = Vec<(Kind, String)>;
 
 /// Stores `bulkhead-probe`, the test web server, as an image in the cluster.
-pub(super) async fn store_probe(cluster: &Cluster, created: &mut CreatedObjects) -> anyhow::Result<()> {
+pub(super) async fn store_probe(cluster: &LiveCluster, created: &mut CreatedObjects) -> anyhow::Result<()> {
     pack_probe(&cluster.cli_command, &cluster.probe, IMAGE).await?;
     created.push((Kind::Image, IMAGE.to_owned()));
     Ok(())
@@ -48,13 +48,13 @@ pub(super) async fn store_probe(cluster: &Cluster, created: &mut CreatedObjects)
 
 /// Creates the scenario's services, their secrets, and any images that the cluster does not have yet.
 pub(super) async fn deploy(
-    cluster: &Cluster,
+    cluster: &LiveCluster,
     services: &[Service],
-    canaries: &[Canary],
+    canaries: &[CanarySecret],
     objects: &mut CreatedObjects,
 ) -> anyhow::Result<()> {
     let mut control = cluster.control()?;
-    for Canary { request, .. } in canaries {
+    for CanarySecret { request, .. } in canaries {
         objects.push((Kind::Secret, request.name.clone()));
         retry_unavailable(SETUP_TIMEOUT, async || {
             control.create_secret(request.clone()).await
@@ -78,12 +78,16 @@ pub(super) async fn deploy(
 }
 
 /// Stores a service's image if necessary, and returns its name.
-async fn image(cluster: &Cluster, service: &Service, created: &mut CreatedObjects) -> anyhow::Result<String> {
+async fn image(
+    cluster: &LiveCluster,
+    service: &Service,
+    created: &mut CreatedObjects,
+) -> anyhow::Result<String> {
     let (subcommand, path) = match &service.image {
-        Image::Probe => return Ok(IMAGE.to_owned()),
-        Image::Stored(name) => return Ok(name.clone()),
-        Image::Archive(path) => ("load", path.to_string_lossy()),
-        Image::Binary(path) => ("pack", path.to_string_lossy()),
+        ServiceImageSource::Probe => return Ok(IMAGE.to_owned()),
+        ServiceImageSource::Stored(name) => return Ok(name.clone()),
+        ServiceImageSource::Archive(path) => ("load", path.to_string_lossy()),
+        ServiceImageSource::Binary(path) => ("pack", path.to_string_lossy()),
     };
     let tag = format!("bulkhead-chaos:{}", service.name);
     cluster
@@ -135,7 +139,7 @@ fn spec(service: &Service, image_name: String, first_worker: Option<NodeId>) -> 
 
 /// Waits until all tasks of the scenario run.
 pub(super) async fn wait_until_running(
-    cluster: &Cluster,
+    cluster: &LiveCluster,
     scenario: &Scenario,
     stop: &StopFlag,
 ) -> anyhow::Result<()> {
@@ -172,13 +176,13 @@ pub(super) async fn wait_until_running(
 /// Starts the clients that call the control API, send requests to the services and monitor the cluster. They
 /// run until the returned set is dropped.
 pub(super) fn clients(
-    cluster: &Cluster,
+    cluster: &LiveCluster,
     scenario: &Scenario,
-    record: &Arc<Record>,
+    record: &Arc<LiveRunRecorder>,
 ) -> anyhow::Result<JoinSet<()>> {
     let mut clients = JoinSet::new();
     for number in 0..=CONTENDERS {
-        let mut client = Client::new(number, scenario.seed, cluster.client()?, &record.history);
+        let mut client = ControlApiClient::new(number, scenario.seed, cluster.client()?, &record.history);
         clients.spawn(async move {
             loop {
                 match number {
@@ -207,7 +211,7 @@ pub(super) fn clients(
 }
 
 /// Returns the names of all secrets in the cluster.
-pub(super) async fn secrets(cluster: &Cluster) -> anyhow::Result<BTreeSet<String>> {
+pub(super) async fn secrets(cluster: &LiveCluster) -> anyhow::Result<BTreeSet<String>> {
     let mut control = cluster.control()?;
     let mut request = ListRequest::of(Kind::Secret);
     let mut secrets = BTreeSet::new();
@@ -226,7 +230,7 @@ pub(super) async fn secrets(cluster: &Cluster) -> anyhow::Result<BTreeSet<String
 
 /// Removes the run's objects from an existing cluster. Services go first, because their tasks use the other
 /// objects until they stop.
-pub(super) async fn remove_created(cluster: &Cluster, mut created: CreatedObjects) -> anyhow::Result<()> {
+pub(super) async fn remove_created(cluster: &LiveCluster, mut created: CreatedObjects) -> anyhow::Result<()> {
     let mut control = cluster.control()?;
     created.sort_by_key(|(kind, _)| *kind != Kind::Service);
     for (kind, name) in created {

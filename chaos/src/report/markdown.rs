@@ -1,13 +1,13 @@
 //! The Markdown report: the tables common to all reports, and the page of a simulation.
 
-use super::{CoverageItem, Document, RuleResult, RuleStatus};
-use crate::counts::Counter;
+use super::{EventCoverage, RuleResult, RuleStatus, SimulationReport};
+use crate::counts::RunEventCounter;
 
 /// The number of violations listed per invariant. The JSON report has all of them.
 const MAX_EVIDENCE_LINES: usize = 20;
 
 /// Returns the paragraphs of a simulation's report.
-pub(super) fn page(document: &Document) -> Vec<String> {
+pub(super) fn page(document: &SimulationReport) -> Vec<String> {
     let head = &document.head;
     let seeds = &document.seeds;
     let counts = &document.counts;
@@ -38,11 +38,11 @@ pub(super) fn page(document: &Document) -> Vec<String> {
         format!(
             "Operations: {} writes acknowledged, {} rejected, {} of unknown outcome; {} successful \
              conditional writes; {} reads.",
-            counts[Counter::AcknowledgedWrites],
-            counts[Counter::RejectedWrites],
-            counts[Counter::IndeterminateWrites],
-            counts[Counter::ConditionalWrites],
-            counts[Counter::Reads]
+            counts[RunEventCounter::AcknowledgedWrites],
+            counts[RunEventCounter::RejectedWrites],
+            counts[RunEventCounter::IndeterminateWrites],
+            counts[RunEventCounter::ConditionalWrites],
+            counts[RunEventCounter::Reads]
         ),
     ];
     page.extend((!document.coverage.is_empty()).then(|| covered(&document.coverage)));
@@ -78,8 +78,8 @@ pub(crate) fn rules(rules: &[RuleResult]) -> String {
 }
 
 /// Formats the coverage table.
-pub(crate) fn covered(coverage: &[CoverageItem]) -> String {
-    let row = |item: &CoverageItem| format!("{} | {} | {}", item.label, item.count, item.required);
+pub(crate) fn covered(coverage: &[EventCoverage]) -> String {
+    let row = |item: &EventCoverage| format!("{} | {} | {}", item.label, item.count, item.required);
     table("event | count | minimum", coverage.iter().map(row))
 }
 

@@ -21,7 +21,7 @@ pub(crate) type Color = [u8; 3];
 
 /// An image with a white background. Later shapes cover earlier ones.
 #[derive(Debug)]
-pub(crate) struct Picture {
+pub(crate) struct ChartCanvas {
     size: Size,
     /// The SVG elements, one per line.
     elements: String,
@@ -29,7 +29,7 @@ pub(crate) struct Picture {
     pixels: Vec<Color>,
 }
 
-impl Picture {
+impl ChartCanvas {
     /// Creates a blank image.
     pub(crate) fn new(width: u32, height: u32) -> Self {
         Self {
@@ -97,13 +97,13 @@ fn rgb([red, green, blue]: Color) -> Rgb888 {
     Rgb888::new(red, green, blue)
 }
 
-impl OriginDimensions for Picture {
+impl OriginDimensions for ChartCanvas {
     fn size(&self) -> Size {
         self.size
     }
 }
 
-impl DrawTarget for Picture {
+impl DrawTarget for ChartCanvas {
     type Color = Rgb888;
     type Error = Infallible;
 
@@ -122,8 +122,8 @@ impl DrawTarget for Picture {
 mod tests {
     use super::*;
 
-    fn example() -> Picture {
-        let mut picture = Picture::new(40, 30);
+    fn example() -> ChartCanvas {
+        let mut picture = ChartCanvas::new(40, 30);
         picture.fill((2, 3), (10, 5), [200, 10, 20]);
         picture.fill((38, 28), (50, 50), [0, 0, 255]);
         picture.text((0, 12), "a<b & c", [0, 0, 0]);

@@ -2,15 +2,15 @@
 
 use serde::Serialize;
 
-use crate::sim::fault::{Fault, FaultDuration};
-use crate::sim::record::{Event, EventKind};
+use crate::sim::fault::{FaultDuration, SimFault};
+use crate::sim::record::{EventKind, SimEvent};
 
 /// The time span of one fault.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-pub(super) struct Span {
+pub(super) struct FaultTimeSpan {
     /// The fault's sequence number.
     pub(super) number: u32,
-    pub(super) fault: Fault,
+    pub(super) fault: SimFault,
     /// The affected member, or `None` for a network or cluster-wide fault.
     pub(super) member: Option<u64>,
     /// The start time, in microseconds since the run began.
@@ -22,7 +22,7 @@ pub(super) struct Span {
 }
 
 /// Returns the span of each fault in a run that lasted `elapsed_us`.
-pub(super) fn spans(events: &[Event], elapsed_us: u64) -> Vec<Span> {
+pub(super) fn spans(events: &[SimEvent], elapsed_us: u64) -> Vec<FaultTimeSpan> {
     let mut spans = Vec::new();
     for (at, event) in events.iter().enumerate() {
         let EventKind::FaultInjected {
@@ -44,7 +44,7 @@ pub(super) fn spans(events: &[Event], elapsed_us: u64) -> Vec<Span> {
             FaultDuration::Instantaneous => (event.at_us, "itself"),
             _ => end.unwrap_or((elapsed_us, "the end of the run")),
         };
-        spans.push(Span {
+        spans.push(FaultTimeSpan {
             number,
             fault,
             member,
@@ -65,7 +65,8 @@ fn ends(lasts: FaultDuration, member: Option<u64>, event: &EventKind) -> Option<
         }
         EventKind::FaultsReverted if !ends_on_restart => Some("the final heal"),
         EventKind::FaultInjected {
-            fault: Fault::Heal, ..
+            fault: SimFault::Heal,
+            ..
         } if !ends_on_restart => Some("a heal"),
         EventKind::FaultInjected { fault: next, .. }
             if lasts == FaultDuration::UntilNextPartition && next.kind().duration == lasts =>
@@ -87,7 +88,7 @@ mod tests {
 
     #[test]
     fn fault_time_span_ends_at_the_event_that_reverts_the_fault() {
-        let strike = |at_us, number, fault, member| Event {
+        let strike = |at_us, number, fault, member| SimEvent {
             at_us,
             what: EventKind::FaultInjected {
                 number,
@@ -96,21 +97,21 @@ mod tests {
             },
         };
         let events = [
-            strike(1, 1, Fault::Split, None),
-            strike(2, 2, Fault::Kill, Some(3)),
-            strike(3, 3, Fault::DegradeNetwork, None),
-            strike(4, 4, Fault::OneWay, Some(1)),
-            Event {
+            strike(1, 1, SimFault::Split, None),
+            strike(2, 2, SimFault::Kill, Some(3)),
+            strike(3, 3, SimFault::DegradeNetwork, None),
+            strike(4, 4, SimFault::OneWay, Some(1)),
+            SimEvent {
                 at_us: 5,
                 what: EventKind::Started { member: 2 },
             },
-            strike(6, 5, Fault::Heal, None),
-            Event {
+            strike(6, 5, SimFault::Heal, None),
+            SimEvent {
                 at_us: 7,
                 what: EventKind::Started { member: 3 },
             },
-            strike(8, 6, Fault::KillLeader, Some(1)),
-            strike(9, 7, Fault::TransferLeadership, Some(2)),
+            strike(8, 6, SimFault::KillLeader, Some(1)),
+            strike(9, 7, SimFault::TransferLeadership, Some(2)),
         ];
         let found: Vec<_> = spans(&events, 10)
             .into_iter()

@@ -2,8 +2,8 @@
 //! and violations on top.
 
 use super::RunDetails;
-use super::picture::{Color, GLYPH_SIZE, Picture};
-use super::spans::Span;
+use super::picture::{ChartCanvas, Color, GLYPH_SIZE};
+use super::spans::FaultTimeSpan;
 use crate::sim::record::EventKind;
 
 const WIDTH: u32 = 1_200;
@@ -32,7 +32,7 @@ const GRID: Color = [225, 225, 225];
 
 /// A colored time interval in one row of the timeline chart.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Bar {
+pub(crate) struct TimelineBar {
     pub(crate) from_us: u64,
     pub(crate) to_us: u64,
     pub(crate) color: Color,
@@ -40,18 +40,18 @@ pub(crate) struct Bar {
 
 /// One row of the timeline, usually a node.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Lane {
+pub(crate) struct TimelineRow {
     pub(crate) name: String,
-    pub(crate) bars: Vec<Bar>,
+    pub(crate) bars: Vec<TimelineBar>,
     /// Thin bars below the main bars.
-    pub(crate) thin: Vec<Bar>,
+    pub(crate) thin: Vec<TimelineBar>,
     /// Markers for point events.
     pub(crate) marks: Vec<(u64, Color)>,
     /// Text labels, each starting at its time.
     pub(crate) labels: Vec<(u64, String)>,
 }
 
-impl Lane {
+impl TimelineRow {
     /// Creates an empty row of the timeline chart with this name.
     pub(crate) fn named(name: impl Into<String>) -> Self {
         Self {
@@ -60,11 +60,11 @@ impl Lane {
         }
     }
 
-    /// Starts a new bar in this timeline row. The bar lasts until the next bar starts or [`Lane::end`] is
+    /// Starts a new bar in this timeline row. The bar lasts until the next bar starts or [`TimelineRow::end`] is
     /// called.
     pub(crate) fn begin(&mut self, from_us: u64, color: Color) {
         self.end(from_us);
-        self.bars.push(Bar {
+        self.bars.push(TimelineBar {
             from_us,
             to_us: OPEN,
             color,
@@ -99,9 +99,9 @@ pub(crate) struct FaultShading {
 
 /// The contents of a timeline image.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Timeline {
+pub(crate) struct TimelineChart {
     pub(crate) length_us: u64,
-    pub(crate) lanes: Vec<Lane>,
+    pub(crate) lanes: Vec<TimelineRow>,
     pub(crate) shades: Vec<FaultShading>,
     /// Vertical lines across all lanes.
     pub(crate) lines: Vec<(u64, Color)>,
@@ -109,9 +109,9 @@ pub(crate) struct Timeline {
     pub(crate) legend: Vec<(Color, &'static str)>,
 }
 
-impl Timeline {
+impl TimelineChart {
     /// Draws the timeline.
-    pub(crate) fn draw(&self) -> Picture {
+    pub(crate) fn draw(&self) -> ChartCanvas {
         let lanes = &self.lanes[..self.lanes.len().min(MAX_LANES)];
         let left = 16
             + lanes
@@ -122,7 +122,7 @@ impl Timeline {
         let count = u32::try_from(lanes.len()).unwrap_or(0);
         let labels = TOP_MARGIN + count * LANE_HEIGHT + 4;
         let legend_rows = u32::try_from(self.legend.len().div_ceil(2)).unwrap_or(0);
-        let mut picture = Picture::new(
+        let mut picture = ChartCanvas::new(
             WIDTH,
             labels + FAULT_NUMBER_ROWS * 14 + 22 + legend_rows * LEGEND_ROW_HEIGHT,
         );
@@ -202,9 +202,9 @@ fn width(text: &str) -> u32 {
 }
 
 /// Builds the timeline of a simulated run.
-pub(super) fn of_simulation(run: &RunDetails) -> Timeline {
+pub(super) fn of_simulation(run: &RunDetails) -> TimelineChart {
     let lane = |member| {
-        let mut lane = Lane::named(format!("m{member}"));
+        let mut lane = TimelineRow::named(format!("m{member}"));
         for event in &run.events {
             match event.what {
                 EventKind::Started { member: id } if id == member => lane.begin(event.at_us, RUNS),
@@ -218,7 +218,7 @@ pub(super) fn of_simulation(run: &RunDetails) -> Timeline {
     };
     // A fault on one member shades only that member's lane.
     let of = |member: u64| usize::try_from(member - 1).ok();
-    let shade = |span: &Span| FaultShading {
+    let shade = |span: &FaultTimeSpan| FaultShading {
         number: span.number,
         lanes: span.member.and_then(of).into_iter().collect(),
         from_us: span.start_us,
@@ -230,7 +230,7 @@ pub(super) fn of_simulation(run: &RunDetails) -> Timeline {
         .filter(|event| event.what == EventKind::FaultsReverted);
     let healed = healed.map(|event| (event.at_us, HEALED));
     let broken = run.violations.iter().map(|violation| (violation.at_us, BROKEN));
-    Timeline {
+    TimelineChart {
         length_us: run.elapsed_us,
         lanes: (1..=run.plan.members).map(lane).collect(),
         shades: run.faults.iter().map(shade).collect(),
@@ -252,7 +252,7 @@ mod tests {
 
     #[test]
     fn timeline_lane_has_separate_bars_for_uptime_and_leadership() {
-        let mut lane = Lane::default();
+        let mut lane = TimelineRow::default();
         lane.begin(10, RUNS);
         lane.begin(20, LEADS);
         lane.end(30);

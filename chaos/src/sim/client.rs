@@ -13,13 +13,13 @@ use bytes::Bytes;
 use prost::Message as _;
 use tokio::time::{sleep, timeout};
 
-use super::cluster::{Cluster, SimProcess};
+use super::cluster::{SimProcess, SimRaftCluster};
 use super::record::Id;
 use super::rng::SimRng;
-use crate::check::{Action, OperationOutcome};
-use crate::counts::Counter;
+use crate::check::{OperationOutcome, RegisterAction};
+use crate::counts::RunEventCounter;
 use crate::history::WriteOutcome;
-use crate::rules::Rule;
+use crate::rules::InvariantRule;
 
 /// Maximum time a client waits for a paused process.
 const PAUSED_TIMEOUT: Duration = Duration::from_millis(500);
@@ -81,15 +81,15 @@ async fn propose(at: &SimProcess, bytes: Bytes) -> Result<Outcome, ProposeError>
 }
 
 /// A simulated client that reads and writes objects until its task is aborted.
-pub(super) struct Client {
+pub(super) struct SimClient {
     number: u64,
     rng: SimRng,
-    cluster: Arc<Cluster>,
+    cluster: Arc<SimRaftCluster>,
     written: u64,
 }
 
-impl Client {
-    pub(super) fn new(number: u64, cluster: &Arc<Cluster>) -> Self {
+impl SimClient {
+    pub(super) fn new(number: u64, cluster: &Arc<SimRaftCluster>) -> Self {
         Self {
             number,
             rng: SimRng::new(cluster.record.plan.seed, 100 + number),
@@ -127,7 +127,7 @@ impl Client {
         // Simulate a lost response by retrying the request, which must not be applied twice.
         if self.rng.percent(5) && matches!(result, Ok(_) | Err(ProposeError::Unknown)) {
             sleep(self.rng.micros(1_000, 50_000)).await;
-            record.count(Counter::RetriedWrites);
+            record.count(RunEventCounter::RetriedWrites);
             // Keep the first result if the retry fails.
             result = propose(at, bytes).await.or(result);
         }
@@ -142,10 +142,12 @@ impl Client {
             }
             // No other client creates this object, so a rejection is a violation.
             Ok(outcome) => record.violation(
-                Rule::OneSuccessorPerVersion,
+                InvariantRule::OneSuccessorPerVersion,
                 format!("write {write_id:?} got {outcome:?}"),
             ),
-            Err(ProposeError::Unknown | ProposeError::Stopped) => record.count(Counter::IndeterminateWrites),
+            Err(ProposeError::Unknown | ProposeError::Stopped) => {
+                record.count(RunEventCounter::IndeterminateWrites)
+            }
             Err(_) => record.history.record_rejection(&name),
         }
         false
@@ -167,7 +169,7 @@ impl Client {
         };
         let (from, to) = (seen.map(|secret| secret.size.into()), value.into());
         let history = &self.cluster.record.history;
-        let action = Action::Swap { from, to };
+        let action = RegisterAction::Swap { from, to };
         let called = history.now_us();
         let operation = history.lock().contended.record_call(number, called, action);
         let response = match propose(at, bytes).await {
@@ -211,12 +213,12 @@ impl Client {
         let Some(Ok(state)) = call_unless_paused(&at, applied).await else {
             return;
         };
-        record.count(Counter::Reads);
+        record.count(RunEventCounter::Reads);
         if index.min(state.index()) < newest {
             let member = at.incarnation.member;
             let why =
                 format!("a read at m{member} with index {index} missed the write acknowledged at {newest}");
-            record.violation(Rule::NoStaleReads, why);
+            record.violation(InvariantRule::NoStaleReads, why);
         }
         let times = (called, history.now_us());
         let mut data = history.lock();

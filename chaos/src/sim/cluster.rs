@@ -19,14 +19,14 @@ use futures::{StreamExt as _, TryStreamExt as _, stream};
 use tokio::time::{Instant, sleep, timeout};
 use tonic::{Extensions, Status};
 
-use super::Plan;
+use super::SimulationPlan;
 use super::fault::StopMode;
-use super::network::{AcceptAnyPeer, Links, SimTransport};
-use super::record::{EventKind, LastObserved, Record, Report};
+use super::network::{AcceptAnyPeer, NetworkLinkFaults, SimTransport};
+use super::record::{EventKind, LastObservedReplicaState, SimRecorder, SimRunResult};
 use super::rng::SimRng;
 use super::world::SimClock;
-use crate::counts::Counter;
-use crate::rules::Rule;
+use crate::counts::RunEventCounter;
+use crate::rules::InvariantRule;
 
 /// The directory for the log and snapshots on each disk.
 const DIRECTORY: &str = "/raft";
@@ -37,14 +37,14 @@ pub(super) const EPOCH: u64 = 1;
 /// One lifetime of a simulated Raft member's process, from start to exit. Each restart creates a new
 /// incarnation.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) struct Incarnation {
+pub(super) struct ProcessIncarnation {
     pub(super) member: u64,
     number: u64,
 }
 
 /// The simulated process of one Raft member. It is either running or paused.
 pub(super) struct SimProcess {
-    pub(super) incarnation: Incarnation,
+    pub(super) incarnation: ProcessIncarnation,
     pub(super) replica: Replica,
     pub(super) service: RaftService,
     /// A gate that is closed while the process is paused. Incoming messages wait until it opens.
@@ -68,7 +68,7 @@ impl SimProcess {
 
 /// A simulated machine. Clones share the disk and the process.
 #[derive(Clone, Default)]
-pub(super) struct Machine {
+pub(super) struct SimRaftMachine {
     pub(super) disk: SimFileSystem,
     /// A gate that stalls the disk: while it is closed, no flush completes.
     pub(super) stall: PauseGate,
@@ -77,15 +77,15 @@ pub(super) struct Machine {
 }
 
 /// A simulated Raft cluster: its machines and the network between them.
-pub(super) struct Cluster {
-    pub(super) record: Record,
+pub(super) struct SimRaftCluster {
+    pub(super) record: SimRecorder,
     /// The RNG for message delays.
     pub(super) delays: SimRng,
     /// The RNG that decides which unsynced data survives a power loss.
     crashes: SimRng,
     /// The machines that should be Raft members, keyed by member ID.
-    machines: Mutex<BTreeMap<u64, Machine>>,
-    links: Mutex<Links>,
+    machines: Mutex<BTreeMap<u64, SimRaftMachine>>,
+    links: Mutex<NetworkLinkFaults>,
 }
 
 fn member(id: u64) -> Member {
@@ -95,15 +95,15 @@ fn member(id: u64) -> Member {
     }
 }
 
-impl Cluster {
+impl SimRaftCluster {
     /// Starts every machine and makes them all voters. A failure is recorded as a violation.
-    pub(super) async fn bootstrap(plan: Plan) -> Arc<Self> {
+    pub(super) async fn bootstrap(plan: SimulationPlan) -> Arc<Self> {
         let cluster = Arc::new(Self {
             delays: SimRng::new(plan.seed, 1),
             crashes: SimRng::new(plan.seed, 2),
             machines: Mutex::default(),
             links: Mutex::default(),
-            record: Record::new(plan, SimClock::Tokio(Instant::now())),
+            record: SimRecorder::new(plan, SimClock::Tokio(Instant::now())),
         });
         for id in 1..=cluster.record.plan.members {
             cluster.boot(id).await;
@@ -111,7 +111,7 @@ impl Cluster {
         if let Some(first) = cluster.process(1)
             && let Err(why) = cluster.make_voters(&first.replica).await
         {
-            cluster.record.violation(Rule::WritesResume, why);
+            cluster.record.violation(InvariantRule::WritesResume, why);
         }
         cluster
     }
@@ -139,18 +139,18 @@ impl Cluster {
     }
 
     /// Stops every process and returns the report.
-    pub(super) async fn finish(&self) -> Report {
+    pub(super) async fn finish(&self) -> SimRunResult {
         for id in self.ids() {
             self.stop(id, StopMode::Killed).await;
         }
         self.record.report()
     }
 
-    pub(super) fn links(&self) -> MutexGuard<'_, Links> {
+    pub(super) fn links(&self) -> MutexGuard<'_, NetworkLinkFaults> {
         self.links.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(super) fn machines(&self) -> MutexGuard<'_, BTreeMap<u64, Machine>> {
+    pub(super) fn machines(&self) -> MutexGuard<'_, BTreeMap<u64, SimRaftMachine>> {
         self.machines.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -171,7 +171,7 @@ impl Cluster {
             .collect()
     }
 
-    pub(super) fn is_running(&self, incarnation: Incarnation) -> bool {
+    pub(super) fn is_running(&self, incarnation: ProcessIncarnation) -> bool {
         self.process(incarnation.member)
             .is_some_and(|process| process.incarnation == incarnation)
     }
@@ -190,7 +190,7 @@ impl Cluster {
         self.machines().entry(id).or_default().incarnations += 1;
         let machine = self.machines()[&id].clone();
         let plan = &self.record.plan;
-        let incarnation = Incarnation {
+        let incarnation = ProcessIncarnation {
             member: id,
             number: machine.incarnations,
         };
@@ -237,7 +237,7 @@ impl Cluster {
             Ok(replica) => replica,
             Err(error) => {
                 let why = format!("m{id} failed to start: {}", error_chain(&error));
-                return self.record.violation(Rule::CrashRecovery, why);
+                return self.record.violation(InvariantRule::CrashRecovery, why);
             }
         };
         let process = Arc::new(SimProcess {
@@ -262,7 +262,7 @@ impl Cluster {
         let id = process.incarnation.member;
         let replica = &process.replica;
         let record = &self.record;
-        let mut seen = LastObserved::default();
+        let mut seen = LastObservedReplicaState::default();
         let mut stopped = pin!(replica.stopped());
         let fatal = loop {
             // A leader that has since been deposed need not have the writes that its successor acknowledged.
@@ -284,10 +284,10 @@ impl Cluster {
         };
         match fatal {
             FatalReplicaError::Panicked => {
-                record.violation(Rule::NoPanic, format_args!("m{id}: consensus panicked"))
+                record.violation(InvariantRule::NoPanic, format_args!("m{id}: consensus panicked"))
             }
             FatalReplicaError::Store(why) => {
-                record.count(Counter::DiskFailures);
+                record.count(RunEventCounter::DiskFailures);
                 record.note(format_args!("m{id} stopped: {why}"));
             }
             FatalReplicaError::Stopped => {}
@@ -366,7 +366,7 @@ impl Cluster {
             let wanted = BTreeSet::from_iter(self.ids());
             if known.voters.len() < wanted.len() {
                 let why = format!("the voters are only {:?}, expected {wanted:?}", known.voters);
-                self.record.violation(Rule::EnoughVoters, why);
+                self.record.violation(InvariantRule::EnoughVoters, why);
             }
             // A failure is retried in the next iteration, under whichever leader there is.
             let _retried = match wanted.iter().find(|id| !known.nodes.contains_key(*id)) {
@@ -386,7 +386,7 @@ impl Cluster {
         let deadline = Instant::now() + super::REPLICA_CONVERGENCE_TIMEOUT;
         while let Err(why) = self.record.check_converged(&replicas, replicas.len()) {
             if Instant::now() > deadline {
-                return self.record.violation(Rule::ReplicasConverge, why);
+                return self.record.violation(InvariantRule::ReplicasConverge, why);
             }
             sleep(Duration::from_millis(20)).await;
         }

@@ -5,14 +5,14 @@ use std::iter::repeat_n;
 
 use serde::Serialize;
 
-use super::record::{EventKind, Record};
+use super::record::{EventKind, SimRecorder};
 use super::rng::SimRng;
-use super::{Level, PartitionTopology};
+use super::{PartitionTopology, SimulationLevel};
 
 /// A kind of fault that the simulation injects, or an action that reverts earlier faults.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize)]
 #[serde(rename_all = "kebab-case")]
-pub(crate) enum Fault {
+pub(crate) enum SimFault {
     /// Partitions the members into two sides.
     Split,
     /// Isolates the leader.
@@ -102,7 +102,7 @@ pub(crate) enum FaultDuration {
 
 /// The properties of a kind of fault.
 pub(crate) struct FaultKind {
-    fault: Fault,
+    fault: SimFault,
     /// The relative probability of choosing this fault, in Raft-only simulations and in simulations of
     /// complete daemons. Repairs and restarts have higher weights, because otherwise the cluster would be
     /// down most of the time.
@@ -112,7 +112,7 @@ pub(crate) struct FaultKind {
 }
 
 const fn kind(
-    fault: Fault,
+    fault: SimFault,
     weights: (usize, usize),
     scope: FaultScope,
     duration: FaultDuration,
@@ -127,166 +127,171 @@ const fn kind(
 
 const KINDS: &[FaultKind] = &[
     kind(
-        Fault::Split,
+        SimFault::Split,
         (1, 1),
         FaultScope::All,
         FaultDuration::UntilNextPartition,
     ),
     kind(
-        Fault::IsolateLeader,
+        SimFault::IsolateLeader,
         (1, 1),
         FaultScope::Leader,
         FaultDuration::UntilNextPartition,
     ),
     kind(
-        Fault::OneWay,
+        SimFault::OneWay,
         (1, 2),
         FaultScope::Manager,
         FaultDuration::UntilNextPartition,
     ),
     kind(
-        Fault::Bridge,
+        SimFault::Bridge,
         (1, 0),
         FaultScope::All,
         FaultDuration::UntilNextPartition,
     ),
     kind(
-        Fault::Ring,
+        SimFault::Ring,
         (1, 0),
         FaultScope::All,
         FaultDuration::UntilNextPartition,
     ),
     kind(
-        Fault::Chain,
+        SimFault::Chain,
         (1, 0),
         FaultScope::All,
         FaultDuration::UntilNextPartition,
     ),
     kind(
-        Fault::DropLeaderInbound,
+        SimFault::DropLeaderInbound,
         (1, 1),
         FaultScope::Leader,
         FaultDuration::UntilNextPartition,
     ),
     kind(
-        Fault::DropLeaderOutbound,
+        SimFault::DropLeaderOutbound,
         (1, 1),
         FaultScope::Leader,
         FaultDuration::UntilNextPartition,
     ),
     kind(
-        Fault::Swizzle,
+        SimFault::Swizzle,
         (1, 0),
         FaultScope::All,
         FaultDuration::UntilHealed,
     ),
     kind(
-        Fault::DelayMessages,
+        SimFault::DelayMessages,
         (0, 1),
         FaultScope::All,
         FaultDuration::UntilNextPartition,
     ),
-    kind(Fault::Heal, (5, 4), FaultScope::All, FaultDuration::Recovery),
+    kind(SimFault::Heal, (5, 4), FaultScope::All, FaultDuration::Recovery),
     kind(
-        Fault::Kill,
+        SimFault::Kill,
         (2, 1),
         FaultScope::Manager,
         FaultDuration::UntilRestart,
     ),
     kind(
-        Fault::KillLeader,
+        SimFault::KillLeader,
         (3, 1),
         FaultScope::Leader,
         FaultDuration::UntilRestart,
     ),
     kind(
-        Fault::PowerLoss,
+        SimFault::PowerLoss,
         (3, 2),
         FaultScope::Manager,
         FaultDuration::UntilRestart,
     ),
     kind(
-        Fault::ClusterPowerLoss,
+        SimFault::ClusterPowerLoss,
         (3, 1),
         FaultScope::All,
         FaultDuration::Instantaneous,
     ),
     kind(
-        Fault::KillWorker,
+        SimFault::KillWorker,
         (0, 1),
         FaultScope::Worker,
         FaultDuration::UntilRestart,
     ),
     kind(
-        Fault::WorkerPowerLoss,
+        SimFault::WorkerPowerLoss,
         (0, 1),
         FaultScope::Worker,
         FaultDuration::UntilRestart,
     ),
-    kind(Fault::Restart, (6, 4), FaultScope::All, FaultDuration::Recovery),
     kind(
-        Fault::Pause,
+        SimFault::Restart,
+        (6, 4),
+        FaultScope::All,
+        FaultDuration::Recovery,
+    ),
+    kind(
+        SimFault::Pause,
         (1, 0),
         FaultScope::Manager,
         FaultDuration::UntilExit,
     ),
     kind(
-        Fault::PauseLeader,
+        SimFault::PauseLeader,
         (2, 0),
         FaultScope::Leader,
         FaultDuration::UntilExit,
     ),
     kind(
-        Fault::DegradeNetwork,
+        SimFault::DegradeNetwork,
         (1, 1),
         FaultScope::All,
         FaultDuration::UntilHealed,
     ),
     kind(
-        Fault::DiskError,
+        SimFault::DiskError,
         (1, 1),
         FaultScope::Manager,
         FaultDuration::UntilHealed,
     ),
     kind(
-        Fault::DiskFull,
+        SimFault::DiskFull,
         (1, 1),
         FaultScope::Manager,
         FaultDuration::UntilHealed,
     ),
     kind(
-        Fault::DiskStall,
+        SimFault::DiskStall,
         (1, 0),
         FaultScope::Manager,
         FaultDuration::UntilExit,
     ),
     kind(
-        Fault::DiskLost,
+        SimFault::DiskLost,
         (1, 0),
         FaultScope::Manager,
         FaultDuration::Instantaneous,
     ),
     kind(
-        Fault::TransferLeadership,
+        SimFault::TransferLeadership,
         (2, 0),
         FaultScope::Leader,
         FaultDuration::Instantaneous,
     ),
     kind(
-        Fault::TaskExit,
+        SimFault::TaskExit,
         (0, 1),
         FaultScope::Worker,
         FaultDuration::Instantaneous,
     ),
     kind(
-        Fault::Hostile,
+        SimFault::Hostile,
         (0, 0),
         FaultScope::Manager,
         FaultDuration::UntilHealed,
     ), // drawn separately
 ];
 
-impl Fault {
+impl SimFault {
     /// Returns this fault's entry in [`KINDS`].
     pub(crate) fn kind(self) -> &'static FaultKind {
         let mut kinds = KINDS.iter();
@@ -299,12 +304,12 @@ impl Fault {
     /// the first position in the topology.
     pub(crate) fn shape(self) -> Option<PartitionTopology> {
         match self {
-            Fault::Bridge => Some(PartitionTopology::Bridge),
-            Fault::Ring => Some(PartitionTopology::Ring),
-            Fault::Chain => Some(PartitionTopology::Chain),
-            Fault::IsolateLeader => Some(PartitionTopology::FirstAlone),
-            Fault::OneWay | Fault::DropLeaderInbound => Some(PartitionTopology::FirstDeaf),
-            Fault::DropLeaderOutbound => Some(PartitionTopology::FirstMute),
+            SimFault::Bridge => Some(PartitionTopology::Bridge),
+            SimFault::Ring => Some(PartitionTopology::Ring),
+            SimFault::Chain => Some(PartitionTopology::Chain),
+            SimFault::IsolateLeader => Some(PartitionTopology::FirstAlone),
+            SimFault::OneWay | SimFault::DropLeaderInbound => Some(PartitionTopology::FirstDeaf),
+            SimFault::DropLeaderOutbound => Some(PartitionTopology::FirstMute),
             _ => None,
         }
     }
@@ -330,7 +335,7 @@ const HOSTILE_PERCENT: usize = 6;
 /// A fault that the simulation has chosen to inject. Each fault has its own RNG, so that skipping one fault
 /// does not change the others.
 pub(crate) struct InjectedFault {
-    pub(crate) fault: Fault,
+    pub(crate) fault: SimFault,
     /// The ID of the target manager or worker. `None` for a cluster-wide fault, or if there is no leader to
     /// target.
     pub(crate) target: Option<u64>,
@@ -340,7 +345,7 @@ pub(crate) struct InjectedFault {
 impl InjectedFault {
     /// Chooses the next fault of a simulation at random. Returns `None` if the plan says to skip that fault.
     /// `managers` are the possible targets.
-    pub(crate) fn draw(record: &Record, leader: Option<u64>, managers: &[u64]) -> Option<InjectedFault> {
+    pub(crate) fn draw(record: &SimRecorder, leader: Option<u64>, managers: &[u64]) -> Option<InjectedFault> {
         let plan = &record.plan;
         let number = record.next_fault_number();
         if plan.without.contains(&number) {
@@ -348,14 +353,14 @@ impl InjectedFault {
         }
         let rng = SimRng::new(plan.seed, FAULT_RNG_BASE + u64::from(number));
         let weighted = |kind: &FaultKind| match plan.level {
-            Level::Core => repeat_n(kind.fault, kind.weights.0),
-            Level::Wire => repeat_n(kind.fault, kind.weights.1),
+            SimulationLevel::Core => repeat_n(kind.fault, kind.weights.0),
+            SimulationLevel::Wire => repeat_n(kind.fault, kind.weights.1),
         };
         let mut fault = rng.pick(&Vec::from_iter(KINDS.iter().flat_map(weighted)))?;
-        if plan.level == Level::Core
+        if plan.level == SimulationLevel::Core
             && SimRng::new(plan.seed, HOSTILE_RNG_BASE + u64::from(number)).percent(HOSTILE_PERCENT)
         {
-            fault = Fault::Hostile;
+            fault = SimFault::Hostile;
         }
         let manager = rng.pick(managers);
         let target = match fault.kind().scope {
@@ -387,7 +392,7 @@ mod tests {
             let entries = KINDS.iter().filter(|other| other.fault == kind.fault);
             assert_eq!(entries.count(), 1, "{:?}", kind.fault);
             assert!(
-                kind.weights != (0, 0) || kind.fault == Fault::Hostile,
+                kind.weights != (0, 0) || kind.fault == SimFault::Hostile,
                 "{:?}",
                 kind.fault
             );

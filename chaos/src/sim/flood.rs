@@ -17,10 +17,10 @@ use tokio::runtime::Builder;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
-use super::Plan;
+use super::SimulationPlan;
 use super::client::{id, secret, transaction, value_of};
-use super::cluster::Cluster;
-use crate::rules::Rule;
+use super::cluster::SimRaftCluster;
+use crate::rules::InvariantRule;
 
 /// The number of clients, each of which sends one write at a time. The number is below a Raft replica's limit
 /// on concurrent proposals.
@@ -56,7 +56,7 @@ pub(crate) struct FloodResult {
 /// # Panics
 /// Panics if the runtime cannot start its threads.
 pub(crate) fn run(snapshot_every: u64, enough: impl Fn(Duration, usize) -> bool) -> FloodResult {
-    let plan = Plan {
+    let plan = SimulationPlan {
         members: 3,
         faults: false,
         snapshot_every,
@@ -64,14 +64,14 @@ pub(crate) fn run(snapshot_every: u64, enough: impl Fn(Duration, usize) -> bool)
         events: RaftTiming::default().events,
         flush_micros: 500,
         segment_bytes: Options::default().segment_bytes,
-        ..Plan::for_core(0)
+        ..SimulationPlan::for_core(0)
     };
     let runtime = Builder::new_multi_thread().enable_time().build();
     let runtime = runtime.expect("the runtime can start its threads");
-    runtime.block_on(async { flood(Cluster::bootstrap(plan).await, enough).await })
+    runtime.block_on(async { flood(SimRaftCluster::bootstrap(plan).await, enough).await })
 }
 
-async fn flood(cluster: Arc<Cluster>, enough: impl Fn(Duration, usize) -> bool) -> FloodResult {
+async fn flood(cluster: Arc<SimRaftCluster>, enough: impl Fn(Duration, usize) -> bool) -> FloodResult {
     let record = &cluster.record;
     let stop = Arc::new(AtomicBool::new(false));
     let start = Instant::now();
@@ -91,11 +91,11 @@ async fn flood(cluster: Arc<Cluster>, enough: impl Fn(Duration, usize) -> bool) 
     while let Some(ended) = clients.join_next().await {
         match ended {
             Ok(writer) => writers.push(writer),
-            Err(_) => record.violation(Rule::NoPanic, "a client panicked"),
+            Err(_) => record.violation(InvariantRule::NoPanic, "a client panicked"),
         }
     }
     if cluster.processes().len() < cluster.ids().len() {
-        record.violation(Rule::CrashRecovery, "a replica stopped unexpectedly");
+        record.violation(InvariantRule::CrashRecovery, "a replica stopped unexpectedly");
     }
     cluster.wait_for_convergence().await;
     for process in cluster.processes() {
@@ -108,7 +108,7 @@ async fn flood(cluster: Arc<Cluster>, enough: impl Fn(Duration, usize) -> bool) 
             let stored = value_of(&state, id(number, 0)).unwrap_or(0);
             if !(u64::from(acknowledged)..=u64::from(writer.sent)).contains(&stored) {
                 let why = format!("m{member} has value {stored} of client {number}, not {acknowledged}");
-                record.violation(Rule::NoLostWrites, why);
+                record.violation(InvariantRule::NoLostWrites, why);
             }
         }
     }
@@ -128,7 +128,7 @@ async fn flood(cluster: Arc<Cluster>, enough: impl Fn(Duration, usize) -> bool) 
 
 /// The state of one client in the write flood test. Each client writes only to its own object.
 #[derive(Default)]
-struct Writer {
+struct WriteFloodClient {
     number: u64,
     /// The last value sent and the last value acknowledged. Values start at 1.
     sent: u32,
@@ -136,8 +136,8 @@ struct Writer {
     latencies: Vec<u32>,
 }
 
-async fn write(number: u64, cluster: Arc<Cluster>, stop: Arc<AtomicBool>) -> Writer {
-    let mut writer = Writer::default();
+async fn write(number: u64, cluster: Arc<SimRaftCluster>, stop: Arc<AtomicBool>) -> WriteFloodClient {
+    let mut writer = WriteFloodClient::default();
     while !stop.load(Ordering::Relaxed) {
         let Some(leader) = cluster.leader() else {
             sleep(RETRY_DELAY).await;
@@ -164,5 +164,5 @@ async fn write(number: u64, cluster: Arc<Cluster>, stop: Arc<AtomicBool>) -> Wri
             _ => sleep(RETRY_DELAY).await,
         }
     }
-    Writer { number, ..writer }
+    WriteFloodClient { number, ..writer }
 }

@@ -17,10 +17,10 @@ use bulkhead_raft::transport::PlausibilityLimits;
 use prost::Message as _;
 use tokio::time::{sleep, timeout};
 
-use super::cluster::{CLUSTER, Cluster, EPOCH};
+use super::cluster::{CLUSTER, EPOCH, SimRaftCluster};
 use super::network::SimTransport;
 use super::rng::SimRng;
-use crate::counts::Counter;
+use crate::counts::RunEventCounter;
 
 /// A Raft log index beyond the end of every simulated log. A forged message that refers to a higher index
 /// cannot truncate any entries.
@@ -124,7 +124,7 @@ impl HostileMember {
     }
 
     /// Sends requests to the other members while this member's process runs, until the task is aborted.
-    pub(super) async fn run(self, cluster: Arc<Cluster>) {
+    pub(super) async fn run(self, cluster: Arc<SimRaftCluster>) {
         loop {
             sleep(self.rng.micros(1_000, 40_000)).await;
             let from = self.member;
@@ -157,7 +157,7 @@ impl HostileMember {
                 .cluster
                 .record
                 .trace(|| format!("m{from} sends a forged message to m{to}: {result:?}"));
-            transport.cluster.record.count(Counter::HostileMessages);
+            transport.cluster.record.count(RunEventCounter::HostileMessages);
         }
     }
 

@@ -8,24 +8,24 @@ use bulkhead_raft::runtime::PauseGate;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
-use super::cluster::Cluster;
-use super::fault::{Fault, InjectedFault, StopMode};
+use super::cluster::SimRaftCluster;
+use super::fault::{InjectedFault, SimFault, StopMode};
 use super::hostile::HostileMember;
-use super::network::Links;
+use super::network::NetworkLinkFaults;
 use super::rng::SimRng;
 use super::shape::{PartitionTopology, pairs, split};
-use crate::counts::Counter;
+use crate::counts::RunEventCounter;
 
 /// The fault injector for simulations of only Raft replicas.
 pub(super) struct FaultInjector {
-    cluster: Arc<Cluster>,
+    cluster: Arc<SimRaftCluster>,
     /// The background tasks that keep faults in effect. They run until the simulation next repairs the
     /// network and disks.
     ongoing: JoinSet<()>,
 }
 
 impl FaultInjector {
-    pub(super) fn new(cluster: Arc<Cluster>) -> Self {
+    pub(super) fn new(cluster: Arc<SimRaftCluster>) -> Self {
         let ongoing = JoinSet::new();
         Self { cluster, ongoing }
     }
@@ -51,47 +51,49 @@ impl FaultInjector {
             return partition(&cluster, shape, &rng, target);
         }
         match (fault, target) {
-            (Fault::Split, _) => {
-                record.count(Counter::Partitions);
+            (SimFault::Split, _) => {
+                record.count(RunEventCounter::Partitions);
                 cluster.links().cut = split(&cluster.ids(), &rng);
             }
-            (Fault::Swizzle, _) => drop(self.ongoing.spawn(swizzle(cluster.clone(), rng))),
-            (Fault::DegradeNetwork, _) => cluster.links().storm = true,
-            (Fault::Heal, _) => self.heal(),
-            (Fault::Kill | Fault::KillLeader, Some(id)) => self.stop_process(id, StopMode::Killed).await,
-            (Fault::PowerLoss, Some(id)) => self.stop_process(id, StopMode::PowerLost).await,
-            (Fault::ClusterPowerLoss, _) => {
-                record.count(Counter::ClusterPowerLosses);
+            (SimFault::Swizzle, _) => drop(self.ongoing.spawn(swizzle(cluster.clone(), rng))),
+            (SimFault::DegradeNetwork, _) => cluster.links().storm = true,
+            (SimFault::Heal, _) => self.heal(),
+            (SimFault::Kill | SimFault::KillLeader, Some(id)) => {
+                self.stop_process(id, StopMode::Killed).await
+            }
+            (SimFault::PowerLoss, Some(id)) => self.stop_process(id, StopMode::PowerLost).await,
+            (SimFault::ClusterPowerLoss, _) => {
+                record.count(RunEventCounter::ClusterPowerLosses);
                 // Include machines whose process is down, because their unsynced data is lost too.
                 for id in cluster.ids() {
                     self.stop_process(id, StopMode::PowerLost).await;
                 }
                 cluster.restart_all().await; // all together, as after a site-wide outage
             }
-            (Fault::Restart, _) => cluster.restart_all().await,
-            (Fault::Pause | Fault::PauseLeader, Some(id)) => {
+            (SimFault::Restart, _) => cluster.restart_all().await,
+            (SimFault::Pause | SimFault::PauseLeader, Some(id)) => {
                 let length = rng.micros(200_000, 3_000_000);
                 record.note(format_args!("m{id} is paused for {} ms", length.as_millis()));
-                record.count(Counter::Pauses);
+                record.count(RunEventCounter::Pauses);
                 let gate = cluster.process(id).map(|process| process.gate.clone());
                 self.close_gate_for(gate.unwrap_or_default(), length);
             }
-            (Fault::DiskStall, Some(id)) => {
+            (SimFault::DiskStall, Some(id)) => {
                 let length = rng.micros(1_000_000, 10_000_000);
                 record.note(format_args!("m{id}: no flush for {} ms", length.as_millis()));
-                record.count(Counter::DiskStalls);
+                record.count(RunEventCounter::DiskStalls);
                 self.close_gate_for(cluster.machines()[&id].stall.clone(), length);
             }
-            (Fault::DiskError, Some(id)) => self.break_disk(id, DiskFault::WriteError, &rng),
-            (Fault::DiskFull, Some(id)) => self.break_disk(id, DiskFault::Full, &rng),
-            (Fault::DiskLost, Some(id)) => {
+            (SimFault::DiskError, Some(id)) => self.break_disk(id, DiskFault::WriteError, &rng),
+            (SimFault::DiskFull, Some(id)) => self.break_disk(id, DiskFault::Full, &rng),
+            (SimFault::DiskLost, Some(id)) => {
                 if let Some(new) = cluster.replace(id).await {
                     record.note(format_args!("m{id} is lost with its disk and replaced by m{new}"));
-                    record.count(Counter::Replacements);
+                    record.count(RunEventCounter::Replacements);
                 }
             }
             // At most one hostile member at a time.
-            (Fault::Hostile, Some(member)) if cluster.links().hostile.is_none() => {
+            (SimFault::Hostile, Some(member)) if cluster.links().hostile.is_none() => {
                 record.note(format_args!("m{member} is hostile"));
                 let hostile = cluster
                     .links()
@@ -100,9 +102,9 @@ impl FaultInjector {
                     .clone();
                 self.ongoing.spawn(hostile.run(cluster.clone()));
             }
-            (Fault::TransferLeadership, _) => {
+            (SimFault::TransferLeadership, _) => {
                 if let Some(leader) = leader {
-                    record.count(Counter::LeadershipTransfers);
+                    record.count(RunEventCounter::LeadershipTransfers);
                     leader.replica.transfer_leadership(None).await;
                 }
             }
@@ -114,7 +116,7 @@ impl FaultInjector {
     /// Repairs the network and disks, and resumes paused processes.
     pub(super) fn heal(&mut self) {
         self.ongoing.abort_all();
-        *self.cluster.links() = Links::default();
+        *self.cluster.links() = NetworkLinkFaults::default();
         for machine in self.cluster.machines().values() {
             machine.disk.set_fault(DiskFault::None);
             machine.stall.open();
@@ -145,21 +147,26 @@ impl FaultInjector {
 
 /// Partitions the network into the topology `shape`. The member `first`, if given, takes the first position.
 /// The other members are placed in random order.
-pub(super) fn partition(cluster: &Cluster, shape: PartitionTopology, rng: &SimRng, first: Option<u64>) {
+pub(super) fn partition(
+    cluster: &SimRaftCluster,
+    shape: PartitionTopology,
+    rng: &SimRng,
+    first: Option<u64>,
+) {
     let mut members = cluster.ids();
     rng.shuffle(&mut members);
     members.sort_by_key(|id| Some(*id) != first);
     cluster.record.note(format_args!("{shape:?} of {members:?}"));
-    cluster.record.count(Counter::Partitions);
+    cluster.record.count(RunEventCounter::Partitions);
     cluster.links().cut = shape.cuts(&members);
 }
 
 /// Blocks links one by one, each in both directions, and then unblocks them in another order.
-async fn swizzle(cluster: Arc<Cluster>, rng: SimRng) {
+async fn swizzle(cluster: Arc<SimRaftCluster>, rng: SimRng) {
     let mut links = pairs(&cluster.ids(), |one, other| one < other);
     rng.shuffle(&mut links);
     links.truncate(1 + rng.below(links.len().max(1)));
-    cluster.record.count(Counter::Partitions);
+    cluster.record.count(RunEventCounter::Partitions);
     for clogged in [true, false] {
         for link @ (one, other) in &links {
             sleep(rng.micros(20_000, 200_000)).await;

@@ -21,11 +21,11 @@ use futures::{StreamExt as _, stream};
 use tokio::time::sleep;
 use tonic::{Code, Extensions, Status};
 
-use super::cluster::{Cluster, Incarnation};
+use super::cluster::{ProcessIncarnation, SimRaftCluster};
 use super::hostile::HostileMember;
 use super::rng::SimRng;
-use crate::counts::Counter;
-use crate::rules::Rule;
+use crate::counts::RunEventCounter;
+use crate::rules::InvariantRule;
 
 /// The percentage of Raft append messages sent during a partition that are delivered after the partition
 /// ends.
@@ -36,7 +36,7 @@ const MAX_RETRANSMITS: usize = 40;
 
 /// The active network faults. The default is a healthy network.
 #[derive(Default)]
-pub(super) struct Links {
+pub(super) struct NetworkLinkFaults {
     /// The `(from, to)` pairs between which no message passes.
     pub(super) cut: Vec<(u64, u64)>,
     /// Additional links that are blocked in both directions. The lower ID comes first.
@@ -47,7 +47,7 @@ pub(super) struct Links {
     pub(super) hostile: Option<HostileMember>,
 }
 
-impl Links {
+impl NetworkLinkFaults {
     fn is_open(&self, from: u64, to: u64) -> bool {
         !self.cut.contains(&(from, to)) && !self.clogged.contains(&(from.min(to), from.max(to)))
     }
@@ -76,14 +76,14 @@ impl MemberAuthenticator for AcceptAnyPeer {
 /// One process's endpoint on the network.
 #[derive(Clone)]
 pub(super) struct SimTransport {
-    pub(super) cluster: Arc<Cluster>,
-    pub(super) me: Incarnation,
+    pub(super) cluster: Arc<SimRaftCluster>,
+    pub(super) me: ProcessIncarnation,
 }
 
 impl SimTransport {
     /// Simulates the network delay of one message, and then returns whether the link can deliver it. Never
     /// returns if the sending process has exited.
-    pub(super) async fn transmit(&self, from: Incarnation, to: u64) -> bool {
+    pub(super) async fn transmit(&self, from: ProcessIncarnation, to: u64) -> bool {
         if !self.cluster.is_running(from) {
             pending::<()>().await;
         }
@@ -120,7 +120,7 @@ impl SimTransport {
 
     /// Delivers a delayed Raft append message after the partition ends. The message is dropped if the
     /// receiver has exited, because that closes the connection.
-    async fn resend(self, to: Incarnation, append: RaftMessage) {
+    async fn resend(self, to: ProcessIncarnation, append: RaftMessage) {
         for _ in 0..MAX_RETRANSMITS {
             sleep(RETRANSMIT_INTERVAL).await;
             if self.cluster.links().is_open(self.me.member, to.member) {
@@ -129,7 +129,7 @@ impl SimTransport {
                     .process(to.member)
                     .filter(|process| process.incarnation == to)
                 {
-                    self.cluster.record.count(Counter::DelayedMessages);
+                    self.cluster.record.count(RunEventCounter::DelayedMessages);
                     process.gate.clone().wait_until_open().await;
                     let _ignored = process.deliver(Method::RaftAppend, append).await; // the caller has given up
                 }
@@ -139,7 +139,7 @@ impl SimTransport {
     }
 
     /// Resolves when the response arrives, which may be never. A hostile member may forge it.
-    async fn receive(self, from: Incarnation, method: Method, response: RpcResult) -> RpcResult {
+    async fn receive(self, from: ProcessIncarnation, method: Method, response: RpcResult) -> RpcResult {
         if let Err(status) = &response
             && matches!(
                 status.code(),
@@ -149,7 +149,7 @@ impl SimTransport {
             // A hostile member's replica is itself honest, so its messages must be accepted too.
             self.cluster
                 .record
-                .violation(Rule::HonestMessagesAccepted, status.message());
+                .violation(InvariantRule::HonestMessagesAccepted, status.message());
         }
         self.wait_until_resumed(from.member).await;
         if !self.transmit(from, self.me.member).await {
@@ -185,7 +185,7 @@ impl RaftTransport for SimTransport {
             let responses = process.service.serve(method, Extensions::new(), requests.boxed());
             let responses = responses.await;
             if method == Method::RaftInstallSnapshot && responses.is_ok() {
-                transport.cluster.record.count(Counter::SnapshotsSent);
+                transport.cluster.record.count(RunEventCounter::SnapshotsSent);
             }
             let responses = responses.unwrap_or_else(|rejection| stream::iter([Err(rejection)]).boxed());
             let from = process.incarnation;
@@ -200,7 +200,7 @@ impl RaftTransport for SimTransport {
         let me = self.me.member;
         record.note(format_args!("between m{me} and m{from}: {error}"));
         if error.is_misbehavior() && self.hostile_member(from).is_none() {
-            record.violation(Rule::HonestMessagesAccepted, error);
+            record.violation(InvariantRule::HonestMessagesAccepted, error);
         }
     }
 }

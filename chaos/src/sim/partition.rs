@@ -7,11 +7,11 @@ use std::time::Duration;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
-use super::client::Client;
-use super::cluster::Cluster;
+use super::client::SimClient;
+use super::cluster::SimRaftCluster;
 use super::nemesis::partition;
 use super::rng::SimRng;
-use super::{PartitionTopology, Plan};
+use super::{PartitionTopology, SimulationPlan};
 
 /// The fault-free period before the partition.
 const WARM_UP_TIME: Duration = Duration::from_secs(1);
@@ -46,15 +46,15 @@ impl PartitionResult {
 
 /// Partitions a five-member cluster into `shape`.
 pub(crate) fn run(shape: PartitionTopology, seed: u64) -> PartitionResult {
-    let plan = Plan {
+    let plan = SimulationPlan {
         members: 5,
         faults: false,
-        ..Plan::for_core(seed)
+        ..SimulationPlan::for_core(seed)
     };
     super::run_single_threaded(plan, async |cluster| simulate(shape, cluster).await)
 }
 
-async fn simulate(shape: PartitionTopology, cluster: Arc<Cluster>) -> PartitionResult {
+async fn simulate(shape: PartitionTopology, cluster: Arc<SimRaftCluster>) -> PartitionResult {
     let history = &cluster.record.history;
     let rng = SimRng::new(cluster.record.plan.seed, 50);
     let mut clients = JoinSet::from_iter(cluster.ids().into_iter().map(|id| write(cluster.clone(), id)));
@@ -85,8 +85,8 @@ async fn simulate(shape: PartitionTopology, cluster: Arc<Cluster>) -> PartitionR
 }
 
 /// Repeatedly sends writes to one Raft member, whenever that member believes that it is the leader.
-async fn write(cluster: Arc<Cluster>, member: u64) {
-    let mut client = Client::new(member, &cluster);
+async fn write(cluster: Arc<SimRaftCluster>, member: u64) {
+    let mut client = SimClient::new(member, &cluster);
     loop {
         sleep(WRITE_INTERVAL).await;
         if let Some(leader) = cluster

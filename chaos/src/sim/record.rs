@@ -13,26 +13,26 @@ use bulkhead_raft::state::State;
 use serde::Serialize;
 use sha2::{Digest as _, Sha256};
 
-use super::fault::{Fault, StopMode};
-use super::{Level, Plan};
-use crate::counts::{Counter, Counts};
-use crate::history::History;
-use crate::rules::{Rule, Violation};
+use super::fault::{SimFault, StopMode};
+use super::{SimulationLevel, SimulationPlan};
+use crate::counts::{RunEventCounter, RunEventCounts};
+use crate::history::SharedClientHistory;
+use crate::rules::{InvariantRule, InvariantViolation};
 
 /// The result of one simulation run.
 #[derive(Clone, Debug)]
-pub(crate) struct Report {
+pub(crate) struct SimRunResult {
     pub(crate) seed: u64,
     /// The hex SHA-256 of the trace. It is equal for two runs of one seed.
     pub(crate) digest: String,
     /// The invariant violations found in the simulation run.
-    pub(crate) violations: Vec<Violation>,
+    pub(crate) violations: Vec<InvariantViolation>,
     /// How often each kind of event occurred, which shows what the run covered.
-    pub(crate) counts: Counts,
+    pub(crate) counts: RunEventCounts,
     /// The lines of the simulation's trace, in chronological order.
     pub(crate) lines: Vec<String>,
     /// The timeline events, in order.
-    pub(crate) events: Vec<Event>,
+    pub(crate) events: Vec<SimEvent>,
     /// The number of faults that the simulation chose, including those that it skipped.
     pub(crate) faults_drawn: u32,
     /// Simulated time from beginning to end, in microseconds.
@@ -41,7 +41,7 @@ pub(crate) struct Report {
 
 /// A timeline event with its time.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-pub(crate) struct Event {
+pub(crate) struct SimEvent {
     /// Microseconds since the run began.
     pub(crate) at_us: u64,
     #[serde(flatten)]
@@ -64,7 +64,7 @@ pub(crate) enum EventKind {
     FaultInjected {
         /// The fault's sequence number, starting at 1.
         number: u32,
-        fault: Fault,
+        fault: SimFault,
         /// The target, or `None` for a network or cluster-wide fault.
         member: Option<u64>,
     },
@@ -72,7 +72,7 @@ pub(crate) enum EventKind {
     FaultsReverted,
 }
 
-impl Report {
+impl SimRunResult {
     /// Returns the number of times that a member became the leader after `time_us`.
     pub(super) fn leaders_after(&self, time_us: u64) -> usize {
         let later = self.events.iter().filter(|event| event.at_us > time_us);
@@ -101,10 +101,10 @@ impl Report {
 pub(crate) type Id = [u8; 16];
 
 #[derive(Debug, Default)]
-struct RecordState {
+struct SimRecorderState {
     hash: Sha256,
     lines: Vec<String>,
-    events: Vec<Event>,
+    events: Vec<SimEvent>,
     digests: BTreeMap<u64, [u8; 32]>,
     leaders: BTreeMap<u64, u64>,
     /// The object IDs and versions that watches received, by log index.
@@ -115,34 +115,34 @@ struct RecordState {
 
 /// The state of a Raft replica when its invariants were last checked.
 #[derive(Clone, Copy, Default)]
-pub(crate) struct LastObserved {
+pub(crate) struct LastObservedReplicaState {
     index: Option<u64>,
     leading: Option<u64>,
 }
 
 /// A shared handle to the record of the current run.
 #[derive(Clone, Debug)]
-pub(crate) struct Record {
-    pub(crate) plan: Arc<Plan>,
+pub(crate) struct SimRecorder {
+    pub(crate) plan: Arc<SimulationPlan>,
     /// The operations that simulated clients performed, with their outcomes.
-    pub(crate) history: History,
-    inner: Arc<Mutex<RecordState>>,
+    pub(crate) history: SharedClientHistory,
+    inner: Arc<Mutex<SimRecorderState>>,
 }
 
-impl Record {
-    pub(crate) fn new(plan: Plan, clock: impl Clock) -> Self {
+impl SimRecorder {
+    pub(crate) fn new(plan: SimulationPlan, clock: impl Clock) -> Self {
         Self {
             plan: Arc::new(plan),
-            history: History::new(Arc::new(clock)),
+            history: SharedClientHistory::new(Arc::new(clock)),
             inner: Arc::default(),
         }
     }
 
-    fn inner(&self) -> MutexGuard<'_, RecordState> {
+    fn inner(&self) -> MutexGuard<'_, SimRecorderState> {
         self.inner.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(crate) fn count(&self, counter: Counter) {
+    pub(crate) fn count(&self, counter: RunEventCounter) {
         self.history.count(counter);
     }
 
@@ -173,11 +173,11 @@ impl Record {
     /// Records a timeline event.
     pub(crate) fn event(&self, what: EventKind) {
         let at_us = self.history.now_us();
-        self.inner().events.push(Event { at_us, what });
+        self.inner().events.push(SimEvent { at_us, what });
     }
 
     /// Records an invariant violation.
-    pub(crate) fn violation(&self, rule: Rule, what: impl fmt::Display) {
+    pub(crate) fn violation(&self, rule: InvariantRule, what: impl fmt::Display) {
         self.remark(format_args!("VIOLATION: {what}"));
         self.history.record_violation(rule, what.to_string());
     }
@@ -190,8 +190,8 @@ impl Record {
     pub(crate) fn record_stop(&self, machine: &str, how: StopMode) {
         self.note(format_args!("{machine}: {how:?}"));
         self.count(match how {
-            StopMode::Killed => Counter::Kills,
-            StopMode::PowerLost => Counter::PowerLosses,
+            StopMode::Killed => RunEventCounter::Kills,
+            StopMode::PowerLost => RunEventCounter::PowerLosses,
         });
     }
 
@@ -203,7 +203,12 @@ impl Record {
 
     /// Checks the invariants on whatever has changed in a Raft replica since the last call. Returns the term if the
     /// replica has just become the leader.
-    pub(crate) fn observe(&self, replica: &Replica, member: u64, seen: &mut LastObserved) -> Option<u64> {
+    pub(crate) fn observe(
+        &self,
+        replica: &Replica,
+        member: u64,
+        seen: &mut LastObservedReplicaState,
+    ) -> Option<u64> {
         let index = replica.index();
         if seen.index.replace(index) != Some(index) {
             self.check_state(member, &replica.state());
@@ -254,7 +259,7 @@ impl Record {
         let (index, digest) = (state.index(), state.digest());
         let mut inner = self.inner();
         // Wire-level states contain keys and signatures, which differ between runs.
-        if self.plan.level == Level::Core {
+        if self.plan.level == SimulationLevel::Core {
             inner.hash.update(index.to_be_bytes());
             inner.hash.update(digest);
         }
@@ -262,7 +267,7 @@ impl Record {
         drop(inner);
         if known != digest {
             let why = format!("m{member} has a different state at index {index}");
-            self.violation(Rule::OneStatePerIndex, why);
+            self.violation(InvariantRule::OneStatePerIndex, why);
         }
     }
 
@@ -279,10 +284,10 @@ impl Record {
         self.event(EventKind::BecameLeader { member, term });
         let first = self.inner().leaders.insert(term, member);
         match first {
-            None => self.count(Counter::Terms),
+            None => self.count(RunEventCounter::Terms),
             Some(first) if first == member => {}
             Some(first) => self.violation(
-                Rule::OneLeaderPerTerm,
+                InvariantRule::OneLeaderPerTerm,
                 format_args!("term {term} has two leaders: m{first} and m{member}"),
             ),
         }
@@ -294,7 +299,7 @@ impl Record {
         if index < newest {
             let why =
                 format!("m{member} leads term {term} at index {index}, but index {newest} was acknowledged");
-            self.violation(Rule::LeaderCompleteness, why);
+            self.violation(InvariantRule::LeaderCompleteness, why);
         }
     }
 
@@ -304,7 +309,7 @@ impl Record {
         self.history
             .lock()
             .counts
-            .count(Counter::WatchEvents, changes.len() as u64);
+            .count(RunEventCounter::WatchEvents, changes.len() as u64);
         let mut by_index: BTreeMap<u64, Vec<(Id, u64)>> = BTreeMap::new();
         for (index, id, version) in changes {
             by_index.entry(*index).or_default().push((*id, *version));
@@ -317,17 +322,17 @@ impl Record {
         drop(inner);
         if let Some(index) = missed {
             let why = format!("two watches received different events for index {index}");
-            self.violation(Rule::NoMissedWatchEvents, why);
+            self.violation(InvariantRule::NoMissedWatchEvents, why);
         }
     }
 
     /// Records a successful conditional write on this object version, and checks that it is the only one.
     pub(super) fn record_swap(&self, object: usize, version: u64) {
-        self.count(Counter::ConditionalWrites);
+        self.count(RunEventCounter::ConditionalWrites);
         let first = self.inner().swaps.insert((object, version));
         if !first {
             let why = format!("two conditional writes on version {version} succeeded");
-            self.violation(Rule::OneSuccessorPerVersion, why);
+            self.violation(InvariantRule::OneSuccessorPerVersion, why);
         }
     }
 
@@ -335,9 +340,10 @@ impl Record {
     pub(crate) fn check_contended(&self) {
         let mut data = self.history.lock();
         let summary = data.contended.check();
-        data.counts.count(Counter::LinearizedOperations, summary.checked);
         data.counts
-            .count(Counter::InconclusiveChecks, summary.inconclusive);
+            .count(RunEventCounter::LinearizedOperations, summary.checked);
+        data.counts
+            .count(RunEventCounter::InconclusiveChecks, summary.inconclusive);
         drop(data);
         for violation in summary.violations {
             self.violation(violation.rule, violation.evidence);
@@ -345,9 +351,9 @@ impl Record {
     }
 
     /// Finishes the record and returns the report.
-    pub(crate) fn report(&self) -> Report {
+    pub(crate) fn report(&self) -> SimRunResult {
         let (mut inner, data) = (self.inner(), self.history.lock());
-        Report {
+        SimRunResult {
             seed: self.plan.seed,
             digest: format!("{:x}", std::mem::take(&mut inner.hash).finalize()),
             violations: data.violations.clone(),

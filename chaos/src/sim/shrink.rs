@@ -4,19 +4,19 @@
 
 use std::time::Duration;
 
-use super::Plan;
+use super::SimulationPlan;
 
 /// Minimizes a failing simulation. Returns a smaller plan for which `fails` is still true, and the number of
 /// runs that it took to find. Tries at most `limit` runs.
 pub(crate) fn shrink(
-    mut best: Plan,
+    mut best: SimulationPlan,
     faults_drawn: u32,
     limit: usize,
-    mut fails: impl FnMut(&Plan) -> bool,
-) -> (Plan, usize) {
+    mut fails: impl FnMut(&SimulationPlan) -> bool,
+) -> (SimulationPlan, usize) {
     let mut runs = 0;
     // Applies a change if the plan still fails with it.
-    let mut accepts = |best: &mut Plan, change: &dyn Fn(&mut Plan)| {
+    let mut accepts = |best: &mut SimulationPlan, change: &dyn Fn(&mut SimulationPlan)| {
         let mut smaller = best.clone();
         change(&mut smaller);
         let accepted = runs < limit && fails(&smaller);
@@ -26,8 +26,9 @@ pub(crate) fn shrink(
         }
         accepted
     };
-    let left =
-        |best: &Plan| Vec::from_iter((1..=faults_drawn).filter(|number| !best.without.contains(number)));
+    let left = |best: &SimulationPlan| {
+        Vec::from_iter((1..=faults_drawn).filter(|number| !best.without.contains(number)))
+    };
     let mut size = left(&best).len();
     while size > 0 {
         for piece in left(&best).chunks(size) {
@@ -40,7 +41,7 @@ pub(crate) fn shrink(
             break;
         }
     }
-    let shorter = |plan: &mut Plan| plan.fault_phase = plan.fault_phase * 2 / 3;
+    let shorter = |plan: &mut SimulationPlan| plan.fault_phase = plan.fault_phase * 2 / 3;
     while best.fault_phase > Duration::from_millis(500) && accepts(&mut best, &shorter) {}
     (best, runs)
 }
@@ -61,7 +62,7 @@ mod tests {
             needed in prop::collection::btree_set(1..40_u32, 0..4),
         ) {
             let needed: BTreeSet<u32> = needed.into_iter().filter(|number| *number <= faults_drawn).collect();
-            let plan = Plan::for_core(1);
+            let plan = SimulationPlan::for_core(1);
             let (smallest, _) = shrink(plan, faults_drawn, 10_000, |plan| needed.is_disjoint(&plan.without));
             let left: BTreeSet<u32> = (1..=faults_drawn).filter(|number| !smallest.without.contains(number)).collect();
             prop_assert_eq!(left, needed);
@@ -72,7 +73,7 @@ mod tests {
     #[test]
     fn shrinking_a_failing_simulation_stops_at_the_run_limit() {
         let mut runs = 0;
-        let (_, reported) = shrink(Plan::for_core(1), 1_000, 10, |_| {
+        let (_, reported) = shrink(SimulationPlan::for_core(1), 1_000, 10, |_| {
             runs += 1;
             false
         });

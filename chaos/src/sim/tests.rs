@@ -3,22 +3,27 @@
 use std::time::Duration;
 
 use super::sweep::sweep;
-use super::{Level, PartitionTopology, Plan, flood, partition};
-use crate::counts::{Counter, Counts};
-use crate::report::CoverageItem;
+use super::{PartitionTopology, SimulationLevel, SimulationPlan, flood, partition};
+use crate::counts::{RunEventCounter, RunEventCounts};
+use crate::report::EventCoverage;
 
 /// Runs one simulation per seed at `level`. Asserts that no simulation violates an invariant, and that every
 /// kind of fault occurs in at least one. The environment variable named `variable` overrides the seed range,
 /// as `from..to`.
 #[expect(clippy::disallowed_methods, reason = "a test-only setting")]
-pub(crate) fn assert_seeds_pass(level: Level, seeds: u64, variable: &str, plan: fn(u64) -> Plan) {
+pub(crate) fn assert_seeds_pass(
+    level: SimulationLevel,
+    seeds: u64,
+    variable: &str,
+    plan: fn(u64) -> SimulationPlan,
+) {
     let setting = std::env::var(variable).ok();
     let seeds = match setting.as_deref().and_then(|range| range.split_once("..")) {
         Some((from, to)) => from.parse().expect("a number")..to.parse().expect("a number"),
         None => 0..seeds,
     };
     let runs = seeds.end - seeds.start;
-    let (mut total, mut failures) = (Counts::default(), Vec::new());
+    let (mut total, mut failures) = (RunEventCounts::default(), Vec::new());
     let jobs = std::thread::available_parallelism().map_or(2, usize::from).min(4);
     sweep(
         seeds,
@@ -36,7 +41,7 @@ pub(crate) fn assert_seeds_pass(level: Level, seeds: u64, variable: &str, plan: 
     );
     assert!(failures.is_empty(), "seeds failed: {failures:?}");
     println!("{total:?}");
-    for CoverageItem {
+    for EventCoverage {
         label,
         count,
         required,
@@ -52,16 +57,21 @@ pub(crate) fn assert_seeds_pass(level: Level, seeds: u64, variable: &str, plan: 
 /// Runs just enough seeds to cover every fault. `make chaos` runs more.
 #[test]
 fn raft_simulations_pass_and_cover_every_fault() {
-    assert_seeds_pass(Level::Core, 60, "BULKHEAD_SEEDS", Plan::for_core);
+    assert_seeds_pass(
+        SimulationLevel::Core,
+        60,
+        "BULKHEAD_SEEDS",
+        SimulationPlan::for_core,
+    );
 }
 
 #[test]
 fn simulation_with_the_same_seed_produces_the_same_trace() {
     let mut digests = std::collections::BTreeSet::new();
     for seed in [1, 2] {
-        let plan = Plan {
+        let plan = SimulationPlan {
             every_message: true,
-            ..Plan::for_core(seed)
+            ..SimulationPlan::for_core(seed)
         };
         let (one, other) = (plan.clone().run(), plan.run());
         let differs = one
@@ -93,19 +103,19 @@ fn cluster_recovers_quickly_from_every_partition_shape() {
 #[test]
 fn raft_log_purge_under_load_never_removes_unapplied_entries() {
     for seed in 0..2 {
-        let plan = Plan {
+        let plan = SimulationPlan {
             clients: 20,
             snapshot_every: 60,
             keep: 120,
             flush_micros: 20_000,
             faults: false,
-            ..Plan::for_core(seed)
+            ..SimulationPlan::for_core(seed)
         };
         let report = plan.run();
         assert!(report.violations.is_empty(), "{}", report.explain());
         // Several snapshots, each with a purge.
         assert!(
-            report.counts[Counter::AcknowledgedWrites] > 300,
+            report.counts[RunEventCounter::AcknowledgedWrites] > 300,
             "{:?}",
             report.counts
         );

@@ -9,17 +9,17 @@ use bulkhead_raft::Replica;
 use bulkhead_raft::state::{Event, ObjectChange, State, StateObject as _};
 use tokio::time::sleep;
 
-use super::cluster::Cluster;
-use super::record::{Id, Record};
+use super::cluster::SimRaftCluster;
+use super::record::{Id, SimRecorder};
 use super::rng::SimRng;
-use crate::counts::Counter;
-use crate::rules::Rule;
+use crate::counts::RunEventCounter;
+use crate::rules::InvariantRule;
 
 /// The version that stands for a deleted object.
 const DELETED_VERSION: u64 = u64::MAX;
 
 /// Runs a watch client until its task is aborted.
-pub(super) async fn watch(cluster: Arc<Cluster>, rng: SimRng) {
+pub(super) async fn watch(cluster: Arc<SimRaftCluster>, rng: SimRng) {
     // The watched member, and the state up to which the client has received events.
     let mut member = None;
     let mut known = None::<State>;
@@ -42,18 +42,23 @@ pub(super) async fn watch(cluster: Arc<Cluster>, rng: SimRng) {
             && let Err(why) = check_events(&process.replica, &before, &state, &cluster.record)
         {
             let why = format!("m{}: {why}", process.incarnation.member);
-            cluster.record.violation(Rule::NoMissedWatchEvents, why);
+            cluster.record.violation(InvariantRule::NoMissedWatchEvents, why);
         }
     }
 }
 
 /// Checks that applying a Raft replica's watch events to `before` produces `state`. Skips the check if the
 /// events have been compacted.
-fn check_events(replica: &Replica, before: &State, state: &State, record: &Record) -> Result<(), String> {
+fn check_events(
+    replica: &Replica,
+    before: &State,
+    state: &State,
+    record: &SimRecorder,
+) -> Result<(), String> {
     let from = before.index();
     let to = state.index();
     let Ok(events) = replica.events_since(from) else {
-        record.count(Counter::WatchRelists);
+        record.count(RunEventCounter::WatchRelists);
         return Ok(());
     };
     let mut last = from + 1;

@@ -32,7 +32,7 @@ const KEYS: &[u8] = include_bytes!("keys.bin");
 const KEY_BYTES: usize = 138;
 
 /// The simulated environment of one run, on one thread.
-struct World {
+struct SimEnvironment {
     clock: SimClock,
     entropy: SimRng,
     /// The number of keys handed out.
@@ -42,7 +42,7 @@ struct World {
 
 /// Installs a new simulated environment for this thread, until the guard is dropped.
 pub(crate) fn install(seed: u64, clock: SimClock) -> SimulatedOsGuard {
-    simulated::install(Rc::new(World {
+    simulated::install(Rc::new(SimEnvironment {
         clock,
         entropy: SimRng::new(seed, 2),
         keys: Cell::new(0),
@@ -50,7 +50,7 @@ pub(crate) fn install(seed: u64, clock: SimClock) -> SimulatedOsGuard {
     }))
 }
 
-impl SimulatedOs for World {
+impl SimulatedOs for SimEnvironment {
     fn bind(&self, at: &str) -> BoxFuture<'static, io::Result<Box<dyn ListeningSocket>>> {
         let at = at.parse::<SocketAddr>().map_err(io::Error::other);
         Box::pin(async move {

@@ -6,24 +6,24 @@ use bulkhead_proto::NodeId;
 use bulkhead_proto::wire::{Availability, Constraint, Kind, Node, Service, ServiceSpec, Task, TaskState};
 use bulkhead_raft::state::{Key, State, StateObject as _};
 
-use crate::counts::Counter;
-use crate::rules::Rule;
-use crate::sim::record::Record;
+use crate::counts::RunEventCounter;
+use crate::rules::InvariantRule;
+use crate::sim::record::SimRecorder;
 
 /// Checks that the changes from the cluster state `older` to `state` violate no invariant.
-pub(super) fn check(older: &State, state: &State, record: &Record) {
+pub(super) fn check(older: &State, state: &State, record: &SimRecorder) {
     for change in state.since(older) {
         if let Some((old, Some(task))) = change.of::<Task>()
             && old.is_none_or(|old| old.node_id.is_empty())
             && let Some(node) = Key::parse(Kind::Node, &task.node_id).and_then(|key| state.one::<Node>(key))
         {
-            record.count(Counter::AssignedTasks);
+            record.count(RunEventCounter::AssignedTasks);
             // If the node has changed since, its state at assignment time is unknown.
             if node.version() <= older.index()
                 && let Some(why) = ineligibility_reason(state, task, node)
             {
                 let why = format!("slot {} was assigned to {}, which {why}", task.slot, node.name);
-                record.violation(Rule::ValidPlacement, why);
+                record.violation(InvariantRule::ValidPlacement, why);
             }
         }
         if let Some((old, Some(node))) = change.of::<Node>()
@@ -33,7 +33,7 @@ pub(super) fn check(older: &State, state: &State, record: &Record) {
                 "a certificate from a retired root was committed for {}",
                 node.name
             );
-            record.violation(Rule::NoRetiredRootCertificates, why);
+            record.violation(InvariantRule::NoRetiredRootCertificates, why);
         }
     }
 }

@@ -20,9 +20,9 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use super::PORT;
-use super::sandbox::Sandbox;
-use crate::sim::Plan;
-use crate::sim::record::{EventKind, LastObserved, Record};
+use super::sandbox::SimTaskLauncher;
+use crate::sim::SimulationPlan;
+use crate::sim::record::{EventKind, LastObservedReplicaState, SimRecorder};
 use crate::sim::rng::SimRng;
 use crate::sim::world::SimClock;
 
@@ -42,7 +42,7 @@ pub(super) enum ProcessState {
 
 /// A machine that runs a manager or a worker.
 #[derive(Default)]
-pub(super) struct Machine {
+pub(super) struct SimDaemonMachine {
     pub(super) role: Role,
     /// The machine's number within its role, starting at 1.
     pub(super) id: u64,
@@ -51,19 +51,19 @@ pub(super) struct Machine {
     /// The disk for a manager's Raft store. Everything else is in real files.
     pub(super) disk: SimFileSystem,
     /// A worker's launcher.
-    pub(super) sandbox: Sandbox,
+    pub(super) sandbox: SimTaskLauncher,
     incarnations: Cell<u64>,
     pub(super) state: Cell<ProcessState>,
     /// Whether the disk has failed since the daemon started.
     pub(super) failing: Cell<bool>,
     /// The running daemon's Raft replica. The replica holds the store open, so it is dropped when the daemon stops.
     pub(super) replica: watch::Sender<Option<Replica>>,
-    pub(super) seen: RefCell<LastObserved>,
+    pub(super) seen: RefCell<LastObservedReplicaState>,
     /// The reason why the daemon exited on its own. It is cleared once the simulation has handled the exit.
     pub(super) exit_reason: Cell<Option<String>>,
 }
 
-impl Machine {
+impl SimDaemonMachine {
     pub(super) fn new(role: Role, id: u64, parent_dir: &Path) -> std::io::Result<Self> {
         let name = format!("{}{id}", if role == Role::Manager { 'm' } else { 'w' });
         let machine = Self {
@@ -95,7 +95,7 @@ impl Machine {
     }
 
     /// Runs the daemon until it exits or is killed. `managers` are the managers' addresses.
-    pub(super) async fn run(self: Rc<Self>, record: Record, managers: Rc<[String]>) -> turmoil::Result {
+    pub(super) async fn run(self: Rc<Self>, record: SimRecorder, managers: Rc<[String]>) -> turmoil::Result {
         self.incarnations.set(self.incarnations.get() + 1);
         let seed = record.plan.incarnation_seed(self.id, self.incarnations.get());
         record.note(format_args!("{} started", self.name));
@@ -111,7 +111,7 @@ impl Machine {
         Ok(())
     }
 
-    async fn run_manager(&self, plan: &Plan, seed: u64, managers: &[String]) -> Result<(), String> {
+    async fn run_manager(&self, plan: &SimulationPlan, seed: u64, managers: &[String]) -> Result<(), String> {
         let own_address = usize::try_from(self.id - 1).map_or("", |at| &managers[at]);
         let config = ManagerConfig {
             data: self.directory.clone(),

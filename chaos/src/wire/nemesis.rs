@@ -5,21 +5,22 @@ use std::time::Duration;
 use bulkhead_launcher_protocol::message::ExitCause;
 use bulkhead_raft::file_system::Fault as DiskFault;
 
-use super::machines::{Machine, ProcessState};
-use super::{MAX_LATENCY, Run};
-use crate::counts::Counter;
-use crate::sim::fault::{Fault, FaultScope, InjectedFault, StopMode};
+use super::machines::{ProcessState, SimDaemonMachine};
+use super::{DaemonSimulation, MAX_LATENCY};
+use crate::counts::RunEventCounter;
+use crate::sim::fault::{FaultScope, InjectedFault, SimFault, StopMode};
 use crate::sim::shape::split;
 
 /// The maximum message latency while a fault makes the simulated network slow.
 const STORM_LATENCY: Duration = Duration::from_millis(80);
 
-impl Run<'_> {
+impl DaemonSimulation<'_> {
     pub(super) fn inject_next_fault(&mut self) {
         let record = &self.context.record;
         let machines = &self.context.machines;
-        let leading =
-            |machine: &Machine| Some((machine.replica()?.leadership().borrow().leading?, machine.id));
+        let leading = |machine: &SimDaemonMachine| {
+            Some((machine.replica()?.leadership().borrow().leading?, machine.id))
+        };
         let leader = machines
             .iter()
             .filter_map(|machine| leading(machine))
@@ -40,27 +41,27 @@ impl Run<'_> {
             return self.cut(fault, shape.cuts(&all));
         }
         match (fault, victim) {
-            (Fault::Split | Fault::DelayMessages, _) => self.cut(fault, split(&all, &rng)),
-            (Fault::Heal, _) => self.heal(),
-            (Fault::Kill | Fault::KillLeader | Fault::KillWorker, Some(victim)) => {
+            (SimFault::Split | SimFault::DelayMessages, _) => self.cut(fault, split(&all, &rng)),
+            (SimFault::Heal, _) => self.heal(),
+            (SimFault::Kill | SimFault::KillLeader | SimFault::KillWorker, Some(victim)) => {
                 self.stop(victim, StopMode::Killed)
             }
-            (Fault::PowerLoss | Fault::WorkerPowerLoss, Some(victim)) => {
+            (SimFault::PowerLoss | SimFault::WorkerPowerLoss, Some(victim)) => {
                 self.stop(victim, StopMode::PowerLost)
             }
-            (Fault::ClusterPowerLoss, _) => {
+            (SimFault::ClusterPowerLoss, _) => {
                 for manager in machines.iter().filter(|machine| machine.is_manager()) {
                     self.stop(manager, StopMode::PowerLost);
                 }
                 self.restart(|_| true); // all together, as after a site-wide outage
             }
-            (Fault::Restart, _) => self.restart(|_| true),
-            (Fault::DegradeNetwork, _) => self.sim.set_max_message_latency(STORM_LATENCY),
-            (Fault::DiskError, Some(victim)) => break_disk(victim, DiskFault::WriteError),
-            (Fault::DiskFull, Some(victim)) => break_disk(victim, DiskFault::Full),
-            (Fault::TaskExit, Some(victim)) => {
+            (SimFault::Restart, _) => self.restart(|_| true),
+            (SimFault::DegradeNetwork, _) => self.sim.set_max_message_latency(STORM_LATENCY),
+            (SimFault::DiskError, Some(victim)) => break_disk(victim, DiskFault::WriteError),
+            (SimFault::DiskFull, Some(victim)) => break_disk(victim, DiskFault::Full),
+            (SimFault::TaskExit, Some(victim)) => {
                 if let Some(task) = rng.pick(&victim.sandbox.running()) {
-                    record.count(Counter::WorkerFaults);
+                    record.count(RunEventCounter::WorkerFaults);
                     victim.sandbox.end(&task, ExitCause::Code(1));
                 }
             }
@@ -71,24 +72,24 @@ impl Run<'_> {
 
     /// Drops the messages on the given network links, or delays them until the network is repaired, depending
     /// on `fault`.
-    fn cut(&self, fault: Fault, links: Vec<(&str, &str)>) {
-        self.context.record.count(Counter::Partitions);
+    fn cut(&self, fault: SimFault, links: Vec<(&str, &str)>) {
+        self.context.record.count(RunEventCounter::Partitions);
         for (from, to) in links {
             match fault {
-                Fault::DelayMessages => self.sim.hold(from, to),
+                SimFault::DelayMessages => self.sim.hold(from, to),
                 _ => self.sim.partition_oneway(from, to),
             }
         }
     }
 
     /// Stops a daemon if it is running.
-    fn stop(&mut self, machine: &Machine, how: StopMode) {
+    fn stop(&mut self, machine: &SimDaemonMachine, how: StopMode) {
         if machine.state.get() != ProcessState::Running {
             return;
         }
         self.context.record.record_stop(&machine.name, how);
         if !machine.is_manager() {
-            self.context.record.count(Counter::WorkerFaults);
+            self.context.record.count(RunEventCounter::WorkerFaults);
         }
         self.sim.crash(machine.name.as_str());
         self.take_down(machine, ProcessState::Killed);
@@ -115,7 +116,7 @@ impl Run<'_> {
     }
 }
 
-fn break_disk(machine: &Machine, fault: DiskFault) {
+fn break_disk(machine: &SimDaemonMachine, fault: DiskFault) {
     machine.failing.set(true);
     machine.disk.set_fault(fault);
 }

@@ -7,7 +7,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use anyhow::Context as _;
-use bulkhead_harness::client::{Control, ManagerClients, Operator, new_id};
+use bulkhead_harness::client::{Control, ManagerClients, OperatorCredentials, new_id};
 use bulkhead_harness::{nodes, status};
 use bulkhead_identity::{Bundle, Certificate, Credentials, Identity, Key};
 use bulkhead_platform::unix_socket;
@@ -23,13 +23,13 @@ use bulkhead_proto::{Digest, NodeId, TaskId};
 use tokio::task::spawn_local;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::machines::Machine;
+use super::machines::SimDaemonMachine;
 use super::{PORT, image};
-use crate::client::{Client, IMAGE, Outcome, RPC_TIMEOUT, create_registers};
-use crate::counts::Counter;
-use crate::rules::Rule;
+use crate::client::{ControlApiClient, IMAGE, RPC_TIMEOUT, WriteRequestOutcome, create_registers};
+use crate::counts::RunEventCounter;
+use crate::rules::InvariantRule;
 use crate::settled::{self, CONVERGENCE_TIMEOUT, WRITE_RECOVERY_TIMEOUT, is_running, tasks_of};
-use crate::sim::record::Record;
+use crate::sim::record::SimRecorder;
 
 /// The name of the service that the simulated operator scales. A second service is pinned to the first
 /// worker. Both services use a secret.
@@ -51,7 +51,7 @@ const FAILURES_BEFORE_REENROLL: u32 = 4;
 
 /// The phase that a simulation run is in.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Phase {
+pub(super) enum SimulationPhase {
     /// The first phase of a run, in which the cluster starts.
     Starting,
     /// The phase of a run in which faults are injected.
@@ -63,39 +63,39 @@ pub(super) enum Phase {
 }
 
 /// The state shared between the operator and the simulation driver.
-pub(super) struct RunContext {
-    pub(super) record: Record,
+pub(super) struct SimOperatorContext {
+    pub(super) record: SimRecorder,
     /// The managers' addresses.
     pub(super) addresses: Rc<[String]>,
     /// All machines, with the managers first.
-    pub(super) machines: Vec<Rc<Machine>>,
-    pub(super) phase: Cell<Phase>,
+    pub(super) machines: Vec<Rc<SimDaemonMachine>>,
+    pub(super) phase: Cell<SimulationPhase>,
     /// The root CA that issued certificates at the end of startup.
     pub(super) first_root: RefCell<Vec<u8>>,
     /// The time at which the revocation of the operator [`GUEST`] was acknowledged.
     pub(super) revoked: Cell<Option<Instant>>,
 }
 
-impl RunContext {
-    fn client(&self, number: u64, operator: &Operator) -> Client {
+impl SimOperatorContext {
+    fn client(&self, number: u64, operator: &OperatorCredentials) -> ControlApiClient {
         let managers = ManagerClients::new(operator.clone(), self.addresses.to_vec());
         let managers = managers.expect("the managers have addresses");
-        Client::new(number, self.record.plan.seed, managers, &self.record.history)
+        ControlApiClient::new(number, self.record.plan.seed, managers, &self.record.history)
     }
 
     /// Sleeps for a random time of up to half the fault phase.
-    async fn random_delay(&self, client: &Client) {
+    async fn random_delay(&self, client: &ControlApiClient) {
         let fault_phase = u64::try_from(self.record.plan.fault_phase.as_micros()).unwrap_or(u64::MAX);
         sleep(client.rng.micros(0, fault_phase / 2)).await;
     }
 
-    fn workers(&self) -> impl Iterator<Item = &Rc<Machine>> + Clone {
+    fn workers(&self) -> impl Iterator<Item = &Rc<SimDaemonMachine>> + Clone {
         self.machines.iter().filter(|machine| !machine.is_manager())
     }
 }
 
 /// Runs the simulated operator, which uses the cluster and checks the results.
-pub(super) async fn run(context: Rc<RunContext>) -> turmoil::Result {
+pub(super) async fn run(context: Rc<SimOperatorContext>) -> turmoil::Result {
     match timeout(STARTUP_TIMEOUT, bootstrap_cluster(&context))
         .await
         .context("timed out")
@@ -104,17 +104,21 @@ pub(super) async fn run(context: Rc<RunContext>) -> turmoil::Result {
         Ok((operator, guest)) => operate(&context, &operator, &guest).await,
         Err(why) => {
             let why = format!("the cluster did not start: {why:#}");
-            context.record.violation(Rule::WritesResume, why);
+            context.record.violation(InvariantRule::WritesResume, why);
         }
     }
-    context.phase.set(Phase::Finished);
+    context.phase.set(SimulationPhase::Finished);
     Ok(())
 }
 
 /// Uses the cluster during the fault phase, and then checks that it recovers.
-async fn operate(context: &Rc<RunContext>, operator: &Operator, guest: &Operator) {
+async fn operate(
+    context: &Rc<SimOperatorContext>,
+    operator: &OperatorCredentials,
+    guest: &OperatorCredentials,
+) {
     context.record.note("the cluster is up");
-    context.phase.set(Phase::Faults);
+    context.phase.set(SimulationPhase::Faults);
     let client = |number| context.client(number, operator);
     let workloads =
         (1..=context.record.plan.clients).map(|number| run_workload(context.clone(), client(number)));
@@ -126,7 +130,7 @@ async fn operate(context: &Rc<RunContext>, operator: &Operator, guest: &Operator
         context.client(2_001, guest),
     )));
     let refresher = spawn_local(refresh_credentials(client(2_003)));
-    while context.phase.get() == Phase::Faults {
+    while context.phase.get() == SimulationPhase::Faults {
         sleep(Duration::from_millis(20)).await;
     }
     let mut client = client(1_000);
@@ -143,7 +147,9 @@ async fn operate(context: &Rc<RunContext>, operator: &Operator, guest: &Operator
 /// Creates the simulated cluster: runs `init` on the first manager and creates join tokens for the other
 /// nodes. Then creates an image, a secret, the services and a second operator. That operator is revoked later
 /// in the run.
-async fn bootstrap_cluster(context: &RunContext) -> anyhow::Result<(Operator, Operator)> {
+async fn bootstrap_cluster(
+    context: &SimOperatorContext,
+) -> anyhow::Result<(OperatorCredentials, OperatorCredentials)> {
     let (first, others) = context
         .machines
         .split_first()
@@ -210,8 +216,8 @@ async fn bootstrap_cluster(context: &RunContext) -> anyhow::Result<(Operator, Op
     Ok((admin, operator(key, enrollment)?))
 }
 
-fn operator(key: Key, enrollment: EnrollResponse) -> anyhow::Result<Operator> {
-    Ok(Operator::new(Identity::new(Credentials {
+fn operator(key: Key, enrollment: EnrollResponse) -> anyhow::Result<OperatorCredentials> {
+    Ok(OperatorCredentials::new(Identity::new(Credentials {
         key,
         certificate: Certificate::from_der(&enrollment.certificate)?,
         chain: enrollment.chain,
@@ -232,7 +238,7 @@ fn issue_operator_request(name: &str, key: &Key) -> anyhow::Result<IssueOperator
 
 /// Creates an image, a secret, the objects that clients compete to update, and the services. The service that
 /// is scaled later starts with one replica per worker.
-async fn create_workload(control: &mut Control, context: &RunContext) -> anyhow::Result<()> {
+async fn create_workload(control: &mut Control, context: &SimOperatorContext) -> anyhow::Result<()> {
     let blobs = image::blobs();
     for blob in &blobs {
         let header = BlobHeader {
@@ -313,7 +319,7 @@ async fn wait_until(mut holds: impl AsyncFnMut() -> bool) {
 }
 
 /// Runs a random mix of operator actions.
-async fn run_workload(context: Rc<RunContext>, mut client: Client) {
+async fn run_workload(context: Rc<SimOperatorContext>, mut client: ControlApiClient) {
     for turn in 1.. {
         sleep(client.rng.micros(20_000, 400_000)).await;
         match client.rng.below(20) {
@@ -331,7 +337,7 @@ async fn run_workload(context: Rc<RunContext>, mut client: Client) {
 }
 
 /// Sets a random replica count that always fits on two workers.
-async fn scale(context: &RunContext, client: &mut Client) {
+async fn scale(context: &SimOperatorContext, client: &mut ControlApiClient) {
     let Some((mut spec, version, _)) = client.read_service(SERVICE).await else {
         return;
     };
@@ -343,30 +349,30 @@ async fn scale(context: &RunContext, client: &mut Client) {
 }
 
 /// Drains a random worker until the end of the fault phase.
-async fn drain(context: &RunContext, client: &mut Client) {
+async fn drain(context: &SimOperatorContext, client: &mut ControlApiClient) {
     let workers: Vec<&str> = context.workers().map(|machine| machine.name.as_str()).collect();
     if let Some(worker) = client.rng.pick(&workers)
         && client.set_availability(worker, Availability::Drain).await
     {
-        context.record.count(Counter::WorkerFaults);
+        context.record.count(RunEventCounter::WorkerFaults);
         context.record.note(format_args!("{worker} is drained"));
     }
 }
 
 /// Rotates the root CA up to twice, at random times.
-async fn rotate(context: Rc<RunContext>, mut client: Client) {
+async fn rotate(context: Rc<SimOperatorContext>, mut client: ControlApiClient) {
     for _ in 0..client.rng.below(3) {
         context.random_delay(&client).await;
         if client.rotate().await {
             context.record.note("the root is rotated");
-            context.record.count(Counter::Rotations);
+            context.record.count(RunEventCounter::Rotations);
         }
     }
 }
 
 /// Keeps the operator's trust bundle and certificate up to date for all clients, as the CLI does. Enrolls the
 /// operator again if it missed a root CA rotation.
-async fn refresh_credentials(mut client: Client) {
+async fn refresh_credentials(mut client: ControlApiClient) {
     let mut failures = 0;
     loop {
         sleep(client.rng.micros(100_000, 300_000)).await;
@@ -394,7 +400,7 @@ async fn refresh_credentials(mut client: Client) {
 }
 
 /// Revokes the second operator, [`GUEST`], at a random time.
-async fn revoke(context: Rc<RunContext>, mut client: Client) {
+async fn revoke(context: Rc<SimOperatorContext>, mut client: ControlApiClient) {
     context.random_delay(&client).await;
     let Ok(request_id) = new_id() else { return };
     let request = RemoveRequest {
@@ -407,14 +413,14 @@ async fn revoke(context: Rc<RunContext>, mut client: Client) {
     let send = |mut control: Control, request| async move { control.remove_object(request).await };
     while !matches!(
         client.send_with_retry(RPC_TIMEOUT, request.clone(), send).await,
-        Outcome::Done(..)
+        WriteRequestOutcome::Done(..)
     ) {}
     context.record.note("the guest is revoked");
     context.revoked.set(Some(Instant::now()));
 }
 
 /// Repeatedly sends requests as the operator [`GUEST`], and checks that they are denied after the revocation.
-async fn probe_as_guest(context: Rc<RunContext>, mut client: Client) {
+async fn probe_as_guest(context: Rc<SimOperatorContext>, mut client: ControlApiClient) {
     let mut denied = false;
     loop {
         sleep(client.rng.micros(20_000, 200_000)).await;
@@ -429,7 +435,7 @@ async fn probe_as_guest(context: Rc<RunContext>, mut client: Client) {
         let served = timeout(RPC_TIMEOUT, control.list_objects(ListRequest::of(Kind::Secret))).await;
         match (is_revoked, served) {
             (true, Ok(Ok(_))) => context.record.violation(
-                Rule::RevokedClientsDenied,
+                InvariantRule::RevokedClientsDenied,
                 format_args!("m{} served a revoked operator", at + 1),
             ),
             (true, Ok(Err(_))) if !denied => {
@@ -442,7 +448,7 @@ async fn probe_as_guest(context: Rc<RunContext>, mut client: Client) {
 }
 
 /// Checks that a write succeeds soon after all faults are reverted.
-async fn check_write_recovery(context: &RunContext, client: &mut Client) {
+async fn check_write_recovery(context: &SimOperatorContext, client: &mut ControlApiClient) {
     let served = timeout(WRITE_RECOVERY_TIMEOUT, async {
         while !client.write().await {
             sleep(Duration::from_millis(20)).await;
@@ -451,7 +457,7 @@ async fn check_write_recovery(context: &RunContext, client: &mut Client) {
     match served.await {
         Ok(()) => context.record.note("a write succeeded"),
         Err(_) => context.record.violation(
-            Rule::WritesResume,
+            InvariantRule::WritesResume,
             "no write succeeded after all faults were reverted",
         ),
     }
@@ -459,8 +465,8 @@ async fn check_write_recovery(context: &RunContext, client: &mut Client) {
 
 /// Checks that the running tasks reach the desired state, every task has its secret, all nodes have rejoined and one
 /// root CA is left.
-async fn check_convergence(context: &RunContext, client: &mut Client) {
-    let mut last = Err((Rule::WritesResume, "no manager responds".to_owned()));
+async fn check_convergence(context: &SimOperatorContext, client: &mut ControlApiClient) {
+    let mut last = Err((InvariantRule::WritesResume, "no manager responds".to_owned()));
     let settled = timeout(CONVERGENCE_TIMEOUT, async {
         sleep(Duration::from_secs(1)).await; // let in-flight requests finish first
         for worker in context.workers() {
@@ -476,7 +482,7 @@ async fn check_convergence(context: &RunContext, client: &mut Client) {
     match last {
         Ok(()) => {
             context.record.note("the desired tasks are running");
-            context.record.count(Counter::ConvergenceChecks);
+            context.record.count(RunEventCounter::ConvergenceChecks);
         }
         Err((rule, why)) => context
             .record
@@ -485,22 +491,25 @@ async fn check_convergence(context: &RunContext, client: &mut Client) {
 }
 
 /// Returns the first difference between the actual and the desired state as an error.
-async fn check_desired_state(context: &RunContext, client: &mut Client) -> Result<(), (Rule, String)> {
-    let differs = |why: String| Err((Rule::DesiredTasksRunning, why));
+async fn check_desired_state(
+    context: &SimOperatorContext,
+    client: &mut ControlApiClient,
+) -> Result<(), (InvariantRule, String)> {
+    let differs = |why: String| Err((InvariantRule::DesiredTasksRunning, why));
     let Some((spec, ..)) = client.read_service(SERVICE).await else {
         return differs("could not read the service".into());
     };
     let services = [SERVICE, PINNED].map(str::to_owned);
     let replicas = spec.replicas as usize + 1;
     let tasks = settled::check_converged(&mut client.managers, &services, replicas).await?;
-    let rotated = context.record.history.lock().counts[Counter::Rotations] > 0;
+    let rotated = context.record.history.lock().counts[RunEventCounter::Rotations] > 0;
     if let Ok(mut control) = client.managers.control(0)
         && let Ok(status) = status(&mut control).await
         && rotated
         && *context.first_root.borrow() == status.issuer
     {
         return Err((
-            Rule::RotationCompletes,
+            InvariantRule::RotationCompletes,
             "the previous root CA still issues certificates after the rotation".into(),
         ));
     }
@@ -524,14 +533,14 @@ async fn check_desired_state(context: &RunContext, client: &mut Client) -> Resul
     for at in 0..client.managers.count() {
         check_can_sign(client, at).await.map_err(|error| {
             let why = format!("m{} cannot issue certificates: {error:#}", at + 1);
-            (Rule::RootKeyDecryptable, why)
+            (InvariantRule::RootKeyDecryptable, why)
         })?;
     }
     Ok(())
 }
 
 /// Checks that a manager can decrypt the issuing root's key, by requesting a certificate.
-async fn check_can_sign(client: &mut Client, at: usize) -> anyhow::Result<()> {
+async fn check_can_sign(client: &mut ControlApiClient, at: usize) -> anyhow::Result<()> {
     let name = format!("operator-{}", client.history.now_us());
     let request = issue_operator_request(&name, &Key::generate()?)?;
     client.managers.control(at)?.issue_operator(request).await?;

@@ -22,10 +22,10 @@ use crate::sim::world::SimClock;
 
 /// A simulated launcher, which pretends to run the tasks of one worker machine. Clones share the same state.
 #[derive(Clone, Default)]
-pub(super) struct Sandbox(Arc<Mutex<SandboxState>>);
+pub(super) struct SimTaskLauncher(Arc<Mutex<SimTaskLauncherState>>);
 
 #[derive(Default)]
-struct SandboxState {
+struct SimTaskLauncherState {
     tasks: BTreeMap<TaskId, SimTask>,
     layers: BTreeMap<DiffId, LayerRecord>,
     /// The channel to the currently running worker daemon.
@@ -39,8 +39,8 @@ struct SimTask {
     secrets: Vec<(String, Vec<u8>)>,
 }
 
-impl Sandbox {
-    fn inner(&self) -> MutexGuard<'_, SandboxState> {
+impl SimTaskLauncher {
+    fn inner(&self) -> MutexGuard<'_, SimTaskLauncherState> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -169,7 +169,7 @@ impl Sandbox {
     }
 }
 
-impl SandboxState {
+impl SimTaskLauncherState {
     fn unpack(&mut self, diff_id: DiffId) -> LayerRecord {
         let record = LayerRecord {
             diff_id: diff_id.clone(),

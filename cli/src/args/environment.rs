@@ -6,7 +6,7 @@ use std::path::PathBuf;
 
 /// The process environment of one invocation.
 #[derive(Debug, Clone)]
-pub struct Environment {
+pub struct ProcessEnvironment {
     /// Configuration directory, which holds contexts and their keys.
     pub config: PathBuf,
     /// The login name of the user, which is the default name of a new cluster's first operator.
@@ -19,7 +19,7 @@ pub struct Environment {
     pub stdin_terminal: bool,
 }
 
-impl Environment {
+impl ProcessEnvironment {
     /// Reads the process's environment.
     pub fn from_process() -> Self {
         let home = directory_from_env("HOME").unwrap_or_else(|| PathBuf::from("/"));

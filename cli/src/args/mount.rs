@@ -1,6 +1,6 @@
 //! Parses `--volume`, `--mount`, `--tmpfs` and `--device` in Docker's syntax.
 
-pub(crate) use bulkhead_compose::value::mount::{Mount, device};
+pub(crate) use bulkhead_compose::value::mount::{ServiceMount, device};
 use bulkhead_proto::limits;
 use bulkhead_proto::wire::TmpfsMount;
 
@@ -13,13 +13,13 @@ const VOLUME_HINT: &str =
 const MOUNT_HINT: &str = "write type=volume,source=NAME,target=/path[,readonly], type=tmpfs,target=/path[,tmpfs-size=64m] or type=bind,source=/path,target=/path[,readonly]";
 
 /// Validates a bind mount of a host path. To use such a mount, a service needs an operator's permission (a grant).
-fn bind_mount(subject: &str, source: &str, path: &str, read_only: bool) -> Result<Mount, CliError> {
+fn bind_mount(subject: &str, source: &str, path: &str, read_only: bool) -> Result<ServiceMount, CliError> {
     const HELP: &str = "a bind mount needs an absolute host path, like /srv/media; for storage that the cluster manages, use \
      a volume: NAME:/path";
     if source != "/" {
         validate_mount_path(subject, source, HELP)?;
     }
-    Ok(Mount::host(
+    Ok(ServiceMount::host(
         source,
         &validate_mount_path(subject, path, HELP)?,
         read_only,
@@ -27,7 +27,7 @@ fn bind_mount(subject: &str, source: &str, path: &str, read_only: bool) -> Resul
 }
 
 /// Parses `NAME:/path`, optionally with `:ro` or `:rw`, or `/path`.
-pub(crate) fn volume(text: &str) -> Result<Mount, CliError> {
+pub(crate) fn volume(text: &str) -> Result<ServiceMount, CliError> {
     let subject = "volume";
     let parts: Vec<&str> = text.split(':').collect();
     let (source, path, options) = match parts[..] {
@@ -57,7 +57,7 @@ pub(crate) fn volume(text: &str) -> Result<Mount, CliError> {
     if source.starts_with(['/', '.', '~']) {
         return bind_mount(subject, source, path, read_only);
     }
-    Ok(Mount::volume(
+    Ok(ServiceMount::volume(
         source,
         &validate_mount_path(subject, path, VOLUME_HINT)?,
         read_only,
@@ -65,7 +65,7 @@ pub(crate) fn volume(text: &str) -> Result<Mount, CliError> {
 }
 
 /// Parses `/path` or `/path:size=64m`.
-pub(crate) fn tmpfs(text: &str) -> Result<Mount, CliError> {
+pub(crate) fn tmpfs(text: &str) -> Result<ServiceMount, CliError> {
     let help = "write an absolute path, like /cache or /cache:size=64m";
     let (path, option) = text.split_once(':').unwrap_or((text, ""));
     let path = validate_mount_path("tmpfs", path, help)?;
@@ -80,11 +80,11 @@ pub(crate) fn tmpfs(text: &str) -> Result<Mount, CliError> {
             ));
         }
     };
-    Ok(Mount::Tmpfs(TmpfsMount { path, size_bytes }))
+    Ok(ServiceMount::Tmpfs(TmpfsMount { path, size_bytes }))
 }
 
 /// Parses a `--mount` value such as `type=volume,source=NAME,target=/path,readonly`.
-pub(crate) fn mount(text: &str) -> Result<Mount, CliError> {
+pub(crate) fn mount(text: &str) -> Result<ServiceMount, CliError> {
     let subject = "mount";
     let invalid = |reason| field_error(subject, reason, MOUNT_HINT);
     let (mut kind, mut source, mut target, mut read_only, mut size) = ("volume", "", "", false, None);
@@ -106,7 +106,7 @@ pub(crate) fn mount(text: &str) -> Result<Mount, CliError> {
                 let reason = format!("'{source}' is a path, not a volume name");
                 return Err(field_error(subject, reason, "use type=bind for a host directory"));
             }
-            Ok(Mount::volume(source, &path, read_only))
+            Ok(ServiceMount::volume(source, &path, read_only))
         }
         "tmpfs" if source.is_empty() && !read_only => {
             let size = size.map_or_else(String::new, |size| format!(":size={size}"));
@@ -145,7 +145,7 @@ mod tests {
             ),
             ("/cache", of("", "/cache", false)),
         ] {
-            assert_eq!(volume(text), Ok(Mount::Volume(want)), "{text}");
+            assert_eq!(volume(text), Ok(ServiceMount::Volume(want)), "{text}");
         }
         for (text, part) in [
             ("./x:/srv", "not a normalized absolute path"),
@@ -169,9 +169,9 @@ mod tests {
             path: "/cache".into(),
             size_bytes: 1 << 20,
         };
-        assert_eq!(tmpfs("/cache:size=1m"), Ok(Mount::Tmpfs(want)));
+        assert_eq!(tmpfs("/cache:size=1m"), Ok(ServiceMount::Tmpfs(want)));
         assert!(
-            matches!(tmpfs("/var/x"), Ok(Mount::Tmpfs(mount)) if mount.size_bytes == limits::TASK_TMP_BYTES)
+            matches!(tmpfs("/var/x"), Ok(ServiceMount::Tmpfs(mount)) if mount.size_bytes == limits::TASK_TMP_BYTES)
         );
         for bad in [
             "",
@@ -194,10 +194,10 @@ mod tests {
             ("src=data,dst=/data,readonly", of("data", "/data", true)),
             ("type=volume,target=/data,ro=false", of("", "/data", false)),
         ] {
-            assert_eq!(mount(text), Ok(Mount::Volume(want)), "{text}");
+            assert_eq!(mount(text), Ok(ServiceMount::Volume(want)), "{text}");
         }
         let host = |source: &str, read_only| {
-            Mount::Host(BindMount {
+            ServiceMount::Host(BindMount {
                 source: source.into(),
                 path: "/media".into(),
                 read_only,
@@ -211,7 +211,7 @@ mod tests {
         };
         assert_eq!(
             mount("type=tmpfs,target=/x,tmpfs-size=1m"),
-            Ok(Mount::Tmpfs(memory))
+            Ok(ServiceMount::Tmpfs(memory))
         );
         for (text, part) in [
             ("type=volume,source=/srv,target=/srv", "not a volume name"),

@@ -7,32 +7,32 @@ pub(crate) use bulkhead_compose::value::quantity::{in_millis, millis, nonzero};
 
 /// An absolute or relative point in time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Since {
+pub enum PointInTime {
     /// A duration before now.
     Ago(Duration),
     /// A Unix time in milliseconds.
     At(i64),
 }
 
-impl Since {
+impl PointInTime {
     /// Returns the Unix time in milliseconds, given the current time `now`.
     pub fn resolve(self, now: i64) -> i64 {
         match self {
-            Since::At(at) => at,
-            Since::Ago(ago) => now.saturating_sub(i64::try_from(ago.as_millis()).unwrap_or(i64::MAX)),
+            PointInTime::At(at) => at,
+            PointInTime::Ago(ago) => now.saturating_sub(i64::try_from(ago.as_millis()).unwrap_or(i64::MAX)),
         }
     }
 }
 
 /// Parses a duration like `10m`, or a time like `2026-01-31T12:00:00Z`.
-pub fn since(text: &str) -> Result<Since, String> {
+pub fn since(text: &str) -> Result<PointInTime, String> {
     if let Ok(duration) = duration(text) {
-        return Ok(Since::Ago(duration));
+        return Ok(PointInTime::Ago(duration));
     }
     let time: jiff::Timestamp = text
         .parse()
         .map_err(|_| "write a duration like 10m, or a time like 2026-01-31T12:00:00Z")?;
-    Ok(Since::At(time.as_millisecond()))
+    Ok(PointInTime::At(time.as_millisecond()))
 }
 
 /// Wraps [`size`] as a clap value parser.
@@ -46,8 +46,8 @@ mod tests {
 
     #[test]
     fn since_flag_accepts_a_duration_or_a_timestamp() {
-        assert_eq!(since("10m"), Ok(Since::Ago(Duration::from_secs(600))));
-        assert_eq!(since("1970-01-01T00:00:01Z"), Ok(Since::At(1_000)));
+        assert_eq!(since("10m"), Ok(PointInTime::Ago(Duration::from_secs(600))));
+        assert_eq!(since("1970-01-01T00:00:01Z"), Ok(PointInTime::At(1_000)));
         assert!(since("yesterday").is_err());
     }
 }

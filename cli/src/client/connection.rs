@@ -23,7 +23,7 @@ use tonic::{Response, Status};
 use bulkhead_identity::tls::{self, ExpectedServer};
 use bulkhead_platform::unix_socket::{self, DialError, SocketError};
 
-use crate::client::context::{Context, reorder};
+use crate::client::context::{CliContext, reorder};
 use crate::client::refresh::{reenroll_with_key, refresh_credentials};
 use crate::error::{CliError, CliResultExt as _, from_status};
 use crate::output::text;
@@ -81,14 +81,14 @@ impl RequestTimeouts {
 
 /// The address of one manager, and a channel that connects lazily.
 #[derive(Debug, Clone)]
-struct Endpoint {
+struct ManagerEndpoint {
     address: String,
     channel: Channel,
 }
 
 /// The side effects of a request, which determine whether it can be retried.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum RequestEffect {
+pub(crate) enum RequestSideEffect {
     /// The request changes nothing.
     Read,
     /// An idempotent change. It may have been applied even if no response arrived.
@@ -108,8 +108,8 @@ pub(crate) struct ManagerStatusResult {
 
 /// A connection to the managers of one cluster, or to the local socket of one daemon.
 #[derive(Debug)]
-pub(crate) struct Connection {
-    endpoints: Vec<Endpoint>,
+pub(crate) struct ApiConnection {
+    endpoints: Vec<ManagerEndpoint>,
     /// Index of the manager endpoint that requests are sent to, or `None` if none has been selected yet.
     chosen: Option<usize>,
     /// Index of the endpoint to try first the next time that a manager must be selected.
@@ -118,18 +118,18 @@ pub(crate) struct Connection {
     key: Option<KeyId>,
     /// The CLI context, which caches the managers' addresses. `None` if the CLI is connected to a local Unix
     /// socket instead.
-    context: Option<Context>,
+    context: Option<CliContext>,
 }
 
-impl Connection {
+impl ApiConnection {
     /// Connects to the cluster of a context, as its operator.
-    pub(crate) fn from_context(context: Context) -> Result<Self, CliError> {
+    pub(crate) fn from_context(context: CliContext) -> Result<Self, CliError> {
         let identity = context.identity()?;
-        let endpoint = |address: String| -> Result<Endpoint, CliError> {
+        let endpoint = |address: String| -> Result<ManagerEndpoint, CliError> {
             let help = "correct the context's list of managers, or create the context again";
             let channel = tls::channel(&identity, &address, ExpectedServer::AnyManager);
             let channel = channel.or_cli_error(Code::Unreachable, &address, help)?;
-            Ok(Endpoint { address, channel })
+            Ok(ManagerEndpoint { address, channel })
         };
         let endpoints = context.managers()?.into_iter().map(endpoint);
         Ok(Self {
@@ -143,7 +143,7 @@ impl Connection {
 
     /// Connects to the local socket of a daemon.
     pub(crate) fn to_socket(path: &Path) -> Self {
-        let endpoint = Endpoint {
+        let endpoint = ManagerEndpoint {
             address: path.display().to_string(),
             channel: unix_socket::connect(path),
         };
@@ -169,7 +169,7 @@ impl Connection {
         method: impl AsyncFn(&mut Control, Q) -> Result<Response<R>, Status>,
     ) -> Result<R, CliError> {
         let call = async |mut control| method(&mut control, request.clone()).await;
-        self.call(RequestEffect::Read, RequestTimeouts::default(), subject, call)
+        self.call(RequestSideEffect::Read, RequestTimeouts::default(), subject, call)
             .await
     }
 
@@ -245,7 +245,7 @@ impl Connection {
             .await
     }
 
-    /// Like [`Connection::change`], with custom timeouts.
+    /// Like [`ApiConnection::change`], with custom timeouts.
     pub(crate) async fn change_within<Q: Clone, R>(
         &mut self,
         timeouts: RequestTimeouts,
@@ -254,13 +254,14 @@ impl Connection {
         method: impl AsyncFn(&mut Control, Q) -> Result<Response<R>, Status>,
     ) -> Result<R, CliError> {
         let call = async |mut control| method(&mut control, request.clone()).await;
-        self.call(RequestEffect::Change, timeouts, subject, call).await
+        self.call(RequestSideEffect::Change, timeouts, subject, call)
+            .await
     }
 
     /// Sends a request, retrying until it succeeds, fails permanently or times out.
     pub(crate) async fn call<R>(
         &mut self,
-        effect: RequestEffect,
+        effect: RequestSideEffect,
         timeouts: RequestTimeouts,
         subject: &str,
         call: impl AsyncFn(Control) -> Result<Response<R>, Status>,
@@ -292,7 +293,7 @@ impl Connection {
             };
             let delay = backoff.next_delay();
             if Instant::now() + delay + MIN_ATTEMPT_TIME >= deadline
-                || (sent && effect == RequestEffect::Once)
+                || (sent && effect == RequestSideEffect::Once)
             {
                 return Err(give_up(effect, sent, subject, failure));
             }
@@ -470,7 +471,7 @@ impl Connection {
             // This is only a cache. Without it, the next command searches for a manager again.
             let _ = context.save_managers(&list);
         }
-        let Endpoint { address, channel } = self.endpoints[at].clone();
+        let ManagerEndpoint { address, channel } = self.endpoints[at].clone();
         if refresh_credentials(&context, channel, status).await {
             // Reconnect to the same manager with the new certificate.
             *self = Self::from_context(context)?;
@@ -608,8 +609,8 @@ fn root_cause(status: &Status) -> String {
     innermost.map_or_else(|| status.message().to_owned(), ToString::to_string)
 }
 
-fn give_up(effect: RequestEffect, sent: bool, subject: &str, last: CliError) -> CliError {
-    if effect == RequestEffect::Read || !sent {
+fn give_up(effect: RequestSideEffect, sent: bool, subject: &str, last: CliError) -> CliError {
+    if effect == RequestSideEffect::Read || !sent {
         return last;
     }
     let reason = format!("the change was sent, but no response arrived: {}", last.reason());
@@ -693,19 +694,19 @@ mod tests {
     fn failed_request_reports_unknown_outcome_only_if_it_was_a_write_that_was_sent() {
         let last = || CliError::new(Code::NoQuorum, "x", "no leader", "wait");
         assert_eq!(
-            give_up(RequestEffect::Change, true, "x", last()).code(),
+            give_up(RequestSideEffect::Change, true, "x", last()).code(),
             Code::OutcomeUnknown
         );
         assert_eq!(
-            give_up(RequestEffect::Change, false, "x", last()).code(),
+            give_up(RequestSideEffect::Change, false, "x", last()).code(),
             Code::NoQuorum
         );
         assert_eq!(
-            give_up(RequestEffect::Read, true, "x", last()).code(),
+            give_up(RequestSideEffect::Read, true, "x", last()).code(),
             Code::NoQuorum
         );
         assert_eq!(
-            give_up(RequestEffect::Once, true, "x", last()).code(),
+            give_up(RequestSideEffect::Once, true, "x", last()).code(),
             Code::OutcomeUnknown
         );
     }

@@ -28,19 +28,19 @@ pub(crate) fn name(text: &str) -> Result<String, String> {
 
 /// The directory that holds all CLI contexts. A context stores the credentials and addresses for one cluster.
 #[derive(Debug, Clone)]
-pub(crate) struct Contexts {
+pub(crate) struct CliContextStore {
     root: PathBuf,
 }
 
 /// A CLI context: a named directory with the operator's key and the managers' addresses for one cluster.
 #[derive(Debug, Clone)]
-pub(crate) struct Context {
+pub(crate) struct CliContext {
     /// The context's name.
     pub(crate) name: String,
     directory: PathBuf,
 }
 
-impl Contexts {
+impl CliContextStore {
     /// Returns the contexts in a configuration directory, which need not exist.
     pub(crate) fn under(config: &Path) -> Self {
         Self {
@@ -70,7 +70,7 @@ impl Contexts {
     }
 
     /// Returns the named context, or the current one if `named` is `None`.
-    pub(crate) fn find(&self, named: Option<&str>) -> Result<Context, CliError> {
+    pub(crate) fn find(&self, named: Option<&str>) -> Result<CliContext, CliError> {
         let chosen = named.map(str::to_owned).or_else(|| self.current());
         let chosen = chosen.ok_or_else(|| {
             let reason = "no context is selected, and --context is not set";
@@ -94,7 +94,7 @@ impl Contexts {
     }
 
     /// Creates the directory of a new context.
-    pub(crate) fn create(&self, name: &str) -> Result<Context, CliError> {
+    pub(crate) fn create(&self, name: &str) -> Result<CliContext, CliError> {
         let context = self.at(name);
         let parent = self.root.join("contexts");
         let created = DirBuilder::new().mode(0o700).recursive(true).create(&parent);
@@ -111,7 +111,7 @@ impl Contexts {
     }
 
     /// Removes a newly created context for which no operator key was stored, so that its name can be used again.
-    pub(crate) fn discard(&self, context: &Context) {
+    pub(crate) fn discard(&self, context: &CliContext) {
         let _ = self.remove(&context.name); // if this fails, the next attempt reports it
     }
 
@@ -132,15 +132,15 @@ impl Contexts {
         Ok(())
     }
 
-    fn at(&self, name: &str) -> Context {
-        Context {
+    fn at(&self, name: &str) -> CliContext {
+        CliContext {
             name: name.to_owned(),
             directory: self.root.join("contexts").join(name),
         }
     }
 }
 
-impl Context {
+impl CliContext {
     /// Returns the path of the operator's key file, which [`crate::client::key`] reads and writes.
     pub(crate) fn key_file(&self) -> PathBuf {
         self.directory.join("key")
@@ -206,7 +206,7 @@ mod tests {
     #[test]
     fn context_is_created_selected_and_removed() {
         let directory = tempfile::tempdir().expect("a temporary directory");
-        let contexts = Contexts::under(&directory.path().join("bulkhead"));
+        let contexts = CliContextStore::under(&directory.path().join("bulkhead"));
         assert_eq!(
             contexts.find(None).map(|_| ()).map_err(|e| e.code()),
             Err(Code::NoContext)

@@ -8,7 +8,7 @@ use bulkhead_proto::wire::{GetLocalStatusRequest, LocalStatus, Phase};
 use tokio::process::Command;
 use tokio::time::{Instant, sleep};
 
-use crate::client::connection::Connection;
+use crate::client::connection::ApiConnection;
 use crate::error::{CliError, CliResultExt as _, Code, from_status};
 
 /// Maximum time a daemon may take to respond or to become ready on a slow host.
@@ -19,12 +19,12 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// One of the two daemons that a host can run: the manager or the worker.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Daemon {
+pub(crate) enum DaemonKind {
     Manager,
     Worker,
 }
 
-impl Daemon {
+impl DaemonKind {
     pub(crate) const ALL: [Self; 2] = [Self::Manager, Self::Worker];
 
     pub(crate) fn name(self) -> &'static str {
@@ -62,8 +62,8 @@ impl Daemon {
 
     /// Opens a new connection to the daemon's local socket. Callers must reconnect after a manager joins a
     /// cluster, because older connections do not serve the cluster API.
-    pub(crate) fn connect(self) -> Connection {
-        Connection::to_socket(&self.socket())
+    pub(crate) fn connect(self) -> ApiConnection {
+        ApiConnection::to_socket(&self.socket())
     }
 
     /// Returns the daemon's status, or an error if it does not respond.
@@ -149,7 +149,7 @@ impl Daemon {
 }
 
 /// Requests a daemon's status over its local socket.
-pub(crate) async fn local_status(daemon: &Connection) -> Result<LocalStatus, CliError> {
+pub(crate) async fn local_status(daemon: &ApiConnection) -> Result<LocalStatus, CliError> {
     let mut local = daemon.local();
     match tokio::time::timeout(STATUS_TIMEOUT, local.get_status(GetLocalStatusRequest {})).await {
         Ok(Ok(response)) => Ok(response.into_inner()),
@@ -181,7 +181,7 @@ pub(crate) fn phase_name(status: &LocalStatus) -> &'static str {
 /// Checks that both the manager and the worker of this host can leave the cluster. This check runs before
 /// either one leaves, so that the host does not leave only partly.
 pub(crate) async fn check_may_leave() -> Result<(), CliError> {
-    for daemon in Daemon::ALL {
+    for daemon in DaemonKind::ALL {
         if daemon.is_unresponsive().await {
             let help = format!("run 'systemctl start {}' first", daemon.unit());
             return Err(CliError::new(
@@ -192,14 +192,14 @@ pub(crate) async fn check_may_leave() -> Result<(), CliError> {
             ));
         }
     }
-    if Daemon::Manager
+    if DaemonKind::Manager
         .membership()
         .await
         .is_none_or(|status| !status.role().is_raft_member())
     {
         return Ok(());
     }
-    let status = Daemon::Manager.connect().status().await?;
+    let status = DaemonKind::Manager.connect().status().await?;
     let others = || {
         status
             .members

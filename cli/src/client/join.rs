@@ -2,13 +2,13 @@
 
 use bulkhead_proto::wire::{JoinProgress, JoinRequest, StepState};
 
-use crate::client::connection::Connection;
+use crate::client::connection::ApiConnection;
 use crate::error::{CliError, Code, from_status};
 use crate::output::text;
 
 /// Makes a daemon join a cluster, shows each step, and returns the new node's ID.
 pub(crate) async fn join_with_progress(
-    daemon: &Connection,
+    daemon: &ApiConnection,
     request: JoinRequest,
     mut show: impl FnMut(&JoinProgress, &str),
 ) -> Result<String, CliError> {
@@ -91,7 +91,7 @@ impl JoinChecklist {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::output::{Progress, ProgressKind};
+    use crate::output::{ProgressDisplay, ProgressKind};
 
     fn step(step: &str, state: StepState, detail: &str, node: &[u8]) -> JoinProgress {
         JoinProgress {
@@ -109,7 +109,7 @@ mod tests {
 
     fn joined(steps: &[JoinProgress]) -> (String, Result<String, Code>) {
         let mut out = Vec::new();
-        let mut progress = Progress::new(ProgressKind::Plain, false, &mut out);
+        let mut progress = ProgressDisplay::new(ProgressKind::Plain, false, &mut out);
         let mut checklist = JoinChecklist::default();
         for step in steps {
             checklist.record(step, &mut |step: &JoinProgress, line: &str| {

@@ -12,15 +12,15 @@ use bulkhead_proto::wire::{EnrollResponse, JoinProgress, ManagerAddress};
 use bulkhead_proto::{ClusterId, Role};
 use tokio::sync::mpsc;
 
-use crate::client::context::{Context, unwritable};
+use crate::client::context::{CliContext, unwritable};
 use crate::client::join::JoinChecklist;
 use crate::error::{CliError, Code};
-use crate::output::{Progress, text};
+use crate::output::{ProgressDisplay, text};
 
 /// Maximum number of enrollment steps queued for display.
 const STEP_QUEUE_LEN: usize = 64;
 
-impl Context {
+impl CliContext {
     /// Returns the operator's identity in this cluster. Fails if the certificate has expired.
     pub(crate) fn identity(&self) -> Result<Identity, CliError> {
         let path = self.key_file();
@@ -93,7 +93,7 @@ impl Context {
         join_token: &str,
         addresses: Vec<String>,
         name: String,
-        progress: &mut Progress<'_>,
+        progress: &mut ProgressDisplay<'_>,
     ) -> Result<(), CliError> {
         let join_token = join_token.parse().map_err(|e: JoinTokenError| {
             CliError::new(

@@ -14,19 +14,23 @@ use bulkhead_proto::wire::ClusterStatus;
 use tokio::time::timeout;
 use tonic::transport::Channel;
 
-use crate::client::context::Context;
+use crate::client::context::CliContext;
 
 /// Time limit for refreshing the operator's credentials. The current command does not depend on the refresh.
 const REFRESH_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Updates the context's key file to match the cluster's current root CAs, and returns whether the file changed. Errors
 /// are ignored: the current command does not depend on the refresh, and the next command retries it.
-pub(crate) async fn refresh_credentials(context: &Context, channel: Channel, status: &ClusterStatus) -> bool {
+pub(crate) async fn refresh_credentials(
+    context: &CliContext,
+    channel: Channel,
+    status: &ClusterStatus,
+) -> bool {
     let refreshed = timeout(REFRESH_TIMEOUT, try_refresh(context, channel, status)).await;
     matches!(refreshed, Ok(Ok(true)))
 }
 
-async fn try_refresh(context: &Context, channel: Channel, status: &ClusterStatus) -> anyhow::Result<bool> {
+async fn try_refresh(context: &CliContext, channel: Channel, status: &ClusterStatus) -> anyhow::Result<bool> {
     let mut changed = false;
     let mut current = context.identity()?.current();
     let trust = AnnouncedRoots {
@@ -48,7 +52,7 @@ async fn try_refresh(context: &Context, channel: Channel, status: &ClusterStatus
 
 /// Asks each manager in turn to issue a new certificate for the operator's existing key. Returns whether a
 /// manager issued one.
-pub(crate) async fn reenroll_with_key(context: &Context, addresses: &[String]) -> bool {
+pub(crate) async fn reenroll_with_key(context: &CliContext, addresses: &[String]) -> bool {
     let Ok(identity) = context.identity() else {
         return false;
     };

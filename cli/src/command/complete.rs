@@ -15,7 +15,7 @@ use clap_complete::env::Shells;
 use clap_complete::{ArgValueCompleter, CompleteEnv, CompletionCandidate};
 
 use super::{CommandLine, runtime};
-use crate::app::App;
+use crate::app::CliInvocation;
 use crate::client::connection::listing_of;
 use crate::error::{CliError, CliResultExt as _, Code};
 use crate::output::text;
@@ -84,12 +84,12 @@ fn names(noun: &str) -> Option<BTreeSet<String>> {
     // The context and socket come from the environment.
     let global = CommandLine::try_parse_from(["bulkhead", "version"]).ok()?.global;
     let (mut out, mut err) = (std::io::sink(), std::io::sink());
-    let app = App::new(global, &mut out, &mut err);
+    let app = CliInvocation::new(global, &mut out, &mut err);
     let lookup = async { tokio::time::timeout(LOOKUP_TIMEOUT, fetch_names(noun, &app)).await };
     runtime().ok()?.block_on(lookup).ok()?.ok()
 }
 
-async fn fetch_names(noun: &str, app: &App<'_>) -> Result<BTreeSet<String>, CliError> {
+async fn fetch_names(noun: &str, app: &CliInvocation<'_>) -> Result<BTreeSet<String>, CliError> {
     let known = KINDS.iter().chain([&OPERATOR]);
     let kind_info = known.copied().find(|kind| kind.noun.eq_ignore_ascii_case(noun));
     // Stack names are derived from the services.

@@ -9,18 +9,18 @@ use bulkhead_proto::wire::{AuditAction, AuditRecord, Kind, ObjectRef, Role};
 use clap::Args;
 use serde_json::{Value, json};
 
-use crate::app::App;
-use crate::args::quantity::{Since, since};
+use crate::app::CliInvocation;
+use crate::args::quantity::{PointInTime, since};
 use crate::error::CliError;
 use crate::output::text::hex;
-use crate::output::{FilterArgs, Listing, Row, text};
+use crate::output::{FilterArgs, ListingRow, ObjectListing, text};
 
 /// Flags of `audit`.
 #[derive(Debug, Args)]
 pub(crate) struct AuditOptions {
     /// Show only records since a relative time such as 10m, or a timestamp such as 2026-01-31T12:00:00Z
     #[arg(long, value_name = "WHEN", value_parser = since)]
-    since: Option<Since>,
+    since: Option<PointInTime>,
     /// Show only records of this operator, node, join token or user: a name, or a principal such as
     /// operator/ID
     #[arg(long, value_name = "NAME")]
@@ -40,7 +40,7 @@ pub(crate) struct AuditOptions {
     head: Option<AuditChainHead>,
 }
 
-pub(crate) async fn run(audit: AuditOptions, app: &mut App<'_>) -> Result<(), CliError> {
+pub(crate) async fn run(audit: AuditOptions, app: &mut CliInvocation<'_>) -> Result<(), CliError> {
     let mut connection = app.connect()?;
     if audit.verify {
         return verify::run(&mut connection, audit.head, app).await;
@@ -57,7 +57,7 @@ pub(crate) async fn run(audit: AuditOptions, app: &mut App<'_>) -> Result<(), Cl
                 .is_none_or(|actor| matches_actor(record, actor))
             && audit.object.as_ref().is_none_or(|object| object.matches(record))
     };
-    let listing = Listing {
+    let listing = ObjectListing {
         headers: &["TIME", "ACTION", "OBJECT", "BY", "DETAIL"],
         keys: &["action", "actor", "actor_name", "address", "index", "sequence"],
         rows: log.records.iter().filter(is_selected).map(row).collect(),
@@ -166,9 +166,9 @@ fn detail(record: &AuditRecord) -> String {
     text::joined(&[role, &record.detail, &related, &key, &until, &count], "; ")
 }
 
-fn row(record: &AuditRecord) -> Row {
+fn row(record: &AuditRecord) -> ListingRow {
     let object = record.object.as_ref();
-    Row {
+    ListingRow {
         id: record.sequence.to_string(),
         cells: vec![
             text::date(record.at),

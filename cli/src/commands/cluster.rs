@@ -20,10 +20,10 @@ use bulkhead_proto::timeouts::{ELECTION_TIMEOUTS, NODE_TIMEOUTS, Timeouts, as_mi
 use bulkhead_proto::wire::{EnrollResponse, InitRequest, InitResponse, LeaveRequest, LeaveResponse, Phase};
 use clap::{Args, Subcommand};
 
-use crate::app::App;
+use crate::app::CliInvocation;
 use crate::args::parsers::duration_in;
-use crate::client::connection::{Connection, READ_LOG_HINT, call_once};
-use crate::client::daemon::{self, Daemon};
+use crate::client::connection::{ApiConnection, READ_LOG_HINT, call_once};
+use crate::client::daemon::{self, DaemonKind};
 use crate::error::{CliError, CliResultExt as _, Code};
 use crate::output::text;
 
@@ -134,7 +134,7 @@ pub(crate) struct InitArgs {
     token_uses: u32,
 }
 
-pub(crate) async fn run(command: ClusterCommand, app: &mut App<'_>) -> Result<(), CliError> {
+pub(crate) async fn run(command: ClusterCommand, app: &mut CliInvocation<'_>) -> Result<(), CliError> {
     match command {
         ClusterCommand::Init(options) => init(options, app).await,
         ClusterCommand::Join(options) => join::run(options, app).await,
@@ -171,7 +171,7 @@ impl InitArgs {
     }
 }
 
-async fn init(options: InitArgs, app: &mut App<'_>) -> Result<(), CliError> {
+async fn init(options: InitArgs, app: &mut CliInvocation<'_>) -> Result<(), CliError> {
     if options.if_needed {
         let status = daemon::local_status(&app.connect_daemon()?).await?;
         if status.phase() == Phase::Member {
@@ -198,7 +198,7 @@ async fn init(options: InitArgs, app: &mut App<'_>) -> Result<(), CliError> {
 
 /// Writes the join token files that new nodes read. This is the last step of `cluster init`. If it fails, the
 /// user can repeat it by running the command again with `--if-needed`.
-async fn write_join_tokens(options: &InitArgs, app: &App<'_>) -> Result<(), CliError> {
+async fn write_join_tokens(options: &InitArgs, app: &CliInvocation<'_>) -> Result<(), CliError> {
     if let Some(directory) = &options.token_dir {
         // Use a new connection: one that was opened before the cluster existed can only initialize it.
         join_token::write_files(&mut app.connect_daemon()?, directory, options.token_uses).await?;
@@ -207,13 +207,16 @@ async fn write_join_tokens(options: &InitArgs, app: &App<'_>) -> Result<(), CliE
 }
 
 /// Returns the operator's name, which defaults to the current user.
-fn operator_name(given: Option<&str>, app: &App<'_>) -> String {
+fn operator_name(given: Option<&str>, app: &CliInvocation<'_>) -> String {
     let user = Some(&*app.environment.user).filter(|user| !user.is_empty());
     given.or(user).unwrap_or("operator").to_owned()
 }
 
 /// Initializes a cluster on the manager at the socket, and creates and selects a context for it.
-pub(crate) async fn create_cluster(options: &InitArgs, app: &mut App<'_>) -> Result<InitResponse, CliError> {
+pub(crate) async fn create_cluster(
+    options: &InitArgs,
+    app: &mut CliInvocation<'_>,
+) -> Result<InitResponse, CliError> {
     let (listen, advertise) = options.addresses.resolve()?;
     let help =
         "a manager belongs to its cluster permanently; start another one with an empty --data directory";
@@ -243,7 +246,11 @@ pub(crate) async fn create_cluster(options: &InitArgs, app: &mut App<'_>) -> Res
 }
 
 /// Connects to the manager at `--socket`, which must not be in a cluster yet.
-async fn connect_empty_manager(app: &App<'_>, subject: &str, help: &str) -> Result<Connection, CliError> {
+async fn connect_empty_manager(
+    app: &CliInvocation<'_>,
+    subject: &str,
+    help: &str,
+) -> Result<ApiConnection, CliError> {
     let manager = app.connect_daemon()?;
     let before = daemon::local_status(&manager).await?;
     if before.phase() != Phase::Uninitialized {
@@ -257,7 +264,7 @@ async fn connect_empty_manager(app: &App<'_>, subject: &str, help: &str) -> Resu
 /// request to `start`, which starts the cluster. Then stores the key in a new CLI context and selects that
 /// context.
 async fn become_operator<T>(
-    app: &App<'_>,
+    app: &CliInvocation<'_>,
     start: impl AsyncFnOnce(Vec<u8>) -> Result<T, CliError>,
     certificate: fn(&T) -> Option<EnrollResponse>,
 ) -> Result<T, CliError> {
@@ -271,7 +278,7 @@ async fn become_operator<T>(
     Ok(started)
 }
 
-fn print_context_notice(app: &mut App<'_>) {
+fn print_context_notice(app: &mut CliInvocation<'_>) {
     let name = app.new_context_name();
     app.info(&format!(
         "your key is stored in the context '{name}', which is now selected"
@@ -285,7 +292,7 @@ pub(crate) fn new_key() -> Result<(Key, Vec<u8>), CliError> {
     Ok((key, csr))
 }
 
-async fn leave(force: bool, app: &mut App<'_>) -> Result<(), CliError> {
+async fn leave(force: bool, app: &mut CliInvocation<'_>) -> Result<(), CliError> {
     app.confirm("Permanently remove this node from its cluster?")?;
     let mut daemons = Vec::new();
     if app.global.socket.is_none() && app.global.context.is_none() {
@@ -293,7 +300,7 @@ async fn leave(force: bool, app: &mut App<'_>) -> Result<(), CliError> {
             daemon::check_may_leave().await?;
         }
         // The worker leaves first, because it may need the local manager to notify the cluster.
-        for daemon in [Daemon::Worker, Daemon::Manager] {
+        for daemon in [DaemonKind::Worker, DaemonKind::Manager] {
             daemons.extend(daemon.membership().await.map(|_| daemon.connect()));
         }
     }
@@ -310,7 +317,11 @@ async fn leave(force: bool, app: &mut App<'_>) -> Result<(), CliError> {
     result
 }
 
-async fn leave_with(daemon: &Connection, force: bool, app: &mut App<'_>) -> Result<(), CliError> {
+async fn leave_with(
+    daemon: &ApiConnection,
+    force: bool,
+    app: &mut CliInvocation<'_>,
+) -> Result<(), CliError> {
     let mut client = daemon.local();
     let help = "run 'bulkhead node ls' to check whether the node has left";
     let call = client.leave(LeaveRequest { force });

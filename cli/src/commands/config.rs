@@ -8,15 +8,15 @@ use bulkhead_proto::wire::{Config, CreateConfigRequest, Label, ListItem};
 use clap::Subcommand;
 use serde_json::{Value, json};
 
-use crate::app::App;
+use crate::app::CliInvocation;
 use crate::args::field;
 use crate::args::parsers::file_name;
-use crate::client::connection::{Connection, Control};
+use crate::client::connection::{ApiConnection, Control};
 use crate::commands::secret::{VALUE_HEADERS, read_bounded, value_cells};
 use crate::commands::service::{self, WaitOptions};
 use crate::error::{CliError, CliResultExt as _, Code, Exit};
 use crate::output::{FilterArgs, text};
-use crate::resource::{self, Printable, RemovalOutput, SelectorArgs};
+use crate::resource::{self, PrintableObject, RemovalOutput, SelectorArgs};
 
 /// Subcommands of `config`.
 #[derive(Debug, Subcommand)]
@@ -67,7 +67,7 @@ pub(crate) enum ConfigCommand {
     Rm(SelectorArgs<Config>),
 }
 
-pub(crate) async fn run(command: ConfigCommand, app: &mut App<'_>) -> Result<Exit, CliError> {
+pub(crate) async fn run(command: ConfigCommand, app: &mut CliInvocation<'_>) -> Result<Exit, CliError> {
     match command {
         ConfigCommand::Create {
             name,
@@ -119,7 +119,7 @@ pub(crate) async fn run(command: ConfigCommand, app: &mut App<'_>) -> Result<Exi
 
 /// Stores a config under a new ID, and returns the ID.
 pub(crate) async fn store(
-    connection: &mut Connection,
+    connection: &mut ApiConnection,
     new: CreateConfigRequest,
 ) -> Result<Vec<u8>, CliError> {
     let request = CreateConfigRequest {
@@ -137,11 +137,11 @@ fn content(file: &std::path::Path) -> Result<Vec<u8>, CliError> {
     read_bounded(file, "config", limits::MAX_CONFIG_BYTES, help).map(|bytes| bytes.to_vec())
 }
 
-impl Printable for Config {
+impl PrintableObject for Config {
     const HEADERS: &'static [&'static str] = VALUE_HEADERS;
     const KEYS: &'static [&'static str] = &["id", "name"];
 
-    fn cells(&self, _: &ListItem, app: &App<'_>) -> Vec<String> {
+    fn cells(&self, _: &ListItem, app: &CliInvocation<'_>) -> Vec<String> {
         value_cells(app, self, &self.name, self.size)
     }
 

@@ -5,10 +5,10 @@ use std::path::PathBuf;
 use clap::Subcommand;
 use serde_json::json;
 
-use crate::app::App;
-use crate::client::context::{self, Context};
+use crate::app::CliInvocation;
+use crate::client::context::{self, CliContext};
 use crate::error::CliError;
-use crate::output::{FilterArgs, Listing, Row, text};
+use crate::output::{FilterArgs, ListingRow, ObjectListing, text};
 
 /// Subcommands of `context`.
 #[derive(Debug, Subcommand)]
@@ -39,7 +39,7 @@ pub(crate) enum ContextCommand {
     },
 }
 
-pub(crate) fn run(command: ContextCommand, app: &mut App<'_>) -> Result<(), CliError> {
+pub(crate) fn run(command: ContextCommand, app: &mut CliInvocation<'_>) -> Result<(), CliError> {
     let contexts = app.contexts();
     match command {
         ContextCommand::Ls(filters) => {
@@ -49,7 +49,7 @@ pub(crate) fn run(command: ContextCommand, app: &mut App<'_>) -> Result<(), CliE
                 let context = contexts.find(Some(&name))?;
                 rows.push(row(&context, current.as_deref() == Some(&name)));
             }
-            let listing = Listing {
+            let listing = ObjectListing {
                 headers: &["NAME", "CURRENT", "CLUSTER", "MANAGERS", "CERTIFICATE EXPIRES"],
                 keys: &["id", "name", "current", "cluster_id"],
                 rows,
@@ -82,13 +82,13 @@ pub(crate) fn run(command: ContextCommand, app: &mut App<'_>) -> Result<(), CliE
 }
 
 /// Builds the row of a context. A context with an unreadable key is still listed, so that it can be removed.
-fn row(context: &Context, current: bool) -> Row {
+fn row(context: &CliContext, current: bool) -> ListingRow {
     let managers = context.managers().unwrap_or_default();
     let subject = context
         .subject()
         .map(|(cluster, expires_at)| (cluster.to_string(), expires_at));
     let (cluster, expires_at) = subject.unwrap_or_default();
-    Row {
+    ListingRow {
         id: context.name.clone(),
         cells: vec![
             context.name.clone(),

@@ -15,8 +15,8 @@ use clap::Args;
 use tokio::sync::mpsc;
 use tokio::task::spawn_blocking;
 
-use crate::app::App;
-use crate::client::connection::Connection;
+use crate::app::CliInvocation;
+use crate::client::connection::ApiConnection;
 use crate::commands::exec::{ExecOutputStream, input_message, open, unwrap_output};
 use crate::error::{CliError, CliResultExt as _, Code};
 use crate::output::new_file::parent_directory;
@@ -41,7 +41,7 @@ fn parse_task_path(text: &str) -> Option<(&str, &str)> {
     (!task.is_empty() && !task.contains('/')).then_some((task, path))
 }
 
-pub(crate) async fn run(cp: CopyArgs, app: &mut App<'_>) -> Result<(), CliError> {
+pub(crate) async fn run(cp: CopyArgs, app: &mut CliInvocation<'_>) -> Result<(), CliError> {
     let mut connection = app.connect()?;
     match (parse_task_path(&cp.source), parse_task_path(&cp.target)) {
         (Some((task, path)), None) => {
@@ -82,8 +82,8 @@ pub(crate) fn start(task: String, volume: String, way: Way) -> ExecStart {
 
 /// Downloads an archive and passes it to `consume`.
 pub(crate) async fn receive(
-    app: &mut App<'_>,
-    connection: &mut Connection,
+    app: &mut CliInvocation<'_>,
+    connection: &mut ApiConnection,
     start: ExecStart,
     consume: impl FnOnce(ArchiveReader) -> io::Result<()> + Send + 'static,
 ) -> Result<(), CliError> {
@@ -102,8 +102,8 @@ pub(crate) async fn receive(
 
 /// Uploads the archive that `produce` writes.
 pub(crate) async fn send(
-    app: &mut App<'_>,
-    connection: &mut Connection,
+    app: &mut CliInvocation<'_>,
+    connection: &mut ApiConnection,
     start: ExecStart,
     produce: impl FnOnce(ArchiveWriter) -> io::Result<()> + Send + 'static,
 ) -> Result<(), CliError> {
@@ -141,7 +141,7 @@ fn copy_subject(start: &ExecStart) -> String {
 
 /// Forwards the stdout of the remote copy process to `parts` and prints its stderr, until that process exits.
 async fn pump_output(
-    app: &mut App<'_>,
+    app: &mut CliInvocation<'_>,
     outputs: &mut ExecOutputStream,
     subject: &str,
     mut parts: Option<mpsc::Sender<Vec<u8>>>,

@@ -18,7 +18,7 @@ use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
 
-use crate::app::App;
+use crate::app::CliInvocation;
 use crate::error::{CliError, Exit};
 
 /// Arguments of `dev`.
@@ -68,7 +68,7 @@ enum DevCommand {
     },
 }
 
-pub(crate) async fn run(dev: DevArgs, app: &mut App<'_>) -> Result<Exit, CliError> {
+pub(crate) async fn run(dev: DevArgs, app: &mut CliInvocation<'_>) -> Result<Exit, CliError> {
     let directory = layout::ClusterDir::at(&dev.dir.unwrap_or_else(layout::default_dir))?;
     match dev.verb {
         DevCommand::Up(options) => up::run(&directory, options, app).await,

@@ -13,10 +13,10 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 
 use bulkhead_docker_api::response::{DistributionInspect, SystemInfo};
-use bulkhead_docker_api::view::NoAddresses;
+use bulkhead_docker_api::view::NoWorkloadAddresses;
 use bulkhead_docker_api::{
-    ApiError, Body, ClusterReader, Object, Query, find_by_selector, handle_get, json_body, kind_for_segment,
-    path_segments, serve, url_decode, view,
+    ApiError, Body, ClusterReader, DockerObject, QueryParameters, find_by_selector, handle_get, json_body,
+    kind_for_segment, path_segments, serve, url_decode, view,
 };
 use bulkhead_proto::wire::{ClusterStatus, Image, Kind, ListRequest};
 use bytes::Bytes;
@@ -31,8 +31,8 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::Mutex;
 use tonic::Status;
 
-use crate::app::App;
-use crate::client::connection::Connection;
+use crate::app::CliInvocation;
+use crate::client::connection::ApiConnection;
 use crate::error::{CliError, Code, Exit};
 
 /// Maximum number of concurrent clients.
@@ -53,7 +53,7 @@ pub(crate) enum ApiCommand {
     },
 }
 
-pub(crate) async fn run(command: ApiCommand, app: &mut App<'_>) -> Result<Exit, CliError> {
+pub(crate) async fn run(command: ApiCommand, app: &mut CliInvocation<'_>) -> Result<Exit, CliError> {
     let ApiCommand::Docker {
         listen,
         allow_changes,
@@ -118,7 +118,7 @@ fn is_socket(path: &Path) -> bool {
 
 /// The state of one Docker client's connection. Its requests use the operator's credentials.
 struct OperatorBackend {
-    connection: Mutex<Connection>,
+    connection: Mutex<ApiConnection>,
     allow_changes: bool,
 }
 
@@ -143,7 +143,7 @@ impl From<CliError> for ApiError {
 }
 
 impl ClusterReader for OperatorBackend {
-    async fn list(&self, kind: Kind) -> Result<Vec<Object>, ApiError> {
+    async fn list(&self, kind: Kind) -> Result<Vec<DockerObject>, ApiError> {
         let mut connection = self.connection.lock().await;
         let status = match kind {
             Kind::Node => connection.status().await?,
@@ -156,7 +156,7 @@ impl ClusterReader for OperatorBackend {
         let items = connection.list(request).await?;
         let objects = items
             .iter()
-            .filter_map(|item| view::object(item, &status, &NoAddresses));
+            .filter_map(|item| view::object(item, &status, &NoWorkloadAddresses));
         Ok(objects.collect())
     }
 
@@ -183,7 +183,7 @@ async fn handle_request(
     request: Request<Incoming>,
 ) -> Result<(StatusCode, Body), ApiError> {
     let path = request.uri().path().to_owned();
-    let query = Query::parse(request.uri().query().unwrap_or_default());
+    let query = QueryParameters::parse(request.uri().query().unwrap_or_default());
     if ![Method::GET, Method::HEAD].contains(request.method()) {
         if !operator.allow_changes {
             let message = "this socket is read-only: start it with 'bulkhead api docker --allow-changes', or use 'bulkhead service update' and 'bulkhead stack deploy'";

@@ -5,10 +5,10 @@ use bulkhead_proto::wire::{Event, Kind, WatchRequest, event, object::Object as A
 use clap::Args;
 use serde_json::json;
 
-use crate::app::App;
+use crate::app::CliInvocation;
 use crate::client::connection::Control;
 use crate::error::{CliError, CliResultExt as _, Code, Exit};
-use crate::output::{Format, json_line, lines, text};
+use crate::output::{OutputFormat, json_line, lines, text};
 use crate::view::task;
 
 /// Flags of `events`.
@@ -31,7 +31,7 @@ pub(crate) fn kind(text: &str) -> Result<KindInfo, String> {
     found.ok_or_else(|| format!("expected one of {}", names.join(", ")))
 }
 
-pub(crate) async fn run(events: EventsArgs, app: &mut App<'_>) -> Result<Exit, CliError> {
+pub(crate) async fn run(events: EventsArgs, app: &mut CliInvocation<'_>) -> Result<Exit, CliError> {
     let mut connection = app.connect()?;
     let kinds: Vec<i32> = events.kind.iter().map(|about| about.kind.into()).collect();
     let mut after = events.after;
@@ -58,7 +58,7 @@ pub(crate) async fn run(events: EventsArgs, app: &mut App<'_>) -> Result<Exit, C
             let Ok(Some(response)) = response else { break };
             after = after.max(response.index);
             for event in &response.events {
-                let line = render(event, app.global.format.unwrap_or(Format::Table));
+                let line = render(event, app.global.format.unwrap_or(OutputFormat::Table));
                 let line = line.ok_or("received an event of an unknown kind");
                 app.print(&line.or_cli_error(Code::Unsupported, "events", "upgrade the bulkhead CLI")?)?;
             }
@@ -71,7 +71,7 @@ pub(crate) async fn run(events: EventsArgs, app: &mut App<'_>) -> Result<Exit, C
 }
 
 /// Formats an event as a line. Returns `None` for an object of an unknown kind.
-fn render(event: &Event, format: Format) -> Option<String> {
+fn render(event: &Event, format: OutputFormat) -> Option<String> {
     let (action, kind, id, object) = match event.change.as_ref()? {
         event::Change::Put(object) => {
             let object = object.object.as_ref()?;
@@ -88,7 +88,7 @@ fn render(event: &Event, format: Format) -> Option<String> {
     let detail = object.map(detail).unwrap_or_default();
     let kind = kind_info(kind, false)?.noun;
     let id = text::id(id);
-    if format != Format::Table {
+    if format != OutputFormat::Table {
         return Some(json_line(&json!({
             "index": event.index, "at": text::time(event.at), "actor": event.actor,
             "action": action, "kind": kind, "id": id, "name": name, "detail": detail,
@@ -141,7 +141,7 @@ mod tests {
             object: Some(Any::Secret(Box::new(secret))),
         }));
         assert_eq!(
-            render(&put, Format::Table).as_deref(),
+            render(&put, OutputFormat::Table).as_deref(),
             Some("1970-01-01T00:00:01Z secret aaaaaaaaaaaa db created (by operator/x)\n")
         );
         let gone = event(event::Change::Deleted(ObjectRef {
@@ -149,10 +149,10 @@ mod tests {
             id: vec![0; 16],
         }));
         assert_eq!(
-            render(&gone, Format::Table).as_deref(),
+            render(&gone, OutputFormat::Table).as_deref(),
             Some("1970-01-01T00:00:01Z task aaaaaaaaaaaa removed (by operator/x)\n")
         );
-        assert!(render(&gone, Format::Jsonl).is_some_and(|line| line.contains("\"index\":7")));
+        assert!(render(&gone, OutputFormat::Jsonl).is_some_and(|line| line.contains("\"index\":7")));
         assert!(kind("colour").is_err());
     }
 }

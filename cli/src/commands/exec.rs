@@ -15,9 +15,9 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 
-use crate::app::App;
+use crate::app::CliInvocation;
 use crate::args::parsers::variable;
-use crate::client::connection::{Connection, Control, RequestEffect, RequestTimeouts};
+use crate::client::connection::{ApiConnection, Control, RequestSideEffect, RequestTimeouts};
 use crate::error::{CliError, Code, Exit, from_status};
 
 /// Maximum number of input chunks queued for sending.
@@ -58,7 +58,7 @@ pub(crate) struct ExecArgs {
 }
 
 /// Runs the command until it exits, and records its exit code in `app`.
-pub(crate) async fn run(exec: ExecArgs, app: &mut App<'_>) -> Result<Exit, CliError> {
+pub(crate) async fn run(exec: ExecArgs, app: &mut CliInvocation<'_>) -> Result<Exit, CliError> {
     let (stdin, stdout) = (std::io::stdin(), std::io::stdout());
     let is_terminal = stdin.is_terminal() && stdout.is_terminal();
     if exec.tty && !is_terminal {
@@ -151,7 +151,7 @@ pub(crate) type ExecOutputStream = tonic::Streaming<ExecOutput>;
 
 /// Starts a command or a copy. Returns the sender for its input and the stream of its output.
 pub(crate) async fn open(
-    connection: &mut Connection,
+    connection: &mut ApiConnection,
     subject: &str,
     start: ExecStart,
 ) -> Result<(mpsc::Sender<ExecInput>, ExecOutputStream), CliError> {
@@ -163,7 +163,12 @@ pub(crate) async fn open(
         Ok(response.map(|outputs| (up, outputs)))
     };
     connection
-        .call(RequestEffect::Once, RequestTimeouts::default(), subject, begin)
+        .call(
+            RequestSideEffect::Once,
+            RequestTimeouts::default(),
+            subject,
+            begin,
+        )
         .await
 }
 

@@ -3,16 +3,16 @@
 use bulkhead_proto::wire::{ExplainRequest, ExplainResponse, Task, UpstreamCheck};
 use serde_json::{Value, json};
 
-use crate::app::App;
+use crate::app::CliInvocation;
 use crate::client::connection::Control;
 use crate::error::CliError;
 use crate::output::{lines, table, text};
-use crate::resource::Printable as _;
+use crate::resource::PrintableObject as _;
 use crate::view::spec::format_service_port;
 use crate::view::{policy_file, task};
 
 /// Explains the scheduling of a service or a task. Exactly one of `service` and `task` is non-empty.
-pub(crate) async fn run(app: &mut App<'_>, service: String, task: String) -> Result<(), CliError> {
+pub(crate) async fn run(app: &mut CliInvocation<'_>, service: String, task: String) -> Result<(), CliError> {
     let subject = if service.is_empty() {
         format!("task {task}")
     } else {

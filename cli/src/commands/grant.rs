@@ -8,12 +8,12 @@ use bulkhead_proto::wire::{CreateGrantRequest, Grant, ListItem};
 use clap::{Args, Subcommand, ValueEnum};
 use serde_json::{Value, json};
 
-use crate::app::App;
+use crate::app::CliInvocation;
 use crate::args::quantity;
 use crate::client::connection::Control;
 use crate::error::{CliError, Code};
 use crate::output::{FilterArgs, text};
-use crate::resource::{self, Printable, RemovalOutput};
+use crate::resource::{self, PrintableObject, RemovalOutput};
 
 /// Subcommands of `grant`.
 #[derive(Debug, Subcommand)]
@@ -89,7 +89,7 @@ fn lifetime(text: &str) -> Result<Duration, String> {
     }
 }
 
-pub(crate) async fn run(command: GrantCommand, app: &mut App<'_>) -> Result<(), CliError> {
+pub(crate) async fn run(command: GrantCommand, app: &mut CliInvocation<'_>) -> Result<(), CliError> {
     match command {
         GrantCommand::Create(args) => create(args, app).await,
         GrantCommand::Ls(filters) => resource::ls::<Grant>(app, &filters).await,
@@ -100,7 +100,7 @@ pub(crate) async fn run(command: GrantCommand, app: &mut App<'_>) -> Result<(), 
     }
 }
 
-async fn create(args: CreateGrantArgs, app: &mut App<'_>) -> Result<(), CliError> {
+async fn create(args: CreateGrantArgs, app: &mut CliInvocation<'_>) -> Result<(), CliError> {
     let host_network = matches!(args.what, GrantKind::HostNetwork);
     let path = args.path.unwrap_or_default();
     if path.is_empty() != host_network || matches!(args.what, GrantKind::Device) != is_device(&path) {
@@ -129,12 +129,12 @@ async fn create(args: CreateGrantArgs, app: &mut App<'_>) -> Result<(), CliError
     app.print_id(&response.id)
 }
 
-impl Printable for Grant {
+impl PrintableObject for Grant {
     const HEADERS: &'static [&'static str] =
         &["ID", "ACCESS", "GRANTEE", "NODE", "EXPIRES", "USED BY", "REASON"];
     const KEYS: &'static [&'static str] = &["id", "host_path", "stack", "service", "node"];
 
-    fn cells(&self, list_item: &ListItem, app: &App<'_>) -> Vec<String> {
+    fn cells(&self, list_item: &ListItem, app: &CliInvocation<'_>) -> Vec<String> {
         let read_only = if self.read_only { ", read-only" } else { "" };
         vec![
             app.id_cell(&text::id(&self.id)),

@@ -6,7 +6,7 @@ use clap::Args;
 use nix::unistd::{Gid, Uid, setgroups, setresgid, setresuid};
 use serde_json::json;
 
-use crate::app::App;
+use crate::app::CliInvocation;
 use crate::client::daemon::{local_status, phase_name};
 use crate::error::{CliError, Code, Exit};
 use crate::output::text;
@@ -20,7 +20,7 @@ pub(crate) struct HealthArgs {
     user: Option<u32>,
 }
 
-pub(crate) async fn run(options: HealthArgs, app: &mut App<'_>) -> Result<Exit, CliError> {
+pub(crate) async fn run(options: HealthArgs, app: &mut CliInvocation<'_>) -> Result<Exit, CliError> {
     options.user.map_or(Ok(()), become_user)?;
     let status = local_status(&app.connect_daemon()?).await?;
     app.show(

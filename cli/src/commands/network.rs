@@ -5,12 +5,12 @@ use bulkhead_proto::wire::{Label, ListItem, Network};
 use clap::Subcommand;
 use serde_json::{Value, json};
 
-use crate::app::App;
+use crate::app::CliInvocation;
 use crate::args::field;
 use crate::args::parsers::name;
 use crate::error::CliError;
 use crate::output::{FilterArgs, text};
-use crate::resource::{self, Printable, RemovalOutput, SelectorArgs};
+use crate::resource::{self, PrintableObject, RemovalOutput, SelectorArgs};
 
 /// Subcommands of `network`.
 #[derive(Debug, Subcommand)]
@@ -44,7 +44,7 @@ pub(crate) enum NetworkCommand {
     Rm(SelectorArgs<Network>),
 }
 
-pub(crate) async fn run(command: NetworkCommand, app: &mut App<'_>) -> Result<(), CliError> {
+pub(crate) async fn run(command: NetworkCommand, app: &mut CliInvocation<'_>) -> Result<(), CliError> {
     match command {
         NetworkCommand::Create { name, label, .. } => {
             let network = Network {
@@ -64,11 +64,11 @@ pub(crate) async fn run(command: NetworkCommand, app: &mut App<'_>) -> Result<()
     }
 }
 
-impl Printable for Network {
+impl PrintableObject for Network {
     const HEADERS: &'static [&'static str] = &["ID", "NAME", "SERVICES"];
     const KEYS: &'static [&'static str] = &["id", "name", "stack"];
 
-    fn cells(&self, list_item: &ListItem, app: &App<'_>) -> Vec<String> {
+    fn cells(&self, list_item: &ListItem, app: &CliInvocation<'_>) -> Vec<String> {
         let id = app.id_cell(&text::id(&self.id));
         vec![id, self.name.clone(), list_item.services.join(" ")]
     }

@@ -18,16 +18,16 @@ use bulkhead_proto::wire::{
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 
-pub(crate) use self::machine::Machine;
-use crate::app::App;
+pub(crate) use self::machine::ClusterHost;
+use crate::app::CliInvocation;
 use crate::args::field;
-use crate::client::connection::{Connection, Control, RequestTimeouts, removal};
+use crate::client::connection::{ApiConnection, Control, RequestTimeouts, removal};
 use crate::client::wait::{self, WaitOptions};
 use crate::commands::host::ssh;
 use crate::commands::secret;
 use crate::commands::task;
 use crate::error::CliError;
-use crate::output::{FilterArgs, Format, Listing, Row, text};
+use crate::output::{FilterArgs, ListingRow, ObjectListing, OutputFormat, text};
 use crate::resource::{self, SelectorArgs};
 
 /// The feature name that a worker reports for each sandbox feature that is unavailable on its machine.
@@ -52,7 +52,7 @@ const HEADERS: [&str; 11] = [
 #[derive(Debug, Subcommand)]
 pub(crate) enum NodeCommand {
     /// Add a server to the cluster over ssh
-    Add(ssh::AddOptions),
+    Add(ssh::AddNodeArgs),
     /// List nodes
     #[command(visible_alias = "list")]
     Ls(FilterArgs),
@@ -179,7 +179,7 @@ fn availability(text: &str) -> Result<Availability, String> {
     }
 }
 
-pub(crate) async fn run(command: NodeCommand, app: &mut App<'_>) -> Result<(), CliError> {
+pub(crate) async fn run(command: NodeCommand, app: &mut CliInvocation<'_>) -> Result<(), CliError> {
     match command {
         NodeCommand::Add(options) => Box::pin(ssh::add(options, app)).await,
         NodeCommand::Ls(filters) => ls(app, &filters).await,
@@ -189,7 +189,7 @@ pub(crate) async fn run(command: NodeCommand, app: &mut App<'_>) -> Result<(), C
             let status = connection.status().await?;
             let mut found = Vec::new();
             for selector in &nodes {
-                let mut node = Machine::get(&mut connection, selector).await?.json(&status);
+                let mut node = ClusterHost::get(&mut connection, selector).await?.json(&status);
                 if exposure {
                     let held = held_secrets(&mut connection, selector).await?;
                     node["exposure"] = held.iter().map(secret::exposed_json).collect();
@@ -236,7 +236,7 @@ pub(crate) async fn run(command: NodeCommand, app: &mut App<'_>) -> Result<(), C
 }
 
 /// Returns the secrets that a node holds or held.
-async fn held_secrets(connection: &mut Connection, node: &str) -> Result<Vec<ExposedSecret>, CliError> {
+async fn held_secrets(connection: &mut ApiConnection, node: &str) -> Result<Vec<ExposedSecret>, CliError> {
     let subject = format!("node {node}");
     let node = node.to_owned();
     let secret = String::new();
@@ -247,7 +247,10 @@ async fn held_secrets(connection: &mut Connection, node: &str) -> Result<Vec<Exp
 
 /// Prints a security notice after a manager is removed: which secrets the manager could decrypt, which keys
 /// the cluster rotates automatically, and which secrets the user must change.
-async fn report_manager_exposure(connection: &mut Connection, app: &mut App<'_>) -> Result<(), CliError> {
+async fn report_manager_exposure(
+    connection: &mut ApiConnection,
+    app: &mut CliInvocation<'_>,
+) -> Result<(), CliError> {
     app.info(
         "the other managers no longer accept the former manager; its host keeps a copy of the \
         cluster state until the host is wiped",
@@ -269,7 +272,7 @@ async fn report_manager_exposure(connection: &mut Connection, app: &mut App<'_>)
 
 /// Changes a node's role or membership, and returns its ID.
 async fn send_node_change(
-    connection: &mut Connection,
+    connection: &mut ApiConnection,
     selector: &str,
     change: NodeChange,
     (force, clean): (bool, bool),
@@ -289,7 +292,7 @@ async fn send_node_change(
 
 /// Approves or rejects pending joins.
 async fn decide_pending_joins(
-    app: &mut App<'_>,
+    app: &mut CliInvocation<'_>,
     nodes: Vec<String>,
     change: NodeChange,
 ) -> Result<(), CliError> {
@@ -303,7 +306,7 @@ async fn decide_pending_joins(
 
 /// Removes nodes permanently, and reports which keys they may still have.
 async fn remove(
-    app: &mut App<'_>,
+    app: &mut CliInvocation<'_>,
     nodes: Vec<String>,
     force: bool,
     clean: bool,
@@ -313,13 +316,13 @@ async fn remove(
     let mut connection = app.connect()?;
     for selector in nodes {
         let subject = format!("node {selector}");
-        let machine = Machine::get(&mut connection, &selector)
+        let machine = ClusterHost::get(&mut connection, &selector)
             .await?
             .narrow(worker_only)?;
         let node = &machine.node;
         let is_demoted = role::leave_quorum(app, &mut connection, &machine, force, clean).await?;
         // The leader may have removed the manager's record during the demotion.
-        let current = Machine::get(&mut connection, &text::id(&node.id))
+        let current = ClusterHost::get(&mut connection, &text::id(&node.id))
             .await?
             .narrow(worker_only)?;
         let request = RemoveRequest {
@@ -343,7 +346,7 @@ async fn remove(
 
 /// Quarantines nodes, and reports which secrets are exposed.
 async fn quarantine(
-    app: &mut App<'_>,
+    app: &mut CliInvocation<'_>,
     nodes: Vec<String>,
     force: bool,
     worker_only: bool,
@@ -351,7 +354,7 @@ async fn quarantine(
     app.confirm(&format!("Permanently quarantine {}?", nodes.join(", ")))?;
     for selector in nodes {
         let mut connection = app.connect()?;
-        let machine = Machine::get(&mut connection, &selector)
+        let machine = ClusterHost::get(&mut connection, &selector)
             .await?
             .narrow(worker_only)?;
         let node = &machine.node;
@@ -385,7 +388,7 @@ fn availability_update(availability: Availability) -> UpdateNodeRequest {
 
 /// Applies the same update to each of these nodes.
 async fn update_nodes(
-    app: &mut App<'_>,
+    app: &mut CliInvocation<'_>,
     nodes: &[String],
     mut update: UpdateNodeRequest,
 ) -> Result<(), CliError> {
@@ -401,7 +404,10 @@ async fn update_nodes(
 }
 
 /// Drains nodes, and waits until no task runs on them.
-async fn drain(app: &mut App<'_>, NodeChangeArgs { which, waiting }: NodeChangeArgs) -> Result<(), CliError> {
+async fn drain(
+    app: &mut CliInvocation<'_>,
+    NodeChangeArgs { which, waiting }: NodeChangeArgs,
+) -> Result<(), CliError> {
     let nodes = &which.selectors;
     update_nodes(app, nodes, availability_update(Availability::Drain)).await?;
     if waiting.detach {
@@ -441,13 +447,13 @@ async fn drain(app: &mut App<'_>, NodeChangeArgs { which, waiting }: NodeChangeA
     wait::with_timeout(waiting.patience, "node drain", help, poll).await
 }
 
-async fn ls(app: &mut App<'_>, filters: &FilterArgs) -> Result<(), CliError> {
+async fn ls(app: &mut CliInvocation<'_>, filters: &FilterArgs) -> Result<(), CliError> {
     let mut connection = app.connect()?;
     let status = connection.status().await?;
     let nodes: Vec<Node> = connection.all().await?;
     let join_tokens: Vec<JoinToken> = connection.all().await?;
     let now = text::now_ms();
-    let mut rows: Vec<Row> = Machine::group(&nodes)
+    let mut rows: Vec<ListingRow> = ClusterHost::group(&nodes)
         .iter()
         .map(|machine| row(app, machine, &status))
         .collect();
@@ -459,13 +465,18 @@ async fn ls(app: &mut App<'_>, filters: &FilterArgs) -> Result<(), CliError> {
             .clone()
             .map(|(join_token, who)| pending_join_row(app, join_token, who)),
     );
-    let listing = Listing {
+    let listing = ObjectListing {
         headers: &HEADERS,
         keys: &["id", "name", "role", "state", "availability", "leader", "address"],
         rows,
     };
     app.list(listing, filters)?;
-    if !app.global.quiet && app.global.format.is_none_or(|format| format == Format::Table) {
+    if !app.global.quiet
+        && app
+            .global
+            .format
+            .is_none_or(|format| format == OutputFormat::Table)
+    {
         for node in nodes.iter().filter(|node| node.status() == NodeStatus::NotReady) {
             app.info(&format!(
                 "{} cannot start tasks: {}",
@@ -488,7 +499,7 @@ async fn ls(app: &mut App<'_>, filters: &FilterArgs) -> Result<(), CliError> {
     Ok(())
 }
 
-fn row(app: &App<'_>, machine: &Machine, status: &ClusterStatus) -> Row {
+fn row(app: &CliInvocation<'_>, machine: &ClusterHost, status: &ClusterStatus) -> ListingRow {
     let node = &machine.node;
     let id = text::id(&node.id);
     let json = machine.json(status);
@@ -510,11 +521,11 @@ fn row(app: &App<'_>, machine: &Machine, status: &ClusterStatus) -> Row {
         text::from_now(not_after(node)),
         version.unwrap_or_default(),
     ];
-    Row { id, cells, json }
+    ListingRow { id, cells, json }
 }
 
 /// Returns the sandbox features that a node's worker reports as unavailable.
-pub(crate) async fn fallbacks(app: &App<'_>, name: &str) -> Result<Vec<String>, CliError> {
+pub(crate) async fn fallbacks(app: &CliInvocation<'_>, name: &str) -> Result<Vec<String>, CliError> {
     let nodes: Vec<Node> = app.connect()?.all().await?;
     let about = nodes.into_iter().find(|node| node.name == name);
     let features = about
@@ -547,7 +558,11 @@ fn clone_warning(node: &Node) -> Option<String> {
 }
 
 /// Returns the `node ls` row for a pending join.
-fn pending_join_row(app: &App<'_>, join_token: &JoinToken, pending: &wire::PendingJoin) -> Row {
+fn pending_join_row(
+    app: &CliInvocation<'_>,
+    join_token: &JoinToken,
+    pending: &wire::PendingJoin,
+) -> ListingRow {
     let id = text::id(&pending.node_id);
     let json = json!({
         "id": id,
@@ -578,7 +593,7 @@ fn pending_join_row(app: &App<'_>, join_token: &JoinToken, pending: &wire::Pendi
         text::from_now(join_token.expires_at),
         version.unwrap_or_default(),
     ];
-    Row { id, cells, json }
+    ListingRow { id, cells, json }
 }
 
 fn or_unknown(address: &str) -> &str {
@@ -716,7 +731,7 @@ mod tests {
             ..Default::default()
         };
         let (mut out, mut err) = (Vec::new(), Vec::new());
-        let app = App::new(Default::default(), &mut out, &mut err);
+        let app = CliInvocation::new(Default::default(), &mut out, &mut err);
         let cells = pending_join_row(&app, &JoinToken::default(), &who).cells;
         let cell = HEADERS.iter().zip(cells).find(|pair| *pair.0 == "VERSION");
         assert_eq!(cell.map(|pair| pair.1).as_deref(), Some("1.2"));

@@ -9,10 +9,10 @@ use prost::Message as _;
 use prost_reflect::{DescriptorPool, DynamicMessage, FieldDescriptor, Value as Field};
 use serde_json::{Map, Value, json};
 
-use crate::app::App;
+use crate::app::CliInvocation;
 use crate::commands::events::kind;
 use crate::error::CliError;
-use crate::output::{FilterArgs, Listing, Row, text};
+use crate::output::{FilterArgs, ListingRow, ObjectListing, text};
 use crate::resource::{self, RemovalOutput};
 
 /// Subcommands of `object`.
@@ -45,11 +45,11 @@ pub(crate) struct ObjectSelectorArgs {
     objects: Vec<String>,
 }
 
-pub(crate) async fn run(command: ObjectCommand, app: &mut App<'_>) -> Result<(), CliError> {
+pub(crate) async fn run(command: ObjectCommand, app: &mut CliInvocation<'_>) -> Result<(), CliError> {
     match command {
         ObjectCommand::Ls { kind, filters } => {
             let all = app.connect()?.list(ListRequest::of(kind.kind)).await?;
-            let listing = Listing {
+            let listing = ObjectListing {
                 headers: &["ID", "NAME", "CHANGED"],
                 keys: &["id", "name"],
                 rows: all.iter().filter_map(|item| row(app, item)).collect(),
@@ -68,12 +68,12 @@ pub(crate) async fn run(command: ObjectCommand, app: &mut App<'_>) -> Result<(),
     }
 }
 
-fn row(app: &App<'_>, listed: &ListItem) -> Option<Row> {
+fn row(app: &CliInvocation<'_>, listed: &ListItem) -> Option<ListingRow> {
     let whole = listed.object.as_ref()?;
     let object = whole.object.as_ref()?;
     let id = text::id(object.id());
     let changed = object.meta().map_or(0, |meta| meta.updated_at);
-    Some(Row {
+    Some(ListingRow {
         cells: vec![
             app.id_cell(&id),
             text::or_dash(object.name().unwrap_or_default()),

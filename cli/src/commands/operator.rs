@@ -11,7 +11,7 @@ use bulkhead_proto::wire::{IssueOperatorRequest, ListItem, Node};
 use clap::{Args, Subcommand};
 use serde_json::json;
 
-use crate::app::App;
+use crate::app::CliInvocation;
 use crate::args::parsers::duration_in;
 use crate::args::quantity;
 use crate::client::connection::{Control, RequestTimeouts, listing_of};
@@ -20,7 +20,7 @@ use crate::client::key;
 use crate::commands::cluster::{JoinTokenArgs, new_key, read_join_token};
 use crate::error::{CliError, CliResultExt as _, Code};
 use crate::output::new_file::{create_private, discard};
-use crate::output::{FilterArgs, Listing, Row, text};
+use crate::output::{FilterArgs, ListingRow, ObjectListing, text};
 use crate::resource::{self, RemovalOutput};
 
 /// Subcommands of `operator`.
@@ -64,7 +64,7 @@ pub(crate) struct OperatorJoinArgs {
 /// Allowed range for the validity of an operator's certificate.
 const VALIDITY_RANGE: RangeInclusive<Duration> = Duration::from_secs(60)..=limits::NODE_CERTIFICATE_VALIDITY;
 
-pub(crate) async fn run(command: OperatorCommand, app: &mut App<'_>) -> Result<(), CliError> {
+pub(crate) async fn run(command: OperatorCommand, app: &mut CliInvocation<'_>) -> Result<(), CliError> {
     match command {
         OperatorCommand::Issue { name, output, ttl } => issue(app, name, output, ttl).await,
         OperatorCommand::Join(OperatorJoinArgs { admission, name }) => {
@@ -87,7 +87,7 @@ pub(crate) async fn run(command: OperatorCommand, app: &mut App<'_>) -> Result<(
 }
 
 async fn issue(
-    app: &mut App<'_>,
+    app: &mut CliInvocation<'_>,
     name: String,
     output: Option<PathBuf>,
     ttl: Duration,
@@ -128,12 +128,12 @@ async fn issue(
     app.print_id(&response.node_id)
 }
 
-async fn ls(app: &mut App<'_>, filters: &FilterArgs) -> Result<(), CliError> {
+async fn ls(app: &mut CliInvocation<'_>, filters: &FilterArgs) -> Result<(), CliError> {
     let operators = app.connect()?.list(listing_of(OPERATOR)).await?;
     let row = |node: &Node| {
         let id = text::id(&node.id);
         let expires_at = node.keys.last().map_or(0, |key| key.not_after);
-        Row {
+        ListingRow {
             cells: vec![app.id_cell(&id), node.name.clone(), text::from_now(expires_at)],
             json: json!({
                 "id": id, "name": node.name, "certificate_not_after": text::time(expires_at),
@@ -142,7 +142,7 @@ async fn ls(app: &mut App<'_>, filters: &FilterArgs) -> Result<(), CliError> {
             id,
         }
     };
-    let listing = Listing {
+    let listing = ObjectListing {
         headers: &["ID", "NAME", "CERTIFICATE EXPIRES"],
         keys: &["id", "name"],
         rows: operators.iter().filter_map(ListItem::of).map(row).collect(),

@@ -12,11 +12,11 @@ use bulkhead_proto::wire::{AccessPolicy, ListItem, Permission, Service, ServiceS
 use clap::{Args, Subcommand};
 use serde_json::json;
 
-use crate::app::App;
+use crate::app::CliInvocation;
 use crate::args::input;
 use crate::commands::{service, traffic};
 use crate::error::{CliError, Code, Exit};
-use crate::output::{FilterArgs, Listing, Row, text};
+use crate::output::{FilterArgs, ListingRow, ObjectListing, text};
 use crate::view::policy_file::PolicyFileEntry;
 
 /// Subcommands of `policy`.
@@ -100,7 +100,7 @@ fn method(text: &str) -> Result<String, String> {
     Ok(text.to_owned())
 }
 
-pub(crate) async fn run(command: PolicyCommand, app: &mut App<'_>) -> Result<Exit, CliError> {
+pub(crate) async fn run(command: PolicyCommand, app: &mut CliInvocation<'_>) -> Result<Exit, CliError> {
     match command {
         PolicyCommand::Set { service, file, audit } => {
             let permissions = file.map(|file| read(&file)).transpose()?;
@@ -154,7 +154,7 @@ pub(crate) async fn run(command: PolicyCommand, app: &mut App<'_>) -> Result<Exi
 }
 
 /// Fetches the newest spec of a service.
-async fn fetch_spec(app: &App<'_>, service: &str) -> Result<ServiceSpec, CliError> {
+async fn fetch_spec(app: &CliInvocation<'_>, service: &str) -> Result<ServiceSpec, CliError> {
     Ok(service::newest(&app.connect()?.get(service).await?))
 }
 
@@ -232,7 +232,7 @@ fn format_policy_file(permissions: &[Permission]) -> String {
 
 /// Evaluates a client's request against a service's current configuration.
 async fn evaluate_in_cluster(
-    app: &App<'_>,
+    app: &CliInvocation<'_>,
     service: &str,
     caller: &str,
     request: &PolicyRequestArgs,
@@ -328,7 +328,7 @@ fn verdict(inbound: &InboundPolicy, caller: &str, request: &PolicyRequestArgs) -
     }
 }
 
-async fn ls(app: &mut App<'_>, filters: &FilterArgs) -> Result<(), CliError> {
+async fn ls(app: &mut CliInvocation<'_>, filters: &FilterArgs) -> Result<(), CliError> {
     let services = service::all(app).await?;
     let row = |summary: &ListItem| {
         let (service, spec) = (summary.of::<Service>()?, service::spec_of(summary));
@@ -342,13 +342,13 @@ async fn ls(app: &mut App<'_>, filters: &FilterArgs) -> Result<(), CliError> {
         let callers: Vec<&str> = callers.into_iter().map(String::as_str).collect();
         let callers = callers.join(" ");
         let permissions = policy.permissions.len();
-        Some(Row {
+        Some(ListingRow {
             id: text::id(&service.id),
             json: json!({ "service": spec.name, "mode": mode, "permissions": permissions, "clients": callers }),
             cells: vec![spec.name.clone(), mode.into(), permissions.to_string(), callers],
         })
     };
-    let listing = Listing {
+    let listing = ObjectListing {
         headers: &["SERVICE", "MODE", "PERMISSIONS", "CLIENTS"],
         keys: &["service", "mode"],
         rows: services.iter().filter_map(row).collect(),
@@ -356,7 +356,7 @@ async fn ls(app: &mut App<'_>, filters: &FilterArgs) -> Result<(), CliError> {
     app.list(listing, filters)
 }
 
-async fn suggest(app: &mut App<'_>, service: String) -> Result<(), CliError> {
+async fn suggest(app: &mut CliInvocation<'_>, service: String) -> Result<(), CliError> {
     let name = fetch_spec(app, &service).await?.name;
     let response = traffic::fetch_stats(app, name.clone()).await?;
     let permissions = suggest_permissions(&name, &response.stats);

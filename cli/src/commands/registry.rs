@@ -10,12 +10,12 @@ use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 use zeroize::Zeroizing;
 
-use crate::app::App;
-use crate::args::input::{self, Input};
+use crate::app::CliInvocation;
+use crate::args::input::{self, InputContent};
 use crate::client::connection::{Control, RequestTimeouts};
 use crate::error::{CHECK_PATH_HINT, CliError, CliResultExt as _, Code};
 use crate::output::{FilterArgs, text};
-use crate::resource::{self, Printable, RemovalOutput};
+use crate::resource::{self, PrintableObject, RemovalOutput};
 
 /// Subcommands of `registry`.
 #[derive(Debug, Subcommand)]
@@ -63,7 +63,7 @@ pub(crate) struct RegistryLoginArgs {
     plain_http: bool,
 }
 
-pub(crate) async fn run(command: RegistryCommand, app: &mut App<'_>) -> Result<(), CliError> {
+pub(crate) async fn run(command: RegistryCommand, app: &mut CliInvocation<'_>) -> Result<(), CliError> {
     match command {
         RegistryCommand::Login(login) => self::login(login, app).await,
         RegistryCommand::Ls(filters) => resource::ls::<Registry>(app, &filters).await,
@@ -73,7 +73,7 @@ pub(crate) async fn run(command: RegistryCommand, app: &mut App<'_>) -> Result<(
     }
 }
 
-async fn login(login: RegistryLoginArgs, app: &mut App<'_>) -> Result<(), CliError> {
+async fn login(login: RegistryLoginArgs, app: &mut CliInvocation<'_>) -> Result<(), CliError> {
     let ca = login.ca.as_deref().map(certificate).transpose()?;
     let password = login.username.as_ref().map(|_| password(&login.password_file));
     let request = SetRegistryRequest {
@@ -112,7 +112,7 @@ fn password(file: &Path) -> Result<Zeroizing<Vec<u8>>, CliError> {
 }
 
 fn certificate(path: &Path) -> Result<Vec<u8>, CliError> {
-    let Input {
+    let InputContent {
         source: subject,
         bytes,
     } = input::read(path, limits::MAX_PEM_BYTES, CHECK_PATH_HINT)?;
@@ -127,11 +127,11 @@ fn trust(registry: &Registry) -> &'static str {
     }
 }
 
-impl Printable for Registry {
+impl PrintableObject for Registry {
     const HEADERS: &'static [&'static str] = &["NAME", "USER", "TRUST"];
     const KEYS: &'static [&'static str] = &["name", "user"];
 
-    fn cells(&self, _: &ListItem, _: &App<'_>) -> Vec<String> {
+    fn cells(&self, _: &ListItem, _: &CliInvocation<'_>) -> Vec<String> {
         let user = text::or_dash(&self.username);
         vec![self.name.clone(), user, trust(self).into()]
     }

@@ -11,15 +11,15 @@ use clap::Subcommand;
 use serde_json::{Value, json};
 use zeroize::Zeroizing;
 
-use crate::app::App;
+use crate::app::CliInvocation;
 use crate::args::field;
-use crate::args::input::{self, Input};
+use crate::args::input::{self, InputContent};
 use crate::args::parsers::file_name;
-use crate::client::connection::{Connection, Control};
+use crate::client::connection::{ApiConnection, Control};
 use crate::commands::service::{self, WaitOptions};
 use crate::error::{CHECK_PATH_HINT, CliError, Code, Exit};
-use crate::output::{FilterArgs, Listing, Row, text};
-use crate::resource::{self, Printable, RemovalOutput, SelectorArgs};
+use crate::output::{FilterArgs, ListingRow, ObjectListing, text};
+use crate::resource::{self, PrintableObject, RemovalOutput, SelectorArgs};
 
 /// Subcommands of `secret`.
 #[derive(Debug, Subcommand)]
@@ -64,7 +64,11 @@ pub(crate) enum SecretCommand {
 }
 
 /// Fetches the nodes that hold a secret. `subject` is the selector that the user gave, for errors.
-async fn exposure(connection: &mut Connection, subject: &str, secret: String) -> Result<Exposure, CliError> {
+async fn exposure(
+    connection: &mut ApiConnection,
+    subject: &str,
+    secret: String,
+) -> Result<Exposure, CliError> {
     let node = String::new();
     let request = GetExposureRequest { secret, node };
     let subject = format!("secret {subject}");
@@ -98,7 +102,7 @@ pub(crate) fn exposed_json(exposed: &ExposedSecret) -> Value {
     })
 }
 
-pub(crate) async fn run(command: SecretCommand, app: &mut App<'_>) -> Result<Exit, CliError> {
+pub(crate) async fn run(command: SecretCommand, app: &mut CliInvocation<'_>) -> Result<Exit, CliError> {
     match command {
         SecretCommand::Create { name, file, label } => {
             let value = read_value(&file)?;
@@ -126,7 +130,7 @@ pub(crate) async fn run(command: SecretCommand, app: &mut App<'_>) -> Result<Exi
 
 /// Returns a secret's JSON, with the services that may read it.
 async fn with_uses(
-    connection: &mut Connection,
+    connection: &mut ApiConnection,
     selector: &str,
     item: &ListItem,
 ) -> Result<Option<Value>, CliError> {
@@ -144,7 +148,12 @@ pub(crate) const VALUE_HEADERS: &[&str] = &["ID", "NAME", "SIZE", "CREATED"];
 
 /// Returns the table row of a secret or config. After a rotation, the name belongs to the new object. The old
 /// object is kept only for the tasks that were started with it.
-pub(crate) fn value_cells(app: &App<'_>, object: &impl StateObject, name: &str, bytes: u32) -> Vec<String> {
+pub(crate) fn value_cells(
+    app: &CliInvocation<'_>,
+    object: &impl StateObject,
+    name: &str,
+    bytes: u32,
+) -> Vec<String> {
     let old = if object.name().is_some() { "" } else { " (old)" };
     vec![
         app.id_cell(&text::id(object.id())),
@@ -155,10 +164,10 @@ pub(crate) fn value_cells(app: &App<'_>, object: &impl StateObject, name: &str, 
 }
 
 /// Shows which nodes hold a secret.
-async fn trace(app: &mut App<'_>, secret: &str, filters: &FilterArgs) -> Result<(), CliError> {
+async fn trace(app: &mut CliInvocation<'_>, secret: &str, filters: &FilterArgs) -> Result<(), CliError> {
     let exposed = exposure(&mut app.connect()?, secret, secret.to_owned()).await?;
     let now = text::now_ms();
-    let row = |exposure: &ExposedSecret| Row {
+    let row = |exposure: &ExposedSecret| ListingRow {
         cells: vec![
             exposure.node_name.clone(),
             text::relative_time(exposure.since, now),
@@ -171,7 +180,7 @@ async fn trace(app: &mut App<'_>, secret: &str, filters: &FilterArgs) -> Result<
         id: text::id(&exposure.node_id),
         json: exposed_json(exposure),
     };
-    let listing = Listing {
+    let listing = ObjectListing {
         headers: &["NODE", "SINCE", "NOW", "RULE"],
         keys: &["node", "service", "now"],
         rows: exposed.secrets.iter().map(row).collect(),
@@ -184,7 +193,7 @@ async fn trace(app: &mut App<'_>, secret: &str, filters: &FilterArgs) -> Result<
 /// Stores a secret and returns its ID. With `replace`, it replaces the secret of that name, unless the value
 /// is unchanged.
 pub(crate) async fn store(
-    connection: &mut Connection,
+    connection: &mut ApiConnection,
     (name, labels): (&str, &[Label]),
     value: &Zeroizing<Vec<u8>>,
     replace: bool,
@@ -217,7 +226,7 @@ pub(crate) fn read_bounded(
     limit: usize,
     help: &str,
 ) -> Result<Zeroizing<Vec<u8>>, CliError> {
-    let Input {
+    let InputContent {
         source: subject,
         bytes,
     } = input::read(file, limit, CHECK_PATH_HINT)?;
@@ -237,11 +246,11 @@ pub(crate) fn read_bounded(
     Ok(bytes)
 }
 
-impl Printable for Secret {
+impl PrintableObject for Secret {
     const HEADERS: &'static [&'static str] = VALUE_HEADERS;
     const KEYS: &'static [&'static str] = &["id", "name"];
 
-    fn cells(&self, _: &ListItem, app: &App<'_>) -> Vec<String> {
+    fn cells(&self, _: &ListItem, app: &CliInvocation<'_>) -> Vec<String> {
         value_cells(app, self, &self.name, self.size)
     }
 

@@ -18,13 +18,13 @@ use bulkhead_proto::wire::{
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 
-use crate::app::App;
-use crate::client::connection::{Connection, Control, removal};
+use crate::app::CliInvocation;
+use crate::client::connection::{ApiConnection, Control, removal};
 use crate::client::wait;
 use crate::commands::{explain, image, task};
 use crate::error::{CliError, Code, Exit};
-use crate::output::{FilterArgs, Listing, Row, text};
-use crate::resource::{self, Printable};
+use crate::output::{FilterArgs, ListingRow, ObjectListing, text};
+use crate::resource::{self, PrintableObject};
 use crate::view::spec::spec_json;
 
 pub(crate) use crate::client::wait::WaitOptions;
@@ -138,7 +138,7 @@ pub(crate) struct UpdateServiceArgs {
     waiting: WaitOptions,
 }
 
-pub(crate) async fn run(command: ServiceCommand, app: &mut App<'_>) -> Result<Exit, CliError> {
+pub(crate) async fn run(command: ServiceCommand, app: &mut CliInvocation<'_>) -> Result<Exit, CliError> {
     match command {
         ServiceCommand::Create(flags) => return create(*flags, app).await,
         ServiceCommand::Update(flags) => return Box::pin(update(*flags, app)).await,
@@ -172,7 +172,7 @@ pub(crate) async fn run(command: ServiceCommand, app: &mut App<'_>) -> Result<Ex
     Ok(Exit::Done)
 }
 
-async fn create(create: spec::CreateServiceArgs, app: &mut App<'_>) -> Result<Exit, CliError> {
+async fn create(create: spec::CreateServiceArgs, app: &mut CliInvocation<'_>) -> Result<Exit, CliError> {
     let waiting = create.waiting;
     let spec = create.spec()?;
     let mut connection = app.connect()?;
@@ -183,7 +183,7 @@ async fn create(create: spec::CreateServiceArgs, app: &mut App<'_>) -> Result<Ex
     wait_for(app, &mut connection, &[spec.name], waiting).await
 }
 
-async fn update(update: UpdateServiceArgs, app: &mut App<'_>) -> Result<Exit, CliError> {
+async fn update(update: UpdateServiceArgs, app: &mut CliInvocation<'_>) -> Result<Exit, CliError> {
     let mut connection = app.connect()?;
     if let Some(image) = &update.changes.image {
         image::pull_if_missing(&mut app.progress(), &mut connection, image).await?;
@@ -204,7 +204,7 @@ async fn update(update: UpdateServiceArgs, app: &mut App<'_>) -> Result<Exit, Cl
 
 /// Changes services one after the other, prints their names, and waits for all of them.
 async fn change_each<T: Copy>(
-    app: &mut App<'_>,
+    app: &mut CliInvocation<'_>,
     services: Vec<(String, T)>,
     change: impl Fn(&mut ServiceSpec, T),
     waiting: WaitOptions,
@@ -224,8 +224,8 @@ async fn change_each<T: Copy>(
 
 /// Prints the ID of a rotated secret or config, and waits until the services that use it have been updated.
 pub(crate) async fn wait_for_rotation(
-    app: &mut App<'_>,
-    connection: &mut Connection,
+    app: &mut CliInvocation<'_>,
+    connection: &mut ApiConnection,
     (old, new): (&[u8], &[u8]),
     waiting: WaitOptions,
 ) -> Result<Exit, CliError> {
@@ -259,8 +259,8 @@ pub(crate) async fn wait_for_rotation(
 
 /// Waits until the services have converged.
 pub(crate) async fn wait_for(
-    app: &mut App<'_>,
-    connection: &mut Connection,
+    app: &mut CliInvocation<'_>,
+    connection: &mut ApiConnection,
     names: &[String],
     waiting: WaitOptions,
 ) -> Result<Exit, CliError> {
@@ -279,7 +279,7 @@ pub(crate) async fn wait_for(
 
 /// Creates a service, and returns its ID.
 pub(crate) async fn send_create(
-    connection: &mut Connection,
+    connection: &mut ApiConnection,
     spec: &ServiceSpec,
 ) -> Result<Vec<u8>, CliError> {
     let request = CreateServiceRequest {
@@ -295,7 +295,7 @@ pub(crate) async fn send_create(
 /// Changes the current spec of a service, and returns the changed spec. Managers also modify a service during
 /// a rolling update. If that causes a version conflict, the change is applied again.
 pub(crate) async fn apply(
-    connection: &mut Connection,
+    connection: &mut ApiConnection,
     selector: &str,
     change: impl Fn(&mut ServiceSpec) -> Result<(), CliError>,
 ) -> Result<ServiceSpec, CliError> {
@@ -351,12 +351,12 @@ fn rollback_spec(service: &Service, to: Option<u64>) -> Result<ServiceSpec, CliE
 
 /// Lists the specs that the cluster keeps for a service, including the previous spec and any spec that a task
 /// still uses.
-async fn history(app: &mut App<'_>, selector: &str, filters: &FilterArgs) -> Result<(), CliError> {
+async fn history(app: &mut CliInvocation<'_>, selector: &str, filters: &FilterArgs) -> Result<(), CliError> {
     let service: Service = app.connect()?.get(selector).await?;
     let now = text::now_ms();
     let row = |version: &ServiceVersion| {
         let spec = version.spec.clone().unwrap_or_default();
-        Row {
+        ListingRow {
             id: version.number.to_string(),
             cells: vec![
                 version.number.to_string(),
@@ -366,7 +366,7 @@ async fn history(app: &mut App<'_>, selector: &str, filters: &FilterArgs) -> Res
             json: json!({ "number": version.number, "created_at": text::time(version.created_at), "image": spec.image_name, "spec": spec_json(&spec) }),
         }
     };
-    let listing = Listing {
+    let listing = ObjectListing {
         headers: &["NUMBER", "CREATED", "IMAGE"],
         keys: &["number", "image"],
         rows: service.versions.iter().rev().map(row).collect(),
@@ -390,7 +390,7 @@ pub(crate) fn tasks(service: &str) -> ListRequest {
 
 /// Lists the tasks of services.
 pub(crate) async fn ps(
-    app: &mut App<'_>,
+    app: &mut CliInvocation<'_>,
     services: Vec<String>,
     filters: &FilterArgs,
 ) -> Result<(), CliError> {
@@ -399,7 +399,7 @@ pub(crate) async fn ps(
 
 /// Removes services. Their names become available once their tasks have stopped.
 pub(crate) async fn rm(
-    app: &mut App<'_>,
+    app: &mut CliInvocation<'_>,
     services: Vec<String>,
     waiting: WaitOptions,
 ) -> Result<Exit, CliError> {
@@ -430,7 +430,7 @@ pub(crate) async fn rm(
 }
 
 /// Lists all services.
-pub(crate) async fn all(app: &App<'_>) -> Result<Vec<ListItem>, CliError> {
+pub(crate) async fn all(app: &CliInvocation<'_>) -> Result<Vec<ListItem>, CliError> {
     app.connect()?.list(ListRequest::of(Kind::Service)).await
 }
 
@@ -439,11 +439,11 @@ pub(crate) fn spec_of(summary: &ListItem) -> ServiceSpec {
     summary.of().map(newest).unwrap_or_default()
 }
 
-impl Printable for Service {
+impl PrintableObject for Service {
     const HEADERS: &[&str] = &["ID", "NAME", "REPLICAS", "IMAGE", "UPDATE", "URLS"];
     const KEYS: &[&str] = &["id", "name", "image", "update"];
 
-    fn cells(&self, list_item: &ListItem, app: &App<'_>) -> Vec<String> {
+    fn cells(&self, list_item: &ListItem, app: &CliInvocation<'_>) -> Vec<String> {
         let spec = newest(self);
         let replicas = match list_item.done {
             0 => format!("{}/{}", list_item.running, list_item.desired),

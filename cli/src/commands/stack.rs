@@ -4,7 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 use bulkhead_compose::value::service::labels;
-use bulkhead_compose::{Application, LoadOptions, Resource, StackSpecs, Variables, cluster_name, export};
+use bulkhead_compose::{
+    ComposeApplication, InterpolationVariables, LoadOptions, ResourceDefinition, StackSpecs, cluster_name,
+    export,
+};
 use bulkhead_proto::grant::{HostAccess, command, covers};
 use bulkhead_proto::wire::{
     Config, CreateConfigRequest, DeployStackRequest, DeployStackResponse, Grant, Image, ListItem, Placement,
@@ -14,13 +17,13 @@ use clap::{Args, Subcommand};
 use serde_json::json;
 use zeroize::Zeroizing;
 
-use crate::app::App;
+use crate::app::CliInvocation;
 use crate::args::environment;
-use crate::client::connection::{Connection, Control};
+use crate::client::connection::{ApiConnection, Control};
 use crate::commands::service::{self, WaitOptions};
 use crate::commands::{config, image, secret};
 use crate::error::{CliError, Code, Exit};
-use crate::output::{FilterArgs, Listing, Row, text};
+use crate::output::{FilterArgs, ListingRow, ObjectListing, text};
 use crate::resource;
 
 /// Default stack file names, in search order.
@@ -126,12 +129,12 @@ pub(crate) struct DeployOptions {
     if_index: u64,
 }
 
-pub(crate) async fn run(command: StackCommand, app: &mut App<'_>) -> Result<Exit, CliError> {
+pub(crate) async fn run(command: StackCommand, app: &mut CliInvocation<'_>) -> Result<Exit, CliError> {
     match command {
         StackCommand::Deploy { wanted, waiting } => return deploy(app, &wanted, waiting).await,
         StackCommand::Plan(wanted) => return plan(app, &wanted).await,
         StackCommand::Config(source) => {
-            let application = Stack::read(&source)?.application;
+            let application = LoadedStack::read(&source)?.application;
             let text = serde_json::to_string_pretty(&application).expect("all keys are strings");
             app.print(&format!("{text}\n"))?;
             if !application.errors.is_empty() {
@@ -139,7 +142,7 @@ pub(crate) async fn run(command: StackCommand, app: &mut App<'_>) -> Result<Exit
             }
         }
         StackCommand::Validate(source) => {
-            let mut stack = Stack::read(&source)?;
+            let mut stack = LoadedStack::read(&source)?;
             let application = &stack.application;
             for finding in application
                 .errors
@@ -183,18 +186,22 @@ fn count(count: usize, noun: &str) -> String {
 }
 
 /// A parsed stack file.
-struct Stack {
+struct LoadedStack {
     name: String,
-    application: Application,
+    application: ComposeApplication,
     /// The stack file's name, as errors and warnings show it.
     file: String,
     directory: PathBuf,
-    variables: Variables,
+    variables: InterpolationVariables,
     specs: StackSpecs,
 }
 
-async fn deploy(app: &mut App<'_>, wanted: &DeployOptions, waiting: WaitOptions) -> Result<Exit, CliError> {
-    let mut stack = Stack::prepare(app, wanted)?;
+async fn deploy(
+    app: &mut CliInvocation<'_>,
+    wanted: &DeployOptions,
+    waiting: WaitOptions,
+) -> Result<Exit, CliError> {
+    let mut stack = LoadedStack::prepare(app, wanted)?;
     let mut connection = app.connect()?;
     stack.check_grants(app, &mut connection).await?;
     let images: BTreeSet<&String> = stack.specs.services.iter().map(|spec| &spec.image_name).collect();
@@ -216,8 +223,8 @@ async fn deploy(app: &mut App<'_>, wanted: &DeployOptions, waiting: WaitOptions)
     service::wait_for(app, &mut connection, &names, waiting).await
 }
 
-async fn plan(app: &mut App<'_>, wanted: &DeployOptions) -> Result<Exit, CliError> {
-    let mut stack = Stack::prepare(app, wanted)?;
+async fn plan(app: &mut CliInvocation<'_>, wanted: &DeployOptions) -> Result<Exit, CliError> {
+    let mut stack = LoadedStack::prepare(app, wanted)?;
     let mut connection = app.connect()?;
     stack.check_grants(app, &mut connection).await?;
     stack.attach_files(app, &mut connection, false).await?;
@@ -248,7 +255,7 @@ async fn plan(app: &mut App<'_>, wanted: &DeployOptions) -> Result<Exit, CliErro
     Ok(Exit::Changes)
 }
 
-impl Stack {
+impl LoadedStack {
     fn read(options: &StackFileOptions) -> Result<Self, CliError> {
         let mut source = LoadOptions {
             files: options.files.clone(),
@@ -281,7 +288,7 @@ impl Stack {
     }
 
     /// Reads the stack file and prints its errors, denied settings and warnings. Fails if the stack cannot be deployed.
-    fn prepare(app: &mut App<'_>, wanted: &DeployOptions) -> Result<Self, CliError> {
+    fn prepare(app: &mut CliInvocation<'_>, wanted: &DeployOptions) -> Result<Self, CliError> {
         let mut stack = Self::read(&wanted.source)?;
         if let Some(name) = &wanted.stack {
             stack.name.clone_from(name);
@@ -329,7 +336,7 @@ impl Stack {
     }
 
     /// Builds the services' specs, and prints any errors and deviations from the file.
-    fn build_specs(&mut self, app: &mut App<'_>) -> Result<(), CliError> {
+    fn build_specs(&mut self, app: &mut CliInvocation<'_>) -> Result<(), CliError> {
         self.specs = bulkhead_compose::build_specs(&self.name, &self.application);
         self.specs.errors.iter().for_each(|error| app.print_stderr(error));
         if !self.specs.errors.is_empty() {
@@ -343,7 +350,7 @@ impl Stack {
 
     async fn send_deploy(
         &self,
-        connection: &mut Connection,
+        connection: &mut ApiConnection,
         wanted: &DeployOptions,
         dry_run: bool,
     ) -> Result<DeployStackResponse, CliError> {
@@ -361,7 +368,11 @@ impl Stack {
 
     /// Reports every missing grant for host access, with the command that creates it, before anything is
     /// changed.
-    async fn check_grants(&self, app: &mut App<'_>, connection: &mut Connection) -> Result<(), CliError> {
+    async fn check_grants(
+        &self,
+        app: &mut CliInvocation<'_>,
+        connection: &mut ApiConnection,
+    ) -> Result<(), CliError> {
         let services = &self.specs.services;
         if services.iter().flat_map(HostAccess::of).next().is_none() {
             return Ok(());
@@ -388,7 +399,11 @@ impl Stack {
 
     /// Stores the secrets whose values the file provides. Services that use a changed secret get the new
     /// value.
-    async fn store_secrets(&self, app: &mut App<'_>, connection: &mut Connection) -> Result<(), CliError> {
+    async fn store_secrets(
+        &self,
+        app: &mut CliInvocation<'_>,
+        connection: &mut ApiConnection,
+    ) -> Result<(), CliError> {
         let used = self
             .application
             .services
@@ -417,7 +432,7 @@ impl Stack {
     }
 
     /// Stores the template configs, which the cluster expands for each task.
-    async fn store_configs(&self, connection: &mut Connection) -> Result<(), CliError> {
+    async fn store_configs(&self, connection: &mut ApiConnection) -> Result<(), CliError> {
         let configs = self.application.configs.iter();
         for (source, config) in configs.filter(|(_, declared)| declared.template && !declared.external) {
             let name = cluster_name(&self.name, source, &self.application.configs);
@@ -440,7 +455,7 @@ impl Stack {
         Ok(())
     }
 
-    fn value(&self, resource: &Resource, name: &str) -> Result<Zeroizing<Vec<u8>>, CliError> {
+    fn value(&self, resource: &ResourceDefinition, name: &str) -> Result<Zeroizing<Vec<u8>>, CliError> {
         if let Some(path) = &resource.file {
             return secret::read_value(&self.directory.join(path));
         }
@@ -459,8 +474,8 @@ impl Stack {
     /// have is uploaded only if `upload` is set.
     async fn attach_files(
         &mut self,
-        app: &mut App<'_>,
-        connection: &mut Connection,
+        app: &mut CliInvocation<'_>,
+        connection: &mut ApiConnection,
         upload: bool,
     ) -> Result<(), CliError> {
         for (spec, service) in self.specs.services.iter_mut().zip(&self.application.services) {
@@ -588,7 +603,7 @@ fn members(all: &[ListItem], stack: &str) -> Result<Vec<ListItem>, CliError> {
     Ok(found)
 }
 
-async fn ls(app: &mut App<'_>, filters: &FilterArgs) -> Result<(), CliError> {
+async fn ls(app: &mut CliInvocation<'_>, filters: &FilterArgs) -> Result<(), CliError> {
     let mut stacks: BTreeMap<String, Vec<ListItem>> = BTreeMap::new();
     for item in service::all(app).await? {
         stacks
@@ -601,13 +616,13 @@ async fn ls(app: &mut App<'_>, filters: &FilterArgs) -> Result<(), CliError> {
         let running: u32 = services.iter().map(|item| item.running).sum();
         let desired: u32 = services.iter().map(|item| item.desired).sum();
         let tasks = format!("{running}/{desired}");
-        Row {
+        ListingRow {
             cells: vec![stack.clone(), services.len().to_string(), tasks],
             json: json!({ "name": stack, "services": services.len(), "running": running, "desired": desired }),
             id: stack,
         }
     };
-    let listing = Listing {
+    let listing = ObjectListing {
         headers: &["NAME", "SERVICES", "TASKS"],
         keys: &["name"],
         rows: stacks.into_iter().map(row).collect(),
@@ -615,7 +630,7 @@ async fn ls(app: &mut App<'_>, filters: &FilterArgs) -> Result<(), CliError> {
     app.list(listing, filters)
 }
 
-async fn export(app: &mut App<'_>, stack: &str) -> Result<(), CliError> {
+async fn export(app: &mut CliInvocation<'_>, stack: &str) -> Result<(), CliError> {
     let services = members(&service::all(app).await?, stack)?;
     let specs: Vec<ServiceSpec> = services.iter().map(service::spec_of).collect();
     let mut connection = app.connect()?;
@@ -635,7 +650,7 @@ async fn export(app: &mut App<'_>, stack: &str) -> Result<(), CliError> {
 }
 
 /// Returns the names of the services of these stacks.
-async fn member_names(app: &App<'_>, stacks: &[String]) -> Result<Vec<String>, CliError> {
+async fn member_names(app: &CliInvocation<'_>, stacks: &[String]) -> Result<Vec<String>, CliError> {
     let all = service::all(app).await?;
     let mut names = Vec::new();
     for stack in stacks {

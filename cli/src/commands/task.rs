@@ -5,7 +5,7 @@ use std::cmp::Reverse;
 use bulkhead_proto::wire::{Kind, ListRequest, Task};
 use clap::{Args, Subcommand};
 
-use crate::app::App;
+use crate::app::CliInvocation;
 use crate::commands::explain;
 use crate::error::CliError;
 use crate::output::FilterArgs;
@@ -48,7 +48,7 @@ pub(crate) struct ListTasksArgs {
 
 /// Prints the tasks that match any of these list requests. For each replica, the newest task comes first.
 pub(crate) async fn print(
-    app: &mut App<'_>,
+    app: &mut CliInvocation<'_>,
     requests: impl IntoIterator<Item = ListRequest>,
     filters: &FilterArgs,
 ) -> Result<(), CliError> {
@@ -71,7 +71,7 @@ pub(crate) async fn print(
 
 /// Prints the tasks of nodes, including stopped ones.
 pub(crate) async fn print_for_nodes(
-    app: &mut App<'_>,
+    app: &mut CliInvocation<'_>,
     nodes: Vec<String>,
     filters: &FilterArgs,
 ) -> Result<(), CliError> {
@@ -83,7 +83,7 @@ pub(crate) async fn print_for_nodes(
     print(app, nodes.into_iter().map(request), filters).await
 }
 
-pub(crate) async fn ls(app: &mut App<'_>, which: ListTasksArgs) -> Result<(), CliError> {
+pub(crate) async fn ls(app: &mut CliInvocation<'_>, which: ListTasksArgs) -> Result<(), CliError> {
     let request = ListRequest {
         service: which.service.unwrap_or_default(),
         node: which.node.unwrap_or_default(),
@@ -93,7 +93,7 @@ pub(crate) async fn ls(app: &mut App<'_>, which: ListTasksArgs) -> Result<(), Cl
     print(app, [request], &which.filters).await
 }
 
-pub(crate) async fn run(command: TaskCommand, app: &mut App<'_>) -> Result<(), CliError> {
+pub(crate) async fn run(command: TaskCommand, app: &mut CliInvocation<'_>) -> Result<(), CliError> {
     match command {
         TaskCommand::Ls(which) => ls(app, which).await,
         TaskCommand::Inspect { tasks } => resource::inspect::<Task>(app, &tasks).await,

@@ -7,10 +7,10 @@ use bulkhead_proto::wire::{GetTrafficStatsRequest, GetTrafficStatsResponse, Traf
 use clap::Args;
 use serde_json::{Value, json};
 
-use crate::app::App;
+use crate::app::CliInvocation;
 use crate::client::connection::Control;
 use crate::error::{CliError, Exit};
-use crate::output::{FilterArgs, Listing, Row, text};
+use crate::output::{FilterArgs, ListingRow, ObjectListing, text};
 
 /// Poll interval for `--live`.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
@@ -35,7 +35,7 @@ pub(crate) struct TrafficOptions {
     filters: FilterArgs,
 }
 
-pub(crate) async fn run(options: TrafficOptions, app: &mut App<'_>) -> Result<Exit, CliError> {
+pub(crate) async fn run(options: TrafficOptions, app: &mut CliInvocation<'_>) -> Result<Exit, CliError> {
     let service = options.service.unwrap_or_default();
     let mut before = BTreeMap::new();
     loop {
@@ -65,7 +65,7 @@ pub(crate) async fn run(options: TrafficOptions, app: &mut App<'_>) -> Result<Ex
             response.stats = new.collect();
         }
         if !options.live || !response.stats.is_empty() {
-            let listing = Listing {
+            let listing = ObjectListing {
                 headers: &[
                     "FROM",
                     "TO",
@@ -94,7 +94,10 @@ pub(crate) async fn run(options: TrafficOptions, app: &mut App<'_>) -> Result<Ex
 }
 
 /// Fetches the traffic statistics of all workers.
-pub(crate) async fn fetch_stats(app: &App<'_>, service: String) -> Result<GetTrafficStatsResponse, CliError> {
+pub(crate) async fn fetch_stats(
+    app: &CliInvocation<'_>,
+    service: String,
+) -> Result<GetTrafficStatsResponse, CliError> {
     let request = GetTrafficStatsRequest { service };
     let mut connection = app.connect()?;
     connection
@@ -129,13 +132,13 @@ fn source_label(stats: &TrafficStats) -> &str {
     text::or(&stats.source, OUTSIDE)
 }
 
-fn row(stats: &TrafficStats) -> Row {
+fn row(stats: &TrafficStats) -> ListingRow {
     let denied = match (stats.denied, stats.unlisted) {
         (denied, 0) => denied.to_string(),
         (denied, unlisted) => format!("{denied} ({unlisted} if enforced)"),
     };
     let duration = mean_duration_ms(stats).map_or_else(|| "-".into(), |millis| format!("{millis} ms"));
-    Row {
+    ListingRow {
         id: format!("{} {}:{}", source_label(stats), stats.destination, stats.port),
         cells: vec![
             source_label(stats).to_owned(),

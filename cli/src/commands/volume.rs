@@ -8,15 +8,15 @@ use bulkhead_proto::wire::{CreateVolumeRequest, Label, ListItem, Volume};
 use clap::Subcommand;
 use serde_json::{Value, json};
 
-use crate::app::App;
+use crate::app::CliInvocation;
 use crate::args::field;
 use crate::args::parsers::file_name;
 use crate::args::quantity::size_value;
-use crate::client::connection::{Connection, Control};
+use crate::client::connection::{ApiConnection, Control};
 use crate::commands::copy;
 use crate::error::{CliError, Code};
 use crate::output::{FilterArgs, text};
-use crate::resource::{self, Printable, RemovalOutput, SelectorArgs};
+use crate::resource::{self, PrintableObject, RemovalOutput, SelectorArgs};
 
 /// Subcommands of `volume`.
 #[derive(Debug, Subcommand)]
@@ -74,7 +74,7 @@ pub(crate) enum VolumeCommand {
     Prune,
 }
 
-pub(crate) async fn run(command: VolumeCommand, app: &mut App<'_>) -> Result<(), CliError> {
+pub(crate) async fn run(command: VolumeCommand, app: &mut CliInvocation<'_>) -> Result<(), CliError> {
     match command {
         VolumeCommand::Create {
             name,
@@ -116,7 +116,7 @@ fn create_request(name: String, node: Option<String>) -> CreateVolumeRequest {
     }
 }
 
-async fn create(connection: &mut Connection, request: CreateVolumeRequest) -> Result<Vec<u8>, CliError> {
+async fn create(connection: &mut ApiConnection, request: CreateVolumeRequest) -> Result<Vec<u8>, CliError> {
     let subject = format!("volume {}", request.name);
     let response = connection
         .change(&subject, request, Control::create_volume)
@@ -124,7 +124,7 @@ async fn create(connection: &mut Connection, request: CreateVolumeRequest) -> Re
     Ok(response.id)
 }
 
-async fn export(app: &mut App<'_>, volume: String) -> Result<(), CliError> {
+async fn export(app: &mut CliInvocation<'_>, volume: String) -> Result<(), CliError> {
     if app.environment.stdout_terminal {
         let help = "redirect the archive to a file: 'bulkhead volume export NAME > FILE'";
         let reason = "an archive cannot be written to a terminal";
@@ -139,7 +139,7 @@ async fn export(app: &mut App<'_>, volume: String) -> Result<(), CliError> {
     copy::receive(app, &mut app.connect()?, start, write).await
 }
 
-async fn import(app: &mut App<'_>, volume: String, node: Option<String>) -> Result<(), CliError> {
+async fn import(app: &mut CliInvocation<'_>, volume: String, node: Option<String>) -> Result<(), CliError> {
     if app.environment.stdin_terminal {
         let help = "'bulkhead volume import NAME < FILE' reads what 'volume export' or tar wrote";
         return Err(CliError::new(
@@ -159,11 +159,11 @@ async fn import(app: &mut App<'_>, volume: String, node: Option<String>) -> Resu
     copy::send(app, &mut connection, start, read).await
 }
 
-impl Printable for Volume {
+impl PrintableObject for Volume {
     const HEADERS: &'static [&'static str] = &["ID", "NAME", "SIZE", "NODE", "SERVICES", "CREATED"];
     const KEYS: &'static [&'static str] = &["id", "name", "node"];
 
-    fn cells(&self, list_item: &ListItem, app: &App<'_>) -> Vec<String> {
+    fn cells(&self, list_item: &ListItem, app: &CliInvocation<'_>) -> Vec<String> {
         vec![
             app.id_cell(&text::id(&self.id)),
             self.name.clone(),

@@ -27,7 +27,7 @@ pub(crate) enum ProgressKind {
 }
 
 /// A progress display: status lines that are updated while a command waits.
-pub(crate) struct Progress<'a> {
+pub(crate) struct ProgressDisplay<'a> {
     kind: ProgressKind,
     out: &'a mut dyn Write,
     /// The key and state of each line, in insertion order.
@@ -35,7 +35,7 @@ pub(crate) struct Progress<'a> {
     painted: usize,
 }
 
-impl<'a> Progress<'a> {
+impl<'a> ProgressDisplay<'a> {
     /// Creates a progress display that writes to `out`.
     pub(crate) fn new(kind: ProgressKind, terminal: bool, out: &'a mut dyn Write) -> Self {
         let kind = match (kind, terminal) {
@@ -103,7 +103,7 @@ mod tests {
 
     fn render(kind: ProgressKind, terminal: bool) -> String {
         let mut out = Vec::new();
-        let mut progress = Progress::new(kind, terminal, &mut out);
+        let mut progress = ProgressDisplay::new(kind, terminal, &mut out);
         progress.set("web.1", "pending");
         progress.set("web.1", "pending");
         progress.set("web.1", "running");

@@ -4,15 +4,15 @@ use bulkhead_proto::wire::{DesiredState, ListItem, Task, TaskState, TaskStatus};
 use serde_json::{Value, json};
 
 use super::spec::spec_json;
-use crate::app::App;
+use crate::app::CliInvocation;
 use crate::output::text;
-use crate::resource::{self, Printable};
+use crate::resource::{self, PrintableObject};
 
-impl Printable for Task {
+impl PrintableObject for Task {
     const HEADERS: &'static [&'static str] = &["ID", "NAME", "IMAGE", "NODE", "DESIRED", "STATE", "REASON"];
     const KEYS: &'static [&'static str] = &["id", "name", "service", "node", "state", "desired"];
 
-    fn cells(&self, list_item: &ListItem, app: &App<'_>) -> Vec<String> {
+    fn cells(&self, list_item: &ListItem, app: &CliInvocation<'_>) -> Vec<String> {
         let status = self.status.as_ref();
         let since = text::from_now(status.map_or(0, |status| status.at));
         vec![

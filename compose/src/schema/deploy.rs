@@ -4,52 +4,52 @@ use bulkhead_proto::constraint::{self, Constraint};
 use bulkhead_proto::wire::{GenericResource, Resources, RestartPolicy, ServiceSpec, UpdatePolicy};
 use serde_json::{Value, json};
 
-use crate::finding::Kind;
+use crate::finding::FindingKind;
 use crate::schema::builder::ServiceBuilder;
-use crate::schema::field::Field::{
+use crate::schema::field::SchemaField::{
     Cpus, DefaultedTime, DisplayOnly, Limit, Number, Order, Pairs, Parallelism, Ratio, Size, Text, Time, Word,
 };
 use crate::schema::host_access::{DEVICE_NOTE, GPU_HINT};
-use crate::schema::key::{Key, exported};
-use crate::schema::reader::Reader;
-use crate::syntax::yaml::Node;
+use crate::schema::key::{SchemaKey, exported};
+use crate::schema::reader::StackFileReader;
+use crate::syntax::yaml::YamlNode;
 use crate::value::keyword::{FAILURE_ACTION, RESTART_CONDITION};
 use crate::value::service::{self as value, defaults};
 
-pub(crate) const DEPLOY: &[Key<ServiceBuilder>] = &[
-    Key::<ServiceBuilder>::custom("mode", |reader, node, to| {
+pub(crate) const DEPLOY: &[SchemaKey<ServiceBuilder>] = &[
+    SchemaKey::<ServiceBuilder>::custom("mode", |reader, node, to| {
         let mode = reader.word(node, &["replicated", "global", "replicated-job", "global-job"]);
         to.spec.global = mode.is_some_and(|mode| mode.starts_with("global"));
         reader.show("mode", mode);
     })
     .note("replicated, global, replicated-job or global-job")
     .export(|object| object.spec.global.then_some("global").into()),
-    Key::custom("replicas", replicas)
+    SchemaKey::custom("replicas", replicas)
         .export(|object| (!object.spec.global).then_some(object.spec.replicas).into()),
-    Key::<ServiceBuilder>::field("labels", Pairs(|object| &mut object.labels))
+    SchemaKey::<ServiceBuilder>::field("labels", Pairs(|object| &mut object.labels))
         .note("merged with the service's own labels")
         .export(|_| Value::Null),
-    Key::field(
+    SchemaKey::field(
         "endpoint_mode",
         DisplayOnly(|reader, node| reader.word(node, &["vip", "dnsrr"]).into()),
     )
     .note("a service has one stable address either way; tasks.NAME resolves to the addresses of its tasks"),
-    Key::<ServiceBuilder>::custom("placement", |reader, node, to| {
+    SchemaKey::<ServiceBuilder>::custom("placement", |reader, node, to| {
         reader.fields(node, PLACEMENT, &mut to.spec)
     })
     .export(|object| exported(PLACEMENT, &mut object.spec)),
-    Key::custom("resources", resources).export(|object| exported(RESOURCES, &mut object.spec)),
-    Key::<ServiceBuilder>::custom("restart_policy", |reader, node, to| {
+    SchemaKey::custom("resources", resources).export(|object| exported(RESOURCES, &mut object.spec)),
+    SchemaKey::<ServiceBuilder>::custom("restart_policy", |reader, node, to| {
         reader.service.shown.remove("restart");
         to.spec.restart = defaults().restart;
         reader.part("restart", node, RESTART, to.spec.restart.get_or_insert_default());
     })
     .export(|object| exported(RESTART, object.spec.restart.get_or_insert_default())),
-    Key::<ServiceBuilder>::custom("update_config", |reader, node, to| {
+    SchemaKey::<ServiceBuilder>::custom("update_config", |reader, node, to| {
         reader.part("update", node, UPDATE, to.spec.update.get_or_insert_default());
     })
     .export(|object| exported(UPDATE, object.spec.update.get_or_insert_default())),
-    Key::<ServiceBuilder>::custom("rollback_config", |reader, node, to| {
+    SchemaKey::<ServiceBuilder>::custom("rollback_config", |reader, node, to| {
         let mut policy = defaults().update.unwrap_or_default();
         reader.part("rollback", node, UPDATE, &mut policy);
         to.spec.rollback = reader.service.shown.contains_key("rollback").then_some(policy);
@@ -57,10 +57,10 @@ pub(crate) const DEPLOY: &[Key<ServiceBuilder>] = &[
     .export(|object| exported(UPDATE, object.spec.rollback.get_or_insert_default())),
 ];
 
-pub(crate) const PLACEMENT: &[Key<ServiceSpec>] = &[
-    Key::custom("constraints", constraints)
+pub(crate) const PLACEMENT: &[SchemaKey<ServiceSpec>] = &[
+    SchemaKey::custom("constraints", constraints)
         .export(|object| object.constraints.iter().map(constraint::text).collect()),
-    Key::<ServiceSpec>::custom("preferences", |reader, node, to| {
+    SchemaKey::<ServiceSpec>::custom("preferences", |reader, node, to| {
         let mut all = Vec::new();
         for item in reader.items(node, "write - spread: node.labels.NAME") {
             let spread = reader.item(item, PREFERENCE, String::new());
@@ -78,23 +78,23 @@ pub(crate) const PLACEMENT: &[Key<ServiceSpec>] = &[
         let spread = |key| json!({ "spread": format!("node.labels.{key}") });
         object.spread.iter().map(spread).collect()
     }),
-    Key::field(
+    SchemaKey::field(
         "max_replicas_per_node",
         Number(|object| &mut object.max_replicas_per_node),
     ),
 ];
 
-const PREFERENCE: &[Key<String>] = &[Key::field("spread", Text(|object| object))];
+const PREFERENCE: &[SchemaKey<String>] = &[SchemaKey::field("spread", Text(|object| object))];
 
-const RESOURCES: &[Key<ServiceSpec>] = &[
-    Key::<ServiceSpec>::custom("limits", |reader, node, to| {
+const RESOURCES: &[SchemaKey<ServiceSpec>] = &[
+    SchemaKey::<ServiceSpec>::custom("limits", |reader, node, to| {
         // Generic resources have no limit apart from their reservation.
         let mut limits = (to.limit.unwrap_or_default(), Vec::new());
         reader.part("limits", node, AMOUNTS, &mut limits);
         to.limit = Some(limits.0);
     })
     .export(|object| exported(AMOUNTS, &mut (object.limit.unwrap_or_default(), Vec::new()))),
-    Key::<ServiceSpec>::custom("reservations", |reader, node, to| {
+    SchemaKey::<ServiceSpec>::custom("reservations", |reader, node, to| {
         let mut reserved = reserved(to);
         reader.part("reservations", node, AMOUNTS, &mut reserved);
         (to.reservation, to.resources) = (Some(reserved.0), reserved.1);
@@ -109,17 +109,17 @@ fn reserved(spec: &ServiceSpec) -> ResourceAmounts {
     (spec.reservation.unwrap_or_default(), spec.resources.clone())
 }
 
-pub(crate) const AMOUNTS: &[Key<ResourceAmounts>] = &[
-    Key::field("cpus", Cpus(|object| &mut object.0.cpu_millis)),
-    Key::field("memory", Size(|object| &mut object.0.memory_bytes)),
-    Key::field("pids", Limit(|object| &mut object.0.pids)),
-    Key::custom("devices", |reader, node, _| {
+pub(crate) const AMOUNTS: &[SchemaKey<ResourceAmounts>] = &[
+    SchemaKey::field("cpus", Cpus(|object| &mut object.0.cpu_millis)),
+    SchemaKey::field("memory", Size(|object| &mut object.0.memory_bytes)),
+    SchemaKey::field("pids", Limit(|object| &mut object.0.pids)),
+    SchemaKey::custom("devices", |reader, node, _| {
         for item in node.items() {
-            reader.add(Kind::Device, &item.location, DEVICE_NOTE, GPU_HINT);
+            reader.add(FindingKind::Device, &item.location, DEVICE_NOTE, GPU_HINT);
         }
     })
     .denied(GPU_HINT),
-    Key::<ResourceAmounts>::custom("generic_resources", |reader, node, to| {
+    SchemaKey::<ResourceAmounts>::custom("generic_resources", |reader, node, to| {
         for item in reader.items(node, "write - discrete_resource_spec: {kind: gpu, value: 1}") {
             to.1.push(reader.item(item, GENERIC, GenericResource::default()));
         }
@@ -130,45 +130,45 @@ pub(crate) const AMOUNTS: &[Key<ResourceAmounts>] = &[
     .export(|object| object.1.iter().map(generic_json).collect()),
 ];
 
-const GENERIC: &[Key<GenericResource>] = &[
-    Key::custom("discrete_resource_spec", |reader, node, to| {
+const GENERIC: &[SchemaKey<GenericResource>] = &[
+    SchemaKey::custom("discrete_resource_spec", |reader, node, to| {
         reader.fields(node, DISCRETE_RESOURCE, to)
     }),
-    Key::unread("named_resource_spec").unsupported("use discrete_resource_spec instead"),
+    SchemaKey::unread("named_resource_spec").unsupported("use discrete_resource_spec instead"),
 ];
 
-const DISCRETE_RESOURCE: &[Key<GenericResource>] = &[
-    Key::field("kind", Text(|object| &mut object.name)),
-    Key::custom("value", |reader, node, to| {
+const DISCRETE_RESOURCE: &[SchemaKey<GenericResource>] = &[
+    SchemaKey::field("kind", Text(|object| &mut object.name)),
+    SchemaKey::custom("value", |reader, node, to| {
         to.amount = reader.number(node).unwrap_or(0).into()
     }),
 ];
 
-pub(crate) const RESTART: &[Key<RestartPolicy>] = &[
-    Key::<RestartPolicy>::field(
+pub(crate) const RESTART: &[SchemaKey<RestartPolicy>] = &[
+    SchemaKey::<RestartPolicy>::field(
         "condition",
         Word(RESTART_CONDITION, |object| &mut object.condition),
     )
     .note("none, on-failure or any"),
-    Key::field("delay", Time(|object| &mut object.delay_ms)),
-    Key::field("max_attempts", Number(|object| &mut object.max_attempts)),
-    Key::<RestartPolicy>::field("window", Time(|object| &mut object.window_ms))
+    SchemaKey::field("delay", Time(|object| &mut object.delay_ms)),
+    SchemaKey::field("max_attempts", Number(|object| &mut object.max_attempts)),
+    SchemaKey::<RestartPolicy>::field("window", Time(|object| &mut object.window_ms))
         .note("the attempt count is reset once a task has run for this long"),
 ];
 
-pub(crate) const UPDATE: &[Key<UpdatePolicy>] = &[
-    Key::<UpdatePolicy>::field("parallelism", Parallelism(|object| &mut object.parallelism))
+pub(crate) const UPDATE: &[SchemaKey<UpdatePolicy>] = &[
+    SchemaKey::<UpdatePolicy>::field("parallelism", Parallelism(|object| &mut object.parallelism))
         .note("0: all at once"),
-    Key::field("delay", Time(|object| &mut object.delay_ms)),
-    Key::<UpdatePolicy>::field("order", Order(|object| &mut object.start_first))
+    SchemaKey::field("delay", Time(|object| &mut object.delay_ms)),
+    SchemaKey::<UpdatePolicy>::field("order", Order(|object| &mut object.start_first))
         .note("stop-first or start-first; always stop-first with a writable volume or max_replicas_per_node"),
-    Key::<UpdatePolicy>::field(
+    SchemaKey::<UpdatePolicy>::field(
         "failure_action",
         Word(FAILURE_ACTION, |object| &mut object.failure_action),
     )
     .note("pause, continue or rollback"),
-    Key::field("monitor", DefaultedTime(|object| &mut object.monitor_ms)),
-    Key::field(
+    SchemaKey::field("monitor", DefaultedTime(|object| &mut object.monitor_ms)),
+    SchemaKey::field(
         "max_failure_ratio",
         Ratio(|object| &mut object.max_failure_permille),
     ),
@@ -178,11 +178,11 @@ fn generic_json(resource: &GenericResource) -> Value {
     json!({ "discrete_resource_spec": { "kind": resource.name, "value": resource.amount } })
 }
 
-fn resources(reader: &mut Reader<'_>, node: &Node, to: &mut ServiceBuilder) {
+fn resources(reader: &mut StackFileReader<'_>, node: &YamlNode, to: &mut ServiceBuilder) {
     reader.part("resources", node, RESOURCES, &mut to.spec);
 }
 
-fn replicas(reader: &mut Reader<'_>, node: &Node, to: &mut ServiceBuilder) {
+fn replicas(reader: &mut StackFileReader<'_>, node: &YamlNode, to: &mut ServiceBuilder) {
     let Some(replicas) = reader.number(node) else {
         return;
     };
@@ -197,7 +197,7 @@ fn replicas(reader: &mut Reader<'_>, node: &Node, to: &mut ServiceBuilder) {
     }
 }
 
-fn constraints(reader: &mut Reader<'_>, node: &Node, to: &mut ServiceSpec) {
+fn constraints(reader: &mut StackFileReader<'_>, node: &YamlNode, to: &mut ServiceSpec) {
     let mut all = Vec::new();
     for (location, text) in reader.texts(node) {
         let first = text.find("==").into_iter().chain(text.find("!=")).min();
@@ -213,7 +213,7 @@ fn constraints(reader: &mut Reader<'_>, node: &Node, to: &mut ServiceSpec) {
             "node.role==manager" | "node.role!=worker" => {
                 let what = "managers run no tasks, so this constraint is ignored";
                 let help = "a volume pins a service to its node; otherwise label the node and use that label as the constraint";
-                reader.add(Kind::ManagerOnly, &location, what, help);
+                reader.add(FindingKind::ManagerOnly, &location, what, help);
                 continue;
             }
             // All nodes run Linux.

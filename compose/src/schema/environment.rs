@@ -6,15 +6,15 @@ use std::collections::BTreeMap;
 use bulkhead_proto::template::NAMES;
 use serde_json::json;
 
-use crate::finding::Kind;
+use crate::finding::FindingKind;
 use crate::input::read_text;
-use crate::location::{Source, SourceLocation};
+use crate::location::{SourceFile, SourceLocation};
 use crate::schema::builder::ServiceBuilder;
-use crate::schema::field::Field::{Bool, Text};
-use crate::schema::key::Key;
-use crate::schema::reader::{KeyValueEntry, Reader};
+use crate::schema::field::SchemaField::{Bool, Text};
+use crate::schema::key::SchemaKey;
+use crate::schema::reader::{KeyValueEntry, StackFileReader};
 use crate::syntax::variables;
-use crate::syntax::yaml::{Node, Value};
+use crate::syntax::yaml::{YamlNode, YamlValue};
 
 /// An `env_file` entry.
 #[derive(Debug)]
@@ -34,25 +34,30 @@ impl EnvFile {
     }
 }
 
-const FILE: &[Key<EnvFile>] = &[
-    Key::field("path", Text(|object| &mut object.path)),
-    Key::field("required", Bool(|object| &mut object.required)),
-    Key::custom("format", |reader, node, to| {
+const FILE: &[SchemaKey<EnvFile>] = &[
+    SchemaKey::field("path", Text(|object| &mut object.path)),
+    SchemaKey::field("required", Bool(|object| &mut object.required)),
+    SchemaKey::custom("format", |reader, node, to| {
         to.raw = reader.word(node, &["raw"]).is_some()
     }),
 ];
 
 /// Reads the file that is referenced at `location`. Errors and warnings about the file's content point to
 /// that file, not to `location`.
-fn read(reader: &mut Reader<'_>, location: &SourceLocation, file: &EnvFile) -> Vec<KeyValueEntry> {
-    let whole = SourceLocation::of(&Source::of(file.path.clone(), reader.directory));
+fn read(reader: &mut StackFileReader<'_>, location: &SourceLocation, file: &EnvFile) -> Vec<KeyValueEntry> {
+    let whole = SourceLocation::of(&SourceFile::of(file.path.clone(), reader.directory));
     let entries = match read_text(&location.source.directory.join(&file.path)) {
         Ok(text) if file.raw => variables::read_raw(&text),
         Ok(text) => variables::read_file(&text, reader.variables, &whole, &mut reader.findings),
         Err(_) if !file.required || file.path.is_empty() => Vec::new(),
         Err(why) => {
             let help = "correct the path, which is relative to this file's directory";
-            reader.add(Kind::Unreadable, location, format!("{}: {why}", file.path), help);
+            reader.add(
+                FindingKind::Unreadable,
+                location,
+                format!("{}: {why}", file.path),
+                help,
+            );
             Vec::new()
         }
     };
@@ -62,11 +67,11 @@ fn read(reader: &mut Reader<'_>, location: &SourceLocation, file: &EnvFile) -> V
 
 /// Reads a service's `env_file` key. Variables in the service's `environment` key override the variables from
 /// these files.
-pub(crate) fn env_file(reader: &mut Reader<'_>, node: &Node, to: &mut ServiceBuilder) {
+pub(crate) fn env_file(reader: &mut StackFileReader<'_>, node: &YamlNode, to: &mut ServiceBuilder) {
     let mut all = Vec::new();
     for item in node.one_or_more() {
         let file = match &item.value {
-            Value::Map(_) => reader.item(item, FILE, EnvFile::at(String::new())),
+            YamlValue::Map(_) => reader.item(item, FILE, EnvFile::at(String::new())),
             _ => EnvFile::at(reader.text(item).unwrap_or_default()),
         };
         all.extend(read(reader, &item.location, &file));
@@ -76,7 +81,7 @@ pub(crate) fn env_file(reader: &mut Reader<'_>, node: &Node, to: &mut ServiceBui
 }
 
 /// Reads a service's `label_file`.
-pub(crate) fn label_file(reader: &mut Reader<'_>, node: &Node, to: &mut ServiceBuilder) {
+pub(crate) fn label_file(reader: &mut StackFileReader<'_>, node: &YamlNode, to: &mut ServiceBuilder) {
     for (location, path) in reader.texts(node) {
         for (name, value, _) in read(reader, &location, &EnvFile::at(path)) {
             to.labels.insert(name, value.unwrap_or_default());
@@ -87,7 +92,11 @@ pub(crate) fn label_file(reader: &mut Reader<'_>, node: &Node, to: &mut ServiceB
 
 /// Resolves a service's variables, records them for `stack config`, warns about suspicious ones, and returns
 /// them as `NAME=value`.
-pub(crate) fn finish(reader: &mut Reader<'_>, written: Vec<KeyValueEntry>, service: &str) -> Vec<String> {
+pub(crate) fn finish(
+    reader: &mut StackFileReader<'_>,
+    written: Vec<KeyValueEntry>,
+    service: &str,
+) -> Vec<String> {
     let last = written
         .into_iter()
         .map(|(name, value, location)| (name, (value, location)));
@@ -106,7 +115,7 @@ pub(crate) fn finish(reader: &mut Reader<'_>, written: Vec<KeyValueEntry>, servi
         if left.contains("{{.") {
             let what = format!("{name} contains an unknown placeholder, which is passed through unexpanded");
             reader.add(
-                Kind::Ignored,
+                FindingKind::Ignored,
                 &location,
                 what,
                 format!("supported placeholders: {}", NAMES.join(" ")),
@@ -120,14 +129,19 @@ pub(crate) fn finish(reader: &mut Reader<'_>, written: Vec<KeyValueEntry>, servi
         .collect()
 }
 
-fn warn_about_password(reader: &mut Reader<'_>, location: &SourceLocation, name: &str, service: &str) {
+fn warn_about_password(
+    reader: &mut StackFileReader<'_>,
+    location: &SourceLocation,
+    name: &str,
+    service: &str,
+) {
     let secret = format!("{service}-{}", name.to_lowercase().replace('_', "-"));
     let what = format!("{name} looks like a password, and anyone who can inspect the service can read it");
     let help = format!(
         "printf %s VALUE | bulkhead secret create {secret} -   then write   secrets: [{secret}]   and   {name}_FILE: /run/secrets/{secret}   \
          if the application supports that"
     );
-    reader.add(Kind::PasswordInEnvironment, location, what, help);
+    reader.add(FindingKind::PasswordInEnvironment, location, what, help);
 }
 
 /// Returns whether a variable's name suggests a password, or its value is a URL that contains one.

@@ -4,8 +4,8 @@ use bulkhead_proto::limits;
 use serde_json::{Value, json};
 
 use crate::model::StringMap;
-use crate::schema::reader::Reader;
-use crate::syntax::yaml::Node;
+use crate::schema::reader::StackFileReader;
+use crate::syntax::yaml::YamlNode;
 use crate::value::keyword::{EnumKeywords, UPDATE_ORDER};
 use crate::value::quantity::{cpus, millis, nonzero, size};
 use crate::value::service::ratio;
@@ -15,7 +15,7 @@ type FieldAccessor<T, V> = fn(&mut T) -> &mut V;
 
 /// The type of a stack file value, with the accessor for the field of `T` that stores the value. Zero and empty values
 /// are defaults and are not exported.
-pub(crate) enum Field<T: 'static> {
+pub(crate) enum SchemaField<T: 'static> {
     Text(FieldAccessor<T, String>),
     Texts(FieldAccessor<T, Vec<String>>),
     /// Key-value pairs, merged into the existing ones.
@@ -42,13 +42,18 @@ pub(crate) enum Field<T: 'static> {
     /// Whether the new task starts before the old one stops.
     Order(FieldAccessor<T, bool>),
     /// A value that is not stored in the spec. The function only parses it for `stack config`.
-    DisplayOnly(fn(&mut Reader<'_>, &Node) -> Value),
+    DisplayOnly(fn(&mut StackFileReader<'_>, &YamlNode) -> Value),
 }
 
-impl<T> Field<T> {
+impl<T> SchemaField<T> {
     /// Parses a stack file value into a field of `to`, and returns the JSON that `stack config` shows. If the
     /// value is invalid, the field's accessor is not called, because the accessor may fill in a default.
-    pub(crate) fn read(&self, reader: &mut Reader<'_>, node: &Node, to: &mut T) -> Option<Value> {
+    pub(crate) fn read(
+        &self,
+        reader: &mut StackFileReader<'_>,
+        node: &YamlNode,
+        to: &mut T,
+    ) -> Option<Value> {
         Some(match self {
             Self::Text(accessor) => put(reader.text(node)?, accessor(to)),
             Self::Texts(accessor) => put(reader.plain_texts(node), accessor(to)),

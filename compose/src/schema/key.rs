@@ -3,16 +3,16 @@
 
 use serde_json::{Map, Value as Json};
 
-use crate::finding::Kind;
+use crate::finding::FindingKind;
 use crate::json::without_empty;
 use crate::location::SourceLocation;
-use crate::schema::field::Field;
-use crate::schema::reader::Reader;
-use crate::syntax::yaml::{Node, Value};
+use crate::schema::field::SchemaField;
+use crate::schema::reader::StackFileReader;
+use crate::syntax::yaml::{YamlNode, YamlValue};
 
 /// The level of support for a key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum KeySupport {
+pub(crate) enum SchemaKeySupport {
     /// The key is fully supported.
     Supported,
     /// The key is parsed and shown by `stack config`, but has no effect yet. The user gets a note about that.
@@ -28,16 +28,16 @@ pub(crate) enum KeySupport {
 }
 
 /// A function that reads a key's value into a `T`.
-type ReadValueFn<T> = fn(&mut Reader<'_>, &Node, &mut T);
+type ReadValueFn<T> = fn(&mut StackFileReader<'_>, &YamlNode, &mut T);
 
 /// A key of a YAML map that is read into a `T`.
 ///
 /// If a method follows the constructor, the compiler needs to be told `T` for the closures:
-/// `Key::<ServiceBuilder>::field(…).note(…)`.
-pub(crate) struct Key<T: 'static> {
+/// `SchemaKey::<ServiceBuilder>::field(…).note(…)`.
+pub(crate) struct SchemaKey<T: 'static> {
     /// The key's name. Several keys with the same handling are separated by spaces.
     pub(crate) names: &'static str,
-    pub(crate) support: KeySupport,
+    pub(crate) support: SchemaKeySupport,
     /// An explanation, used in findings and in the documentation.
     pub(crate) note: &'static str,
     handler: KeyHandler<T>,
@@ -47,17 +47,17 @@ pub(crate) struct Key<T: 'static> {
 enum KeyHandler<T: 'static> {
     Unread,
     Custom(ReadValueFn<T>),
-    Field(Field<T>),
+    Field(SchemaField<T>),
     /// An alias for another key of the same YAML map. The `note` field names that key. If a file has both
     /// keys, the alias is ignored.
     Alias,
 }
 
-impl<T> Key<T> {
+impl<T> SchemaKey<T> {
     const fn new(names: &'static str, how: KeyHandler<T>) -> Self {
         Self {
             names,
-            support: KeySupport::Supported,
+            support: SchemaKeySupport::Supported,
             note: "",
             handler: how,
             export: None,
@@ -66,7 +66,7 @@ impl<T> Key<T> {
 
     /// Defines a stack file key whose value is stored directly in one field. Such a key needs no other code
     /// for parsing, `stack config` or `stack export`.
-    pub(crate) const fn field(name: &'static str, field: Field<T>) -> Self {
+    pub(crate) const fn field(name: &'static str, field: SchemaField<T>) -> Self {
         Self::new(name, KeyHandler::Field(field))
     }
 
@@ -92,7 +92,7 @@ impl<T> Key<T> {
         self
     }
 
-    const fn with(self, support: KeySupport, note: &'static str) -> Self {
+    const fn with(self, support: SchemaKeySupport, note: &'static str) -> Self {
         Self {
             support,
             note,
@@ -101,33 +101,33 @@ impl<T> Key<T> {
     }
 
     pub(crate) const fn note(self, note: &'static str) -> Self {
-        self.with(KeySupport::Supported, note)
+        self.with(SchemaKeySupport::Supported, note)
     }
 
     pub(crate) const fn not_implemented(self, note: &'static str) -> Self {
-        self.with(KeySupport::NotImplemented, note)
+        self.with(SchemaKeySupport::NotImplemented, note)
     }
 
     pub(crate) const fn denied(self, note: &'static str) -> Self {
-        self.with(KeySupport::Denied, note)
+        self.with(SchemaKeySupport::Denied, note)
     }
 
     pub(crate) const fn ignored_with_warning(self, note: &'static str) -> Self {
-        self.with(KeySupport::IgnoredWithWarning, note)
+        self.with(SchemaKeySupport::IgnoredWithWarning, note)
     }
 
     pub(crate) const fn ignored(self, note: &'static str) -> Self {
-        self.with(KeySupport::Ignored, note)
+        self.with(SchemaKeySupport::Ignored, note)
     }
 
     pub(crate) const fn unsupported(self, note: &'static str) -> Self {
-        self.with(KeySupport::Unsupported, note)
+        self.with(SchemaKeySupport::Unsupported, note)
     }
 }
 
 /// Converts the value `of` to a stack file map that has the given keys.
-pub(crate) fn exported<T>(keys: &[Key<T>], of: &mut T) -> Json {
-    let entry = |key: &Key<T>| match (key.export, &key.handler) {
+pub(crate) fn exported<T>(keys: &[SchemaKey<T>], of: &mut T) -> Json {
+    let entry = |key: &SchemaKey<T>| match (key.export, &key.handler) {
         (Some(write), _) => (key.names, write(of)),
         (None, KeyHandler::Field(field)) => (key.names, field.export(of)),
         (None, _) => (key.names, Json::Null),
@@ -135,12 +135,12 @@ pub(crate) fn exported<T>(keys: &[Key<T>], of: &mut T) -> Json {
     without_empty(keys.iter().map(entry).collect())
 }
 
-impl Reader<'_> {
+impl StackFileReader<'_> {
     /// Reads the keys of a YAML map, in the order in which `keys` lists them. If two keys set the same field,
     /// the key that is listed later takes precedence.
-    pub(crate) fn fields<T>(&mut self, node: &Node, keys: &[Key<T>], into: &mut T) {
+    pub(crate) fn fields<T>(&mut self, node: &YamlNode, keys: &[SchemaKey<T>], into: &mut T) {
         let names = || keys.iter().flat_map(|key| key.names.split(' '));
-        if !matches!(node.value, Value::Map(_) | Value::Null) {
+        if !matches!(node.value, YamlValue::Map(_) | YamlValue::Null) {
             let known: Vec<&str> = names().take(4).collect();
             return self.wrong_type(
                 node,
@@ -150,7 +150,7 @@ impl Reader<'_> {
         }
         let mut known = Vec::new();
         for (name, value) in node.entries() {
-            let has_name = |key: &Key<T>| key.names.split(' ').any(|candidate| *candidate == **name);
+            let has_name = |key: &SchemaKey<T>| key.names.split(' ').any(|candidate| *candidate == **name);
             match keys.iter().position(has_name) {
                 Some(at) => known.push((at, &**name, value)),
                 None if name.starts_with("x-") => {}
@@ -177,16 +177,19 @@ impl Reader<'_> {
     }
 
     /// Reports a stack file key that Bulkhead does not fully support.
-    fn report_support<T>(&mut self, key: &Key<T>, name: &str, location: &SourceLocation) {
+    fn report_support<T>(&mut self, key: &SchemaKey<T>, name: &str, location: &SourceLocation) {
         let note = key.note;
         match key.support {
-            KeySupport::Supported | KeySupport::Denied | KeySupport::Ignored => {}
-            KeySupport::NotImplemented => self.note(format!("'{name}' has no effect: {note}")),
-            KeySupport::IgnoredWithWarning => {
-                self.add(Kind::Ignored, location, format!("{name} has no effect"), note)
-            }
-            KeySupport::Unsupported => self.add(
-                Kind::Unsupported,
+            SchemaKeySupport::Supported | SchemaKeySupport::Denied | SchemaKeySupport::Ignored => {}
+            SchemaKeySupport::NotImplemented => self.note(format!("'{name}' has no effect: {note}")),
+            SchemaKeySupport::IgnoredWithWarning => self.add(
+                FindingKind::Ignored,
+                location,
+                format!("{name} has no effect"),
+                note,
+            ),
+            SchemaKeySupport::Unsupported => self.add(
+                FindingKind::Unsupported,
                 location,
                 format!("{name} is not supported"),
                 note,
@@ -195,7 +198,7 @@ impl Reader<'_> {
     }
 
     /// Reads a nested section of a service, which `stack config` shows under `name`.
-    pub(crate) fn part<T>(&mut self, name: &str, node: &Node, keys: &[Key<T>], into: &mut T) {
+    pub(crate) fn part<T>(&mut self, name: &str, node: &YamlNode, keys: &[SchemaKey<T>], into: &mut T) {
         let known = match self.service.shown.remove(name) {
             Some(Json::Object(known)) => known,
             _ => Map::new(),
@@ -207,7 +210,7 @@ impl Reader<'_> {
     }
 
     /// Reads a map on top of `defaults`, without recording it for `stack config`.
-    pub(crate) fn item<T>(&mut self, node: &Node, keys: &[Key<T>], mut defaults: T) -> T {
+    pub(crate) fn item<T>(&mut self, node: &YamlNode, keys: &[SchemaKey<T>], mut defaults: T) -> T {
         let whole = std::mem::take(&mut self.service.shown);
         self.fields(node, keys, &mut defaults);
         self.service.shown = whole;
@@ -224,6 +227,6 @@ impl Reader<'_> {
             None => "correct or remove the key; custom keys must start with 'x-'".to_owned(),
         };
         let what = format!("unknown key '{name}'");
-        self.add(Kind::UnknownKey, location, what, help);
+        self.add(FindingKind::UnknownKey, location, what, help);
     }
 }

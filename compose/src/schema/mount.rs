@@ -6,17 +6,17 @@ use std::path::{Component, Path, PathBuf};
 use bulkhead_proto::wire::{ConfigReference, FileOwner, ServiceSpec, TmpfsMount};
 use serde_json::{Value as Json, json};
 
-use crate::finding::Kind;
+use crate::finding::FindingKind;
 use crate::json::without_empty;
 use crate::location::SourceLocation;
 use crate::model::LocalFile;
 use crate::schema::builder::ServiceBuilder;
-use crate::schema::field::Field::{Bool, Size, Text};
-use crate::schema::key::Key;
-use crate::schema::reader::Reader;
-use crate::syntax::yaml::Node;
+use crate::schema::field::SchemaField::{Bool, Size, Text};
+use crate::schema::key::SchemaKey;
+use crate::schema::reader::StackFileReader;
+use crate::syntax::yaml::YamlNode;
 use crate::value::file::{SECRETS_DIR, file_mode, secret_reference};
-use crate::value::mount::Mount;
+use crate::value::mount::ServiceMount;
 
 const VOLUME_HINT: &str = "write NAME:/path for a volume, or ./file:/path for a file next to the stack file";
 pub(crate) const LIST_HINT: &str = "write each mount on a line that begins with '- '";
@@ -33,35 +33,35 @@ struct MountSpec {
     size: Option<u64>,
 }
 
-const LONG_SYNTAX: &[Key<MountSpec>] = &[
-    Key::<MountSpec>::custom("type", |reader, node, to| {
+const LONG_SYNTAX: &[SchemaKey<MountSpec>] = &[
+    SchemaKey::<MountSpec>::custom("type", |reader, node, to| {
         to.kind = reader.word(node, &["volume", "bind", "tmpfs"]);
     })
     .note("volume, bind or tmpfs"),
-    Key::field("source", Text(|object| object.source.get_or_insert_default())),
-    Key::field("target", Text(|object| &mut object.target)),
-    Key::field("read_only", Bool(|object| &mut object.read_only)),
-    Key::custom("volume", |reader, node, to| {
+    SchemaKey::field("source", Text(|object| object.source.get_or_insert_default())),
+    SchemaKey::field("target", Text(|object| &mut object.target)),
+    SchemaKey::field("read_only", Bool(|object| &mut object.read_only)),
+    SchemaKey::custom("volume", |reader, node, to| {
         reader.fields(node, VOLUME_OPTIONS, to)
     }),
-    Key::custom("tmpfs", |reader, node, to| reader.fields(node, TMPFS_OPTIONS, to)),
-    Key::unread("bind").ignored("mount propagation options do not apply"),
-    Key::unread("consistency").ignored("applies only to non-Linux systems"),
+    SchemaKey::custom("tmpfs", |reader, node, to| reader.fields(node, TMPFS_OPTIONS, to)),
+    SchemaKey::unread("bind").ignored("mount propagation options do not apply"),
+    SchemaKey::unread("consistency").ignored("applies only to non-Linux systems"),
 ];
 
-const VOLUME_OPTIONS: &[Key<MountSpec>] = &[
-    Key::field("nocopy", Bool(|object| &mut object.no_copy)),
-    Key::unread("labels").ignored(""),
-    Key::unread("subpath").unsupported("mount the volume whole, or use a separate volume"),
+const VOLUME_OPTIONS: &[SchemaKey<MountSpec>] = &[
+    SchemaKey::field("nocopy", Bool(|object| &mut object.no_copy)),
+    SchemaKey::unread("labels").ignored(""),
+    SchemaKey::unread("subpath").unsupported("mount the volume whole, or use a separate volume"),
 ];
 
-const TMPFS_OPTIONS: &[Key<MountSpec>] = &[
-    Key::field("size", Size(|object| object.size.get_or_insert_default())),
-    Key::unread("mode").ignored(""),
+const TMPFS_OPTIONS: &[SchemaKey<MountSpec>] = &[
+    SchemaKey::field("size", Size(|object| object.size.get_or_insert_default())),
+    SchemaKey::unread("mode").ignored(""),
 ];
 
 /// Reads a service's `volumes`.
-pub(crate) fn volumes(reader: &mut Reader<'_>, node: &Node, to: &mut ServiceBuilder) {
+pub(crate) fn volumes(reader: &mut StackFileReader<'_>, node: &YamlNode, to: &mut ServiceBuilder) {
     for item in reader.items(node, LIST_HINT) {
         let wanted = match item.text() {
             Some(text) => parse_short_syntax(text),
@@ -116,7 +116,7 @@ fn parse_short_syntax(text: &str) -> Result<MountSpec, String> {
 impl MountSpec {
     /// Adds a mount to the service, and replaces any earlier mount at the same target path. An override file
     /// can therefore replace a mount of the base file.
-    fn mount(self, reader: &mut Reader<'_>, location: &SourceLocation, to: &mut ServiceBuilder) {
+    fn mount(self, reader: &mut StackFileReader<'_>, location: &SourceLocation, to: &mut ServiceBuilder) {
         let target = match self.target.trim_end_matches('/') {
             "" => &self.target,
             trimmed => trimmed,
@@ -150,13 +150,13 @@ impl MountSpec {
 
     fn volume(
         &self,
-        reader: &mut Reader<'_>,
+        reader: &mut StackFileReader<'_>,
         location: &SourceLocation,
         target: &str,
         spec: &mut ServiceSpec,
     ) -> Json {
         if let Some(source) = &self.source {
-            reader.refer(Kind::UndefinedVolume, source, location);
+            reader.refer(FindingKind::UndefinedVolume, source, location);
         }
         if self.no_copy {
             reader.note(
@@ -164,7 +164,7 @@ impl MountSpec {
             );
         }
         let source = self.source.as_deref().unwrap_or("");
-        Mount::volume(source, target, self.read_only).add_to(spec);
+        ServiceMount::volume(source, target, self.read_only).add_to(spec);
         without_empty(json!({
             "kind": "volume",
             "source": source,
@@ -177,7 +177,7 @@ impl MountSpec {
     /// Adds a mount of a path: a local file next to the stack file, or a bind mount.
     fn add_path(
         &self,
-        reader: &mut Reader<'_>,
+        reader: &mut StackFileReader<'_>,
         location: &SourceLocation,
         target: &str,
         spec: &mut ServiceSpec,
@@ -186,14 +186,14 @@ impl MountSpec {
         let read_only = self.read_only;
         let Some(source) = resolve_local_path(reader.directory, &location.source.directory, source) else {
             report_bind_mount(reader, location, source, read_only);
-            Mount::host(&normalize(source), target, read_only).add_to(spec);
+            ServiceMount::host(&normalize(source), target, read_only).add_to(spec);
             return json!({ "kind": "host", "source": source, "target": target, "read_only": read_only });
         };
         if !read_only {
             let what = "each task writes to its own copy, which is lost when the task stops";
             let help =
                 "add :ro if the service only reads these files, or use a volume for data that must persist";
-            reader.add(Kind::WritableCopy, location, what, help);
+            reader.add(FindingKind::WritableCopy, location, what, help);
         }
         let shown = json!({ "kind": "beside", "source": source, "target": target, "read_only": read_only });
         let target = target.to_owned();
@@ -203,7 +203,12 @@ impl MountSpec {
 }
 
 /// Reports a bind mount, explaining what it would expose to the task.
-fn report_bind_mount(reader: &mut Reader<'_>, location: &SourceLocation, source: &str, read_only: bool) {
+fn report_bind_mount(
+    reader: &mut StackFileReader<'_>,
+    location: &SourceLocation,
+    source: &str,
+    read_only: bool,
+) {
     let is_below = |directory: &str| Path::new(source).starts_with(directory);
     let sockets = ["/docker.sock", "/podman.sock", "/containerd.sock"];
     if sockets.iter().any(|socket| source.ends_with(socket)) {
@@ -211,29 +216,29 @@ fn report_bind_mount(reader: &mut Reader<'_>, location: &SourceLocation, source:
     } else if read_only && (is_below("/proc") || is_below("/sys")) {
         let what = format!("'{source}' exposes information about every process on the host");
         let help = "'bulkhead node inspect' shows a node's resources";
-        reader.add(Kind::HostFigures, location, what, help);
+        reader.add(FindingKind::HostFigures, location, what, help);
     } else if source.starts_with(['/', '~']) {
         let what = format!("'{source}' is a host path, which requires a grant");
         let help = "use a volume and fill it with 'bulkhead volume import'; or add the path to the host's allowlist \
          and run 'bulkhead grant create bind-mount'";
-        reader.add(Kind::BindMount, location, what, help);
+        reader.add(FindingKind::BindMount, location, what, help);
         if source.starts_with('/') {
-            reader.findings.mark_grantable(Kind::BindMount, location);
+            reader.findings.mark_grantable(FindingKind::BindMount, location);
         }
     } else {
         let what = format!("'{source}' does not exist in this file's directory");
         let help = "create the path if it should be uploaded with the stack; for data that tasks write, \
             use a volume";
-        reader.add(Kind::BindMount, location, what, help);
+        reader.add(FindingKind::BindMount, location, what, help);
     }
 }
 
 /// Reports that a service requests the container engine's socket.
-pub(crate) fn report_docker_socket(reader: &mut Reader<'_>, location: &SourceLocation) {
+pub(crate) fn report_docker_socket(reader: &mut StackFileReader<'_>, location: &SourceLocation) {
     let what = "access to the engine's socket is root access to its host, even if it is mounted read-only";
     let help = "an application that reads the cluster's state, such as a reverse proxy, should use x-cluster-api: \
      true instead, with tcp://cluster.internal:2375 as the socket";
-    reader.add(Kind::DockerSocket, location, what, help);
+    reader.add(FindingKind::DockerSocket, location, what, help);
 }
 
 /// Returns the path relative to the stack file's directory, if it exists and stays within that directory.
@@ -265,7 +270,7 @@ fn normalize(path: &str) -> String {
 }
 
 /// Reads a service's `tmpfs`.
-pub(crate) fn tmpfs(reader: &mut Reader<'_>, node: &Node, to: &mut ServiceBuilder) {
+pub(crate) fn tmpfs(reader: &mut StackFileReader<'_>, node: &YamlNode, to: &mut ServiceBuilder) {
     for (location, text) in reader.texts(node) {
         let (target, options) = text.split_once(':').unwrap_or((&text, ""));
         let size = options.split(',').find_map(|option| option.strip_prefix("size="));
@@ -297,12 +302,12 @@ struct FileMount {
     mode: u32,
 }
 
-const FILE: &[Key<FileMount>] = &[
-    Key::field("source", Text(|object| &mut object.source)),
-    Key::field("target", Text(|object| &mut object.target)),
-    Key::field("uid", Text(|object| &mut object.uid)),
-    Key::field("gid", Text(|object| &mut object.gid)),
-    Key::<FileMount>::custom("mode", |reader, node, to| {
+const FILE: &[SchemaKey<FileMount>] = &[
+    SchemaKey::field("source", Text(|object| &mut object.source)),
+    SchemaKey::field("target", Text(|object| &mut object.target)),
+    SchemaKey::field("uid", Text(|object| &mut object.uid)),
+    SchemaKey::field("gid", Text(|object| &mut object.gid)),
+    SchemaKey::<FileMount>::custom("mode", |reader, node, to| {
         let octal = |text: &str| file_mode(text.strip_prefix("0o").unwrap_or(text));
         to.mode = reader
             .parse(node, "a mode in octal, like 0440", octal)
@@ -312,8 +317,8 @@ const FILE: &[Key<FileMount>] = &[
 ];
 
 /// Reads a service's `configs`.
-pub(crate) fn configs(reader: &mut Reader<'_>, node: &Node, to: &mut ServiceBuilder) {
-    for file in files(reader, node, to, Kind::UndefinedConfig, "/") {
+pub(crate) fn configs(reader: &mut StackFileReader<'_>, node: &YamlNode, to: &mut ServiceBuilder) {
+    for file in files(reader, node, to, FindingKind::UndefinedConfig, "/") {
         to.spec.configs.push(ConfigReference {
             owner: file.owner(reader),
             name: file.source,
@@ -324,8 +329,8 @@ pub(crate) fn configs(reader: &mut Reader<'_>, node: &Node, to: &mut ServiceBuil
 }
 
 /// Reads a service's `secrets`.
-pub(crate) fn secrets(reader: &mut Reader<'_>, node: &Node, to: &mut ServiceBuilder) {
-    for file in files(reader, node, to, Kind::UndefinedSecret, SECRETS_DIR) {
+pub(crate) fn secrets(reader: &mut StackFileReader<'_>, node: &YamlNode, to: &mut ServiceBuilder) {
+    for file in files(reader, node, to, FindingKind::UndefinedSecret, SECRETS_DIR) {
         let secret = secret_reference(file.source.clone(), &file.target, file.owner(reader));
         to.spec.secrets.push(secret);
     }
@@ -334,10 +339,10 @@ pub(crate) fn secrets(reader: &mut Reader<'_>, node: &Node, to: &mut ServiceBuil
 /// Reads a service's `configs` or `secrets`, and records them for `stack config`. Relative target paths are
 /// resolved against the given directory.
 fn files(
-    reader: &mut Reader<'_>,
-    node: &Node,
+    reader: &mut StackFileReader<'_>,
+    node: &YamlNode,
     to: &mut ServiceBuilder,
-    undefined: Kind,
+    undefined: FindingKind,
     directory: &str,
 ) -> Vec<FileMount> {
     let mut files: Vec<FileMount> = Vec::new();
@@ -382,7 +387,7 @@ impl FileMount {
     }
 
     /// Returns the owner and mode, or `None` if they are the defaults.
-    fn owner(&self, reader: &mut Reader<'_>) -> Option<FileOwner> {
+    fn owner(&self, reader: &mut StackFileReader<'_>) -> Option<FileOwner> {
         let id = |text: &str| text.parse::<u16>().map(u32::from);
         let (Ok(uid), Ok(gid), mode) = (id(&self.uid), id(&self.gid), self.mode) else {
             reader.deploy_error(format!(

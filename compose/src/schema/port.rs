@@ -3,36 +3,36 @@
 use bulkhead_proto::wire::{PublishMode, PublishedPort};
 use serde_json::{Value, json};
 
-use crate::finding::Kind;
+use crate::finding::FindingKind;
 use crate::json::without_empty;
 use crate::schema::builder::ServiceBuilder;
-use crate::schema::field::Field::Text;
-use crate::schema::key::Key;
-use crate::schema::reader::Reader;
-use crate::syntax::yaml::Node;
+use crate::schema::field::SchemaField::Text;
+use crate::schema::key::SchemaKey;
+use crate::schema::reader::StackFileReader;
+use crate::syntax::yaml::YamlNode;
 use crate::value::port::PublishSpec;
 use crate::value::quantity::nonzero;
 
 const HELP: &str =
     "write it like \"8080:80\", \"127.0.0.1:8080:80\", \"53:53/udp\" or \"6000-6002:5000-5002\"";
 
-const PORT: &[Key<PublishSpec>] = &[
-    Key::field("target", Text(|object| object.target.get_or_insert_default())),
-    Key::field("published", Text(|object| object.host.get_or_insert_default())),
-    Key::custom("protocol", |reader, node, to| {
+const PORT: &[SchemaKey<PublishSpec>] = &[
+    SchemaKey::field("target", Text(|object| object.target.get_or_insert_default())),
+    SchemaKey::field("published", Text(|object| object.host.get_or_insert_default())),
+    SchemaKey::custom("protocol", |reader, node, to| {
         to.udp = reader.word(node, &["tcp", "udp"]) == Some("udp");
     }),
-    Key::custom("mode", |reader, node, to| {
+    SchemaKey::custom("mode", |reader, node, to| {
         if reader.word(node, &["ingress", "host"]) == Some("host") {
             to.mode = PublishMode::Host;
         }
     }),
-    Key::field("host_ip", Text(|object| object.address.get_or_insert_default())),
-    Key::unread("name app_protocol").ignored(""),
+    SchemaKey::field("host_ip", Text(|object| object.address.get_or_insert_default())),
+    SchemaKey::unread("name app_protocol").ignored(""),
 ];
 
 /// Reads a service's `ports`.
-pub(crate) fn read(reader: &mut Reader<'_>, node: &Node, to: &mut ServiceBuilder) {
+pub(crate) fn read(reader: &mut StackFileReader<'_>, node: &YamlNode, to: &mut ServiceBuilder) {
     for item in reader.items(node, "write each port on a line that begins with '- '") {
         let written = match item.text() {
             Some(text) => PublishSpec::short(text),
@@ -55,7 +55,7 @@ pub(crate) fn read(reader: &mut Reader<'_>, node: &Node, to: &mut ServiceBuilder
             let what =
                 "this port is on a loopback address, so only processes on the node itself can reach it";
             let help = "other services need no published port: they connect by name";
-            reader.add(Kind::LoopbackPort, &item.location, what, help);
+            reader.add(FindingKind::LoopbackPort, &item.location, what, help);
         }
         for port in ports {
             if port.host == 0 {

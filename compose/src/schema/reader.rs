@@ -6,13 +6,13 @@ use std::rc::Rc;
 use serde_json::Value as Json;
 
 use crate::error::ComposeError;
-use crate::finding::{Findings, Kind};
+use crate::finding::{FindingKind, StackFileFindings};
 use crate::json::is_empty;
 use crate::location::SourceLocation;
-use crate::model::{Service, StringMap};
+use crate::model::{ServiceDefinition, StringMap};
 use crate::syntax::merge::keyed;
-use crate::syntax::variables::Variables;
-use crate::syntax::yaml::{Node, Value};
+use crate::syntax::variables::InterpolationVariables;
+use crate::syntax::yaml::{YamlNode, YamlValue};
 use crate::value::keyword::EnumKeywords;
 
 /// A name, its optional value, and its location.
@@ -20,26 +20,30 @@ pub(crate) type KeyValueEntry = (String, Option<String>, SourceLocation);
 
 /// The state that is shared while a stack file is read. It collects errors and warnings, references to
 /// resources and the output of `stack config`.
-pub(crate) struct Reader<'a> {
-    pub(crate) findings: Findings,
-    pub(crate) variables: &'a Variables,
+pub(crate) struct StackFileReader<'a> {
+    pub(crate) findings: StackFileFindings,
+    pub(crate) variables: &'a InterpolationVariables,
     /// The stack file's directory.
     pub(crate) directory: &'a Path,
     /// The data collected for the current service in addition to its spec: `stack config` output, notes and
     /// errors.
-    pub(crate) service: Service,
+    pub(crate) service: ServiceDefinition,
     /// The resource names that services refer to. Each name comes with the kind of error to report if the
     /// stack file does not define that resource.
-    pub(crate) references: Vec<(Kind, String, SourceLocation)>,
+    pub(crate) references: Vec<(FindingKind, String, SourceLocation)>,
 }
 
-impl<'a> Reader<'a> {
-    pub(crate) fn new(findings: Findings, variables: &'a Variables, directory: &'a Path) -> Self {
+impl<'a> StackFileReader<'a> {
+    pub(crate) fn new(
+        findings: StackFileFindings,
+        variables: &'a InterpolationVariables,
+        directory: &'a Path,
+    ) -> Self {
         Self {
             findings,
             variables,
             directory,
-            service: Service::default(),
+            service: ServiceDefinition::default(),
             references: Vec::new(),
         }
     }
@@ -62,7 +66,7 @@ impl<'a> Reader<'a> {
         self.service.deploy_errors.push(why.into());
     }
 
-    pub(crate) fn refer(&mut self, undefined: Kind, name: &str, location: &SourceLocation) {
+    pub(crate) fn refer(&mut self, undefined: FindingKind, name: &str, location: &SourceLocation) {
         self.references
             .push((undefined, name.to_owned(), location.clone()));
     }
@@ -70,7 +74,7 @@ impl<'a> Reader<'a> {
     /// Records an error, a denied setting or a warning at a location in the stack file.
     pub(crate) fn add(
         &mut self,
-        kind: Kind,
+        kind: FindingKind,
         location: &SourceLocation,
         what: impl Into<String>,
         help: impl Into<String>,
@@ -79,15 +83,15 @@ impl<'a> Reader<'a> {
     }
 
     /// Reports that a value has the wrong type.
-    pub(crate) fn wrong_type(&mut self, node: &Node, expected: &str, help: &str) {
+    pub(crate) fn wrong_type(&mut self, node: &YamlNode, expected: &str, help: &str) {
         let is = match node.value {
-            Value::Null => "nothing",
-            Value::Text(_) => "a string",
-            Value::List(_) => "a list",
-            Value::Map(_) => "a map",
+            YamlValue::Null => "nothing",
+            YamlValue::Text(_) => "a string",
+            YamlValue::List(_) => "a list",
+            YamlValue::Map(_) => "a map",
         };
         let what = format!("expected {expected}, found {is}");
-        self.add(Kind::WrongType, &node.location, what, help);
+        self.add(FindingKind::WrongType, &node.location, what, help);
     }
 
     pub(crate) fn bad_value(
@@ -96,36 +100,36 @@ impl<'a> Reader<'a> {
         what: impl Into<String>,
         help: impl Into<String>,
     ) {
-        self.add(Kind::BadValue, location, what, help);
+        self.add(FindingKind::BadValue, location, what, help);
     }
 
     /// Returns the items of a YAML list. Reports a type error for any other value.
-    pub(crate) fn items<'n>(&mut self, node: &'n Node, help: &str) -> &'n [Node] {
-        if let Value::Text(_) | Value::Map(_) = node.value {
+    pub(crate) fn items<'n>(&mut self, node: &'n YamlNode, help: &str) -> &'n [YamlNode] {
+        if let YamlValue::Text(_) | YamlValue::Map(_) = node.value {
             self.wrong_type(node, "a list", help);
         }
         node.items()
     }
 
     /// Returns the entries of a YAML map. Reports a type error for any other value.
-    pub(crate) fn entries<'n>(&mut self, node: &'n Node) -> &'n [(Rc<str>, Node)] {
-        if let Value::Text(_) | Value::List(_) = node.value {
+    pub(crate) fn entries<'n>(&mut self, node: &'n YamlNode) -> &'n [(Rc<str>, YamlNode)] {
+        if let YamlValue::Text(_) | YamlValue::List(_) = node.value {
             self.wrong_type(node, "a map", "write NAME: with its settings below it");
         }
         node.entries()
     }
 
     /// Returns a YAML map, converting a list of names to a map. Reports a type error for any other value.
-    pub(crate) fn named(&mut self, node: &Node, help: &str) -> Node {
-        if let Value::Text(_) = node.value {
+    pub(crate) fn named(&mut self, node: &YamlNode, help: &str) -> YamlNode {
+        if let YamlValue::Text(_) = node.value {
             self.wrong_type(node, "a list", help);
         }
         keyed(node)
     }
 
     /// Returns a scalar as a string, or `None` if it is null.
-    pub(crate) fn text(&mut self, node: &Node) -> Option<String> {
-        if let Value::List(_) | Value::Map(_) = node.value {
+    pub(crate) fn text(&mut self, node: &YamlNode) -> Option<String> {
+        if let YamlValue::List(_) | YamlValue::Map(_) = node.value {
             self.wrong_type(node, "a string", "write one value");
         }
         node.text().map(str::to_owned)
@@ -134,7 +138,7 @@ impl<'a> Reader<'a> {
     /// Parses a scalar, and reports a value that `parse` rejects.
     pub(crate) fn parse<T>(
         &mut self,
-        node: &Node,
+        node: &YamlNode,
         expected: &str,
         parse: impl Fn(&str) -> Option<T>,
     ) -> Option<T> {
@@ -150,7 +154,7 @@ impl<'a> Reader<'a> {
     /// Parses a quantity such as a size or a duration.
     pub(crate) fn quantity(
         &mut self,
-        node: &Node,
+        node: &YamlNode,
         read: fn(&str) -> Result<u64, ComposeError>,
     ) -> Option<u64> {
         let text = self.text(node)?;
@@ -158,11 +162,11 @@ impl<'a> Reader<'a> {
         read(text.trim()).map_err(wrong).ok()
     }
 
-    pub(crate) fn number(&mut self, node: &Node) -> Option<u32> {
+    pub(crate) fn number(&mut self, node: &YamlNode) -> Option<u32> {
         self.parse(node, "a whole number", |text| text.parse().ok())
     }
 
-    pub(crate) fn boolean(&mut self, node: &Node) -> Option<bool> {
+    pub(crate) fn boolean(&mut self, node: &YamlNode) -> Option<bool> {
         self.parse(node, "true or false", |text| match text {
             "true" | "yes" | "on" | "1" => Some(true),
             "false" | "no" | "off" | "0" => Some(false),
@@ -171,7 +175,7 @@ impl<'a> Reader<'a> {
     }
 
     /// Parses one of the given keywords.
-    pub(crate) fn word(&mut self, node: &Node, words: &[&'static str]) -> Option<&'static str> {
+    pub(crate) fn word(&mut self, node: &YamlNode, words: &[&'static str]) -> Option<&'static str> {
         let expected = format!("one of {}", words.join(", "));
         self.parse(node, &expected, |text| {
             words.iter().find(|word| **word == text).copied()
@@ -179,28 +183,28 @@ impl<'a> Reader<'a> {
     }
 
     /// Parses a keyword of a protobuf enum into its number.
-    pub(crate) fn one_of(&mut self, node: &Node, words: EnumKeywords) -> Option<i32> {
+    pub(crate) fn one_of(&mut self, node: &YamlNode, words: EnumKeywords) -> Option<i32> {
         self.parse(node, &words.expected(), |text| words.number(text).ok())
     }
 
     /// Returns a list of strings with their locations. A single string counts as a list.
-    pub(crate) fn texts(&mut self, node: &Node) -> Vec<(SourceLocation, String)> {
-        if let Value::Map(_) = node.value {
+    pub(crate) fn texts(&mut self, node: &YamlNode) -> Vec<(SourceLocation, String)> {
+        if let YamlValue::Map(_) = node.value {
             self.wrong_type(node, "a list", "write each item on a line that begins with '- '");
             return Vec::new();
         }
-        let one = |item: &Node| Some((item.location.clone(), self.text(item)?));
+        let one = |item: &YamlNode| Some((item.location.clone(), self.text(item)?));
         node.one_or_more().iter().filter_map(one).collect()
     }
 
     /// Returns a list of strings without their locations.
-    pub(crate) fn plain_texts(&mut self, node: &Node) -> Vec<String> {
+    pub(crate) fn plain_texts(&mut self, node: &YamlNode) -> Vec<String> {
         self.texts(node).into_iter().map(|(_, text)| text).collect()
     }
 
     /// Parses a command line: a list, or a string that is split as a shell would split it.
-    pub(crate) fn command(&mut self, node: &Node) -> Option<Vec<String>> {
-        if matches!(node.value, Value::List(_)) {
+    pub(crate) fn command(&mut self, node: &YamlNode) -> Option<Vec<String>> {
+        if matches!(node.value, YamlValue::List(_)) {
             return Some(self.plain_texts(node));
         }
         let text = self.text(node)?;
@@ -213,20 +217,21 @@ impl<'a> Reader<'a> {
     }
 
     /// Parses key-value pairs: a map, or a list of `NAME=value`. A missing value is `None`.
-    pub(crate) fn pairs(&mut self, node: &Node) -> Vec<KeyValueEntry> {
-        if let Value::Text(_) = node.value {
+    pub(crate) fn pairs(&mut self, node: &YamlNode) -> Vec<KeyValueEntry> {
+        if let YamlValue::Text(_) = node.value {
             self.wrong_type(node, "a map", "write NAME: value, each on a line of its own");
             return Vec::new();
         }
         for item in node.items().iter().filter(|entry| entry.text().is_none()) {
             self.wrong_type(item, "a string", "write NAME=value");
         }
-        let one = |(name, node): &(Rc<str>, Node)| (name.to_string(), self.text(node), node.location.clone());
+        let one =
+            |(name, node): &(Rc<str>, YamlNode)| (name.to_string(), self.text(node), node.location.clone());
         keyed(node).entries().iter().map(one).collect()
     }
 
-    /// Like [`Reader::pairs`], but a missing value is an empty string.
-    pub(crate) fn plain_pairs(&mut self, node: &Node) -> StringMap {
+    /// Like [`StackFileReader::pairs`], but a missing value is an empty string.
+    pub(crate) fn plain_pairs(&mut self, node: &YamlNode) -> StringMap {
         let plain = |(name, value, _): KeyValueEntry| (name, value.unwrap_or_default());
         self.pairs(node).into_iter().map(plain).collect()
     }

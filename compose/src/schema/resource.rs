@@ -1,45 +1,48 @@
 //! Reads the top-level networks, volumes, configs and secrets of a stack file.
 
-use crate::finding::Kind;
+use crate::finding::FindingKind;
 use crate::location::SourceLocation;
-use crate::model::{Application, Resource, Resources};
-use crate::schema::field::Field::{Bool, Text};
+use crate::model::{ComposeApplication, ResourceDefinition, Resources};
+use crate::schema::field::SchemaField::{Bool, Text};
 use crate::schema::host_access::report_host_network;
-use crate::schema::key::Key;
-use crate::schema::reader::Reader;
+use crate::schema::key::SchemaKey;
+use crate::schema::reader::StackFileReader;
 use crate::syntax::merge::keyed;
-use crate::syntax::yaml::Node;
+use crate::syntax::yaml::YamlNode;
 
-const NAME: Key<Resource> =
-    Key::<Resource>::field("name", Text(|object| &mut object.name)).note("its name in the cluster");
-const EXTERNAL: Key<Resource> = Key::custom("external", external).note("it already exists in the cluster");
-const LABELS: Key<Resource> = Key::custom("labels", |reader, node, to| to.labels = reader.plain_pairs(node));
+const NAME: SchemaKey<ResourceDefinition> =
+    SchemaKey::<ResourceDefinition>::field("name", Text(|object| &mut object.name))
+        .note("its name in the cluster");
+const EXTERNAL: SchemaKey<ResourceDefinition> =
+    SchemaKey::custom("external", external).note("it already exists in the cluster");
+const LABELS: SchemaKey<ResourceDefinition> =
+    SchemaKey::custom("labels", |reader, node, to| to.labels = reader.plain_pairs(node));
 
-pub(crate) const NETWORK: &[Key<Resource>] = &[
+pub(crate) const NETWORK: &[SchemaKey<ResourceDefinition>] = &[
     NAME,
     EXTERNAL,
     LABELS,
-    Key::<Resource>::field("internal", Bool(|object| &mut object.internal))
+    SchemaKey::<ResourceDefinition>::field("internal", Bool(|object| &mut object.internal))
         .note("each service declares its own egress either way"),
-    Key::custom("driver_opts", options).note("traffic between nodes is always encrypted"),
-    Key::unread("driver").ignored("there is one kind of network"),
-    Key::unread("attachable enable_ipv4").ignored(""),
-    Key::unread("enable_ipv6").ignored("services reach each other over IPv4 and IPv6"),
-    Key::unread("ipam")
+    SchemaKey::custom("driver_opts", options).note("traffic between nodes is always encrypted"),
+    SchemaKey::unread("driver").ignored("there is one kind of network"),
+    SchemaKey::unread("attachable enable_ipv4").ignored(""),
+    SchemaKey::unread("enable_ipv6").ignored("services reach each other over IPv4 and IPv6"),
+    SchemaKey::unread("ipam")
         .ignored_with_warning("networks have no IPAM settings: services have stable addresses and DNS names"),
 ];
 
-pub(crate) const VOLUME: &[Key<Resource>] = &[
+pub(crate) const VOLUME: &[SchemaKey<ResourceDefinition>] = &[
     NAME,
     EXTERNAL,
     LABELS,
-    Key::custom("driver_opts", options).note("bind mounts and network file systems are denied"),
-    Key::custom("driver", |reader, node, _| {
+    SchemaKey::custom("driver_opts", options).note("bind mounts and network file systems are denied"),
+    SchemaKey::custom("driver", |reader, node, _| {
         let Some(driver) = reader.text(node) else { return };
         if driver != "local" {
             let what = format!("volume driver '{driver}' is not supported");
             let help = "omit the driver: the volume is created on the node where its first task runs";
-            reader.add(Kind::Unsupported, &node.location, what, help);
+            reader.add(FindingKind::Unsupported, &node.location, what, help);
         }
     })
     .note("local"),
@@ -48,57 +51,57 @@ pub(crate) const VOLUME: &[Key<Resource>] = &[
 const DRIVER: &str = "the cluster stores secrets itself";
 const VARIABLE: &str = "the variable that holds the content";
 
-pub(crate) const CONFIG: &[Key<Resource>] = &[
+pub(crate) const CONFIG: &[SchemaKey<ResourceDefinition>] = &[
     NAME,
     EXTERNAL,
     LABELS,
-    Key::custom("file", file),
-    Key::field("content", Text(|object| object.content.get_or_insert_default())),
-    Key::<Resource>::field(
+    SchemaKey::custom("file", file),
+    SchemaKey::field("content", Text(|object| object.content.get_or_insert_default())),
+    SchemaKey::<ResourceDefinition>::field(
         "environment",
         Text(|object| object.environment.get_or_insert_default()),
     )
     .note(VARIABLE),
-    Key::<Resource>::custom("template_driver", |reader, node, to| {
+    SchemaKey::<ResourceDefinition>::custom("template_driver", |reader, node, to| {
         to.template = reader.word(node, &["golang"]).is_some()
     })
     .note("golang: placeholders such as {{.Task.Slot}} are expanded"),
 ];
 
-pub(crate) const SECRET: &[Key<Resource>] = &[
+pub(crate) const SECRET: &[SchemaKey<ResourceDefinition>] = &[
     NAME,
     EXTERNAL,
     LABELS,
-    Key::custom("file", file),
-    Key::<Resource>::field(
+    SchemaKey::custom("file", file),
+    SchemaKey::<ResourceDefinition>::field(
         "environment",
         Text(|object| object.environment.get_or_insert_default()),
     )
     .note(VARIABLE),
-    Key::unread("driver").unsupported(DRIVER),
-    Key::unread("driver_opts").ignored(DRIVER),
-    Key::unread("template_driver").unsupported("store the value in its final form"),
+    SchemaKey::unread("driver").unsupported(DRIVER),
+    SchemaKey::unread("driver_opts").ignored(DRIVER),
+    SchemaKey::unread("template_driver").unsupported("store the value in its final form"),
 ];
 
 /// Reads `external: true`, or the older `external: {name: NAME}`.
-fn external(reader: &mut Reader<'_>, node: &Node, to: &mut Resource) {
+fn external(reader: &mut StackFileReader<'_>, node: &YamlNode, to: &mut ResourceDefinition) {
     to.external = node.text().is_none() || reader.boolean(node) == Some(true);
     if node.text().is_none() {
         reader.fields(node, &[NAME], to);
     }
 }
 
-fn options(reader: &mut Reader<'_>, node: &Node, to: &mut Resource) {
+fn options(reader: &mut StackFileReader<'_>, node: &YamlNode, to: &mut ResourceDefinition) {
     to.driver_opts = reader.plain_pairs(node);
 }
 
-fn file(reader: &mut Reader<'_>, node: &Node, to: &mut Resource) {
+fn file(reader: &mut StackFileReader<'_>, node: &YamlNode, to: &mut ResourceDefinition) {
     let Some(path) = reader.text(node) else { return };
     let whole = node.location.source.directory.join(&path);
     if let Err(error) = std::fs::File::open(&whole) {
         let what = format!("{path}: {error}");
         let help = "correct the path, which is relative to this file's directory";
-        reader.add(Kind::Unreadable, &node.location, what, help);
+        reader.add(FindingKind::Unreadable, &node.location, what, help);
     }
     // In an included file, make the path relative to the main stack file's directory.
     let relative = whole.strip_prefix(reader.directory).unwrap_or(&whole);
@@ -110,11 +113,15 @@ fn file(reader: &mut Reader<'_>, node: &Node, to: &mut Resource) {
 }
 
 /// Reads all resources of one kind.
-pub(crate) fn read(reader: &mut Reader<'_>, node: Option<&Node>, keys: &[Key<Resource>]) -> Resources {
+pub(crate) fn read(
+    reader: &mut StackFileReader<'_>,
+    node: Option<&YamlNode>,
+    keys: &[SchemaKey<ResourceDefinition>],
+) -> Resources {
     let mut all = Resources::new();
     let entries = node.map_or(&[][..], |node| reader.entries(node));
     for (name, value) in entries {
-        let mut resource = reader.item(value, keys, Resource::default());
+        let mut resource = reader.item(value, keys, ResourceDefinition::default());
         if resource.external && resource.name.is_empty() {
             resource.name = name.to_string();
         }
@@ -125,19 +132,23 @@ pub(crate) fn read(reader: &mut Reader<'_>, node: Option<&Node>, keys: &[Key<Res
 
 /// Reports the networks and volumes that are in use and need access to the host. `whole` is the parsed stack
 /// file, which provides the source locations.
-pub(crate) fn report_host_access(reader: &mut Reader<'_>, whole: &Node, application: &Application) {
+pub(crate) fn report_host_access(
+    reader: &mut StackFileReader<'_>,
+    whole: &YamlNode,
+    application: &ComposeApplication,
+) {
     let location = |path: &[&str]| -> SourceLocation {
-        let below = |node: Node, key: &&str| keyed(&node).get(key).cloned();
+        let below = |node: YamlNode, key: &&str| keyed(&node).get(key).cloned();
         let found = path.iter().try_fold(whole.clone(), below);
         found.unwrap_or_else(|| whole.clone()).location
     };
     for (name, network) in &application.networks {
-        if network.is_host_network() && is_used(reader, Kind::UndefinedNetwork, name) {
+        if network.is_host_network() && is_used(reader, FindingKind::UndefinedNetwork, name) {
             report_host_network(reader, &location(&["networks", name]));
         }
     }
     for (name, volume) in &application.volumes {
-        if !is_used(reader, Kind::UndefinedVolume, name) {
+        if !is_used(reader, FindingKind::UndefinedVolume, name) {
             continue;
         }
         let at = |option: &str| location(&["volumes", name, "driver_opts", option]);
@@ -153,18 +164,18 @@ pub(crate) fn report_host_access(reader: &mut Reader<'_>, whole: &Node, applicat
             let what =
                 format!("'{device}' is a bind mount of a host path, although it is declared as a volume");
             let help = "remove driver_opts, and fill the volume with 'bulkhead volume import'";
-            reader.add(Kind::BindMount, &at(written), what, help);
+            reader.add(FindingKind::BindMount, &at(written), what, help);
         } else if !matches!(kind, "" | "none" | "tmpfs") {
             let what = format!(
                 "each node would mount a file system of type {kind} as root, with options from this file"
             );
             let help = "let one service store the files on a volume and serve them to the others";
-            reader.add(Kind::NetworkFileSystem, &at("type"), what, help);
+            reader.add(FindingKind::NetworkFileSystem, &at("type"), what, help);
         }
     }
 }
 
-fn is_used(reader: &Reader<'_>, kind: Kind, name: &str) -> bool {
+fn is_used(reader: &StackFileReader<'_>, kind: FindingKind, name: &str) -> bool {
     reader
         .references
         .iter()

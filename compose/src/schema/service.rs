@@ -7,19 +7,21 @@ use bulkhead_proto::wire::{
 };
 use serde_json::{Map, Value as Json, json};
 
-use crate::finding::Kind;
+use crate::finding::FindingKind;
 use crate::json::without_empty;
-use crate::model::Service;
+use crate::model::ServiceDefinition;
 use crate::schema::builder::ServiceBuilder;
 use crate::schema::deploy::DEPLOY;
-use crate::schema::field::Field::{Bool, DefaultedTime, DisplayOnly, Number, Pairs, Size, Text, Texts, Time};
+use crate::schema::field::SchemaField::{
+    Bool, DefaultedTime, DisplayOnly, Number, Pairs, Size, Text, Texts, Time,
+};
 use crate::schema::host_access::{DEVICE_NOTE, GPU_HINT, GRANT_DEVICE, report_host_network};
-use crate::schema::key::{Key, exported};
-use crate::schema::reader::Reader;
+use crate::schema::key::{SchemaKey, exported};
+use crate::schema::reader::StackFileReader;
 use crate::schema::{environment, mount, port};
-use crate::syntax::yaml::Node;
+use crate::syntax::yaml::YamlNode;
 use crate::value::keyword::RESTART_CONDITION;
-use crate::value::mount::Mount;
+use crate::value::mount::ServiceMount;
 use crate::value::quantity::nonzero;
 use crate::value::service as value;
 
@@ -40,68 +42,68 @@ const BASELINE_CAPABILITIES: &[&str] = &[
     "SYS_CHROOT",
 ];
 
-pub(crate) const SERVICE: &[Key<ServiceBuilder>] = &[
-    Key::<ServiceBuilder>::field("image", Text(|object| &mut object.spec.image_name))
+pub(crate) const SERVICE: &[SchemaKey<ServiceBuilder>] = &[
+    SchemaKey::<ServiceBuilder>::field("image", Text(|object| &mut object.spec.image_name))
         .note("pulled once, and then the same for all replicas"),
     // An empty entrypoint leaves the command alone.
-    Key::<ServiceBuilder>::custom("entrypoint", |reader, node, to| {
+    SchemaKey::<ServiceBuilder>::custom("entrypoint", |reader, node, to| {
         to.spec.command = words(reader, "entrypoint", node)
     })
     .export(|object| json!(object.spec.command)),
-    Key::<ServiceBuilder>::custom("command", |reader, node, to| {
+    SchemaKey::<ServiceBuilder>::custom("command", |reader, node, to| {
         to.spec.arguments = words(reader, "command", node)
     })
     .export(|object| json!(object.spec.arguments)),
-    Key::<ServiceBuilder>::custom("environment", |reader, node, to| {
+    SchemaKey::<ServiceBuilder>::custom("environment", |reader, node, to| {
         to.environment = reader.pairs(node)
     })
     .note("placeholders such as {{.Task.Slot}} are expanded; put passwords in secrets")
     .export(|object| json!(object.spec.environment)),
-    Key::custom("env_file", environment::env_file),
-    Key::custom("label_file", environment::label_file),
-    Key::<ServiceBuilder>::field("labels", Pairs(|object| &mut object.labels))
+    SchemaKey::custom("env_file", environment::env_file),
+    SchemaKey::custom("label_file", environment::label_file),
+    SchemaKey::<ServiceBuilder>::field("labels", Pairs(|object| &mut object.labels))
         .note("merged with deploy.labels"),
-    Key::custom("ports", port::read)
+    SchemaKey::custom("ports", port::read)
         .note("published on every node unless mode is host")
         .export(|object| object.spec.ports.iter().map(port::exported).collect()),
-    Key::custom("volumes", mount::volumes)
+    SchemaKey::custom("volumes", mount::volumes)
         .note("volumes, and files next to the stack file; bind mounts need a grant"),
-    Key::custom("tmpfs", mount::tmpfs),
-    Key::custom("secrets", mount::secrets),
-    Key::custom("configs", mount::configs),
-    Key::custom("networks", networks).note("services in the same network may connect to each other"),
-    Key::custom("network_mode", network_mode)
+    SchemaKey::custom("tmpfs", mount::tmpfs),
+    SchemaKey::custom("secrets", mount::secrets),
+    SchemaKey::custom("configs", mount::configs),
+    SchemaKey::custom("networks", networks).note("services in the same network may connect to each other"),
+    SchemaKey::custom("network_mode", network_mode)
         .note("none, or the default; host needs a grant, and service:NAME is denied")
         .export(|object| object.spec.host_network.then_some("host").into()),
-    Key::custom("depends_on", depends_on).note("at the first start of the stack"),
-    Key::alias("cpus", "as deploy.resources.limits.cpus"),
-    Key::alias("mem_limit", "as deploy.resources.limits.memory"),
-    Key::alias("mem_reservation", "as deploy.resources.reservations.memory"),
-    Key::alias("pids_limit", "as deploy.resources.limits.pids"),
-    Key::custom("restart", restart).note("used if deploy.restart_policy is missing"),
-    Key::<ServiceBuilder>::custom("deploy", |reader, node, to| reader.fields(node, DEPLOY, to))
+    SchemaKey::custom("depends_on", depends_on).note("at the first start of the stack"),
+    SchemaKey::alias("cpus", "as deploy.resources.limits.cpus"),
+    SchemaKey::alias("mem_limit", "as deploy.resources.limits.memory"),
+    SchemaKey::alias("mem_reservation", "as deploy.resources.reservations.memory"),
+    SchemaKey::alias("pids_limit", "as deploy.resources.limits.pids"),
+    SchemaKey::custom("restart", restart).note("used if deploy.restart_policy is missing"),
+    SchemaKey::<ServiceBuilder>::custom("deploy", |reader, node, to| reader.fields(node, DEPLOY, to))
         .export(|object| exported(DEPLOY, object)),
-    Key::alias("scale", "as deploy.replicas"),
-    Key::<ServiceBuilder>::custom("healthcheck", |reader, node, to| {
+    SchemaKey::alias("scale", "as deploy.replicas"),
+    SchemaKey::<ServiceBuilder>::custom("healthcheck", |reader, node, to| {
         reader.part("health", node, HEALTH, to.spec.health.get_or_insert_default());
     })
     .export(|object| exported(HEALTH, object.spec.health.get_or_insert_default())),
-    Key::field("user", Text(|object| &mut object.spec.user)),
-    Key::field(
+    SchemaKey::field("user", Text(|object| &mut object.spec.user)),
+    SchemaKey::field(
         "group_add",
         DisplayOnly(|reader, node| reader.plain_texts(node).into()),
     )
     .not_implemented("name the group in user, as USER:GROUP"),
-    Key::field("hostname", DisplayOnly(|reader, node| reader.text(node).into()))
+    SchemaKey::field("hostname", DisplayOnly(|reader, node| reader.text(node).into()))
         .not_implemented("a task's host name comes from its service and slot"),
-    Key::field("working_dir", Text(|object| &mut object.spec.working_dir)),
-    Key::field("init", Bool(|object| &mut object.spec.init)),
-    Key::<ServiceBuilder>::field(
+    SchemaKey::field("working_dir", Text(|object| &mut object.spec.working_dir)),
+    SchemaKey::field("init", Bool(|object| &mut object.spec.init)),
+    SchemaKey::<ServiceBuilder>::field(
         "read_only",
         Bool(|object| object.spec.read_only.get_or_insert_default()),
     )
     .export(|object| object.spec.read_only.into()),
-    Key::<ServiceBuilder>::custom("stop_signal", |reader, node, to| {
+    SchemaKey::<ServiceBuilder>::custom("stop_signal", |reader, node, to| {
         let Some(text) = reader.text(node) else { return };
         match signal::number(&text) {
             Some(number) => to.spec.stop_signal = number,
@@ -110,25 +112,26 @@ pub(crate) const SERVICE: &[Key<ServiceBuilder>] = &[
         reader.show("stop_signal", text);
     })
     .export(|object| nonzero(object.spec.stop_signal).into()),
-    Key::field(
+    SchemaKey::field(
         "stop_grace_period",
         DefaultedTime(|object| &mut object.spec.stop_grace_ms),
     ),
-    Key::field("shm_size", Size(|object| &mut object.spec.shm_bytes)),
-    Key::custom("ulimits", ulimits).export(|object| ulimits_json(&object.spec.ulimits)),
-    Key::<ServiceBuilder>::field("sysctls", Pairs(|object| &mut object.sysctls))
+    SchemaKey::field("shm_size", Size(|object| &mut object.spec.shm_bytes)),
+    SchemaKey::custom("ulimits", ulimits).export(|object| ulimits_json(&object.spec.ulimits)),
+    SchemaKey::<ServiceBuilder>::field("sysctls", Pairs(|object| &mut object.sysctls))
         .note("namespaced parameters only"),
-    Key::field("dns", DisplayOnly(|reader, node| reader.plain_texts(node).into())).not_implemented(DNS_NOTE),
-    Key::field(
+    SchemaKey::field("dns", DisplayOnly(|reader, node| reader.plain_texts(node).into()))
+        .not_implemented(DNS_NOTE),
+    SchemaKey::field(
         "extra_hosts",
         DisplayOnly(|reader, node| json!(reader.plain_pairs(node))),
     )
     .not_implemented(DNS_NOTE),
-    Key::unread("extends"),
-    Key::unread("profiles").note("a service with a profile is skipped unless --profile enables it"),
-    Key::unread("build").note("images are built elsewhere; has no effect if 'image' is set"),
-    Key::field("cap_drop", Texts(|object| &mut object.spec.capabilities_dropped)),
-    Key::<ServiceBuilder>::custom("x-egress", |reader, node, to| {
+    SchemaKey::unread("extends"),
+    SchemaKey::unread("profiles").note("a service with a profile is skipped unless --profile enables it"),
+    SchemaKey::unread("build").note("images are built elsewhere; has no effect if 'image' is set"),
+    SchemaKey::field("cap_drop", Texts(|object| &mut object.spec.capabilities_dropped)),
+    SchemaKey::<ServiceBuilder>::custom("x-egress", |reader, node, to| {
         let destinations = reader.plain_texts(node);
         for location in &destinations {
             match value::egress(location) {
@@ -140,12 +143,12 @@ pub(crate) const SERVICE: &[Key<ServiceBuilder>] = &[
     })
     .note("the only external destinations that it may connect to, like api.example.com:443 or any")
     .export(|object| object.spec.egress.iter().map(value::egress_text).collect()),
-    Key::<ServiceBuilder>::field(
+    SchemaKey::<ServiceBuilder>::field(
         "x-schedule",
         Text(|object| &mut object.spec.schedule.get_or_insert_default().cron),
     )
     .note("a cron schedule on which its tasks run to completion, like 0 3 * * * Europe/Berlin"),
-    Key::<ServiceBuilder>::custom("x-priority", |reader, node, to| {
+    SchemaKey::<ServiceBuilder>::custom("x-priority", |reader, node, to| {
         let priority = reader.parse(node, "a number from -1000 to 1000", |text| text.parse().ok());
         to.spec.priority = priority.unwrap_or(0);
         reader.show("priority", priority);
@@ -156,68 +159,72 @@ pub(crate) const SERVICE: &[Key<ServiceBuilder>] = &[
             .filter(|priority| *priority != 0)
             .into()
     }),
-    Key::<ServiceBuilder>::field("x-pack", Bool(|object| &mut object.spec.pack))
+    SchemaKey::<ServiceBuilder>::field("x-pack", Bool(|object| &mut object.spec.pack))
         .note("whether its replicas are bin-packed instead of spread"),
-    Key::<ServiceBuilder>::field("x-cluster-api", Bool(|object| &mut object.spec.cluster_api)).note(
+    SchemaKey::<ServiceBuilder>::field("x-cluster-api", Bool(|object| &mut object.spec.cluster_api)).note(
         "lets it read services, tasks, nodes and networks through the Docker API at \
          tcp://cluster.internal:2375",
     ),
-    Key::custom("privileged", privileged).denied("every task runs in a sandbox"),
-    Key::custom("cap_add", cap_add)
+    SchemaKey::custom("privileged", privileged).denied("every task runs in a sandbox"),
+    SchemaKey::custom("cap_add", cap_add)
         .denied("except those that tasks already have by default")
         .export(|object| json!(object.spec.capabilities_added)),
-    Key::custom("devices", devices)
+    SchemaKey::custom("devices", devices)
         .denied("unless they are granted")
         .export(devices_json),
-    Key::custom("gpus", |reader, node, _| {
-        reader.add(Kind::Device, &node.location, DEVICE_NOTE, GPU_HINT);
+    SchemaKey::custom("gpus", |reader, node, _| {
+        reader.add(FindingKind::Device, &node.location, DEVICE_NOTE, GPU_HINT);
     })
     .denied(GPU_HINT),
-    Key::custom("security_opt", security).denied("if it disables part of the sandbox"),
-    Key::custom("pid ipc", host_namespace).denied("if it is host or service:NAME"),
-    Key::custom("uts userns_mode cgroup", host_namespace).denied("if it is host"),
-    Key::custom("use_api_socket", |reader, node, _| {
+    SchemaKey::custom("security_opt", security).denied("if it disables part of the sandbox"),
+    SchemaKey::custom("pid ipc", host_namespace).denied("if it is host or service:NAME"),
+    SchemaKey::custom("uts userns_mode cgroup", host_namespace).denied("if it is host"),
+    SchemaKey::custom("use_api_socket", |reader, node, _| {
         if reader.boolean(node) == Some(true) {
             mount::report_docker_socket(reader, &node.location);
         }
     })
     .denied(""),
-    Key::unread("container_name").ignored_with_warning("tasks are named after their service: NAME.1"),
-    Key::unread("links external_links")
+    SchemaKey::unread("container_name").ignored_with_warning("tasks are named after their service: NAME.1"),
+    SchemaKey::unread("links external_links")
         .ignored_with_warning("services in the same network find each other by name"),
-    Key::unread("expose")
+    SchemaKey::unread("expose")
         .ignored_with_warning("services in the same network can reach all of each other's ports"),
-    Key::unread("logging").ignored_with_warning("use 'bulkhead service logs'; logs are limited in size"),
-    Key::unread("pull_policy").ignored_with_warning("an image is pulled when the cluster does not have it"),
-    Key::unread("platform").ignored_with_warning("images always use the cluster's platform"),
-    Key::unread("develop").ignored_with_warning("it only applies to development machines"),
-    Key::unread("domainname").ignored_with_warning("DNS names come from the service names"),
-    Key::unread("mac_address").ignored_with_warning("a task has no network interface of its own"),
-    Key::unread("dns_search dns_opt").ignored_with_warning("names are resolved exactly as written"),
-    Key::unread("oom_kill_disable").ignored_with_warning("a task that exceeds its memory limit is killed"),
-    Key::unread("cpu_shares").ignored_with_warning("reserve CPUs with deploy.resources.reservations.cpus"),
-    Key::unread("cpu_quota cpu_period cpu_count cpu_percent")
+    SchemaKey::unread("logging")
+        .ignored_with_warning("use 'bulkhead service logs'; logs are limited in size"),
+    SchemaKey::unread("pull_policy")
+        .ignored_with_warning("an image is pulled when the cluster does not have it"),
+    SchemaKey::unread("platform").ignored_with_warning("images always use the cluster's platform"),
+    SchemaKey::unread("develop").ignored_with_warning("it only applies to development machines"),
+    SchemaKey::unread("domainname").ignored_with_warning("DNS names come from the service names"),
+    SchemaKey::unread("mac_address").ignored_with_warning("a task has no network interface of its own"),
+    SchemaKey::unread("dns_search dns_opt").ignored_with_warning("names are resolved exactly as written"),
+    SchemaKey::unread("oom_kill_disable")
+        .ignored_with_warning("a task that exceeds its memory limit is killed"),
+    SchemaKey::unread("cpu_shares")
+        .ignored_with_warning("reserve CPUs with deploy.resources.reservations.cpus"),
+    SchemaKey::unread("cpu_quota cpu_period cpu_count cpu_percent")
         .ignored_with_warning("limit CPUs with deploy.resources.limits.cpus"),
-    Key::unread("oom_score_adj mem_swappiness memswap_limit cpu_rt_runtime cpu_rt_period")
+    SchemaKey::unread("oom_score_adj mem_swappiness memswap_limit cpu_rt_runtime cpu_rt_period")
         .ignored_with_warning(NODE_MANAGED_NOTE),
-    Key::unread("cpuset cgroup_parent blkio_config").ignored_with_warning(NODE_MANAGED_NOTE),
-    Key::unread("storage_opt").ignored_with_warning("use a volume with a size instead"),
-    Key::unread("annotations").ignored("for other tools"),
-    Key::unread("attach").ignored("for 'docker compose up'"),
-    Key::unread("stdin_open tty").ignored("a service has no terminal; 'bulkhead exec -it' gives one"),
-    Key::unread("isolation").ignored("for Windows"),
-    Key::unread("device_cgroup_rules").unsupported(DEVICE_NOTE),
-    Key::unread("volumes_from").unsupported("name the volumes in both services"),
-    Key::unread("runtime").unsupported("every task runs in the cluster's own sandbox"),
-    Key::unread("credential_spec").unsupported("it is for Windows"),
-    Key::unread("provider").unsupported("run what it provides as a service"),
-    Key::unread("models").unsupported("run the model as a service, and connect to that"),
-    Key::unread("post_start").unsupported("do it in the image's entrypoint script"),
-    Key::unread("pre_stop").unsupported("do it in the application when it receives the stop signal"),
+    SchemaKey::unread("cpuset cgroup_parent blkio_config").ignored_with_warning(NODE_MANAGED_NOTE),
+    SchemaKey::unread("storage_opt").ignored_with_warning("use a volume with a size instead"),
+    SchemaKey::unread("annotations").ignored("for other tools"),
+    SchemaKey::unread("attach").ignored("for 'docker compose up'"),
+    SchemaKey::unread("stdin_open tty").ignored("a service has no terminal; 'bulkhead exec -it' gives one"),
+    SchemaKey::unread("isolation").ignored("for Windows"),
+    SchemaKey::unread("device_cgroup_rules").unsupported(DEVICE_NOTE),
+    SchemaKey::unread("volumes_from").unsupported("name the volumes in both services"),
+    SchemaKey::unread("runtime").unsupported("every task runs in the cluster's own sandbox"),
+    SchemaKey::unread("credential_spec").unsupported("it is for Windows"),
+    SchemaKey::unread("provider").unsupported("run what it provides as a service"),
+    SchemaKey::unread("models").unsupported("run the model as a service, and connect to that"),
+    SchemaKey::unread("post_start").unsupported("do it in the image's entrypoint script"),
+    SchemaKey::unread("pre_stop").unsupported("do it in the application when it receives the stop signal"),
 ];
 
-pub(crate) const HEALTH: &[Key<HealthCheck>] = &[
-    Key::<HealthCheck>::custom("test", |reader, node, to| {
+pub(crate) const HEALTH: &[SchemaKey<HealthCheck>] = &[
+    SchemaKey::<HealthCheck>::custom("test", |reader, node, to| {
         let test = match node.text() {
             Some(text) => vec!["CMD-SHELL".to_owned(), text.to_owned()],
             None => reader.plain_texts(node),
@@ -238,37 +245,37 @@ pub(crate) const HEALTH: &[Key<HealthCheck>] = &[
         reader.show("test", test);
     })
     .export(|object| object.docker_test().into()),
-    Key::custom("disable", |reader, node, to| {
+    SchemaKey::custom("disable", |reader, node, to| {
         if reader.boolean(node) == Some(true) {
             (to.none, to.command) = (true, Vec::new());
             reader.show("test", ["NONE"].as_slice());
         }
     }),
-    Key::field("interval", Time(|object| &mut object.interval_ms)),
-    Key::field("timeout", Time(|object| &mut object.timeout_ms)),
-    Key::field("retries", Number(|object| &mut object.retries)),
-    Key::field("start_period", Time(|object| &mut object.start_period_ms)),
-    Key::field("start_interval", Time(|object| &mut object.start_interval_ms)),
+    SchemaKey::field("interval", Time(|object| &mut object.interval_ms)),
+    SchemaKey::field("timeout", Time(|object| &mut object.timeout_ms)),
+    SchemaKey::field("retries", Number(|object| &mut object.retries)),
+    SchemaKey::field("start_period", Time(|object| &mut object.start_period_ms)),
+    SchemaKey::field("start_interval", Time(|object| &mut object.start_interval_ms)),
 ];
 
 /// Reads a command line, and records it for the output of `stack config` even if it is empty.
-fn words(reader: &mut Reader<'_>, name: &str, node: &Node) -> Vec<String> {
+fn words(reader: &mut StackFileReader<'_>, name: &str, node: &YamlNode) -> Vec<String> {
     let words = reader.command(node);
     let shown = words.as_ref().map(|words| (name.to_owned(), json!(words)));
     reader.service.shown.extend(shown);
     words.unwrap_or_default()
 }
 
-fn privileged(reader: &mut Reader<'_>, node: &Node, _: &mut ServiceBuilder) {
+fn privileged(reader: &mut StackFileReader<'_>, node: &YamlNode, _: &mut ServiceBuilder) {
     if reader.boolean(node) == Some(true) {
         let what = "a privileged task has root access to its host";
         let help = "remove 'privileged', and request only the access that the application needs: \
             devices, bind mounts or the host's network";
-        reader.add(Kind::Privileged, &node.location, what, help);
+        reader.add(FindingKind::Privileged, &node.location, what, help);
     }
 }
 
-fn cap_add(reader: &mut Reader<'_>, node: &Node, to: &mut ServiceBuilder) {
+fn cap_add(reader: &mut StackFileReader<'_>, node: &YamlNode, to: &mut ServiceBuilder) {
     let mut baseline = Vec::new();
     for (location, name) in reader.texts(node) {
         let name = value::capability_name(&name);
@@ -279,7 +286,7 @@ fn cap_add(reader: &mut Reader<'_>, node: &Node, to: &mut ServiceBuilder) {
         let what = format!("the capability {name} allows operations that the sandbox forbids");
         let help = "remove the capability and test the service: many Compose files request more than the \
             application needs";
-        reader.add(Kind::Capability, &location, what, help);
+        reader.add(FindingKind::Capability, &location, what, help);
     }
     reader.show("cap_add", baseline.as_slice());
     // If nothing is dropped, the task already has these capabilities.
@@ -288,11 +295,11 @@ fn cap_add(reader: &mut Reader<'_>, node: &Node, to: &mut ServiceBuilder) {
     }
 }
 
-fn devices(reader: &mut Reader<'_>, node: &Node, to: &mut ServiceBuilder) {
-    const DEVICE_KEYS: &[Key<[String; 3]>] = &[
-        Key::field("source", Text(|fields| &mut fields[0])),
-        Key::field("target", Text(|fields| &mut fields[1])),
-        Key::field("permissions", Text(|fields| &mut fields[2])),
+fn devices(reader: &mut StackFileReader<'_>, node: &YamlNode, to: &mut ServiceBuilder) {
+    const DEVICE_KEYS: &[SchemaKey<[String; 3]>] = &[
+        SchemaKey::field("source", Text(|fields| &mut fields[0])),
+        SchemaKey::field("target", Text(|fields| &mut fields[1])),
+        SchemaKey::field("permissions", Text(|fields| &mut fields[2])),
     ];
     let mut all = Vec::new();
     for item in reader.items(node, mount::LIST_HINT) {
@@ -302,9 +309,11 @@ fn devices(reader: &mut Reader<'_>, node: &Node, to: &mut ServiceBuilder) {
         };
         parts.retain(|part| !part.is_empty());
         let text = parts.join(":");
-        reader.add(Kind::Device, &item.location, DEVICE_NOTE, GRANT_DEVICE);
-        if let Ok(Mount::Host(device)) = crate::value::mount::device(&text) {
-            reader.findings.mark_grantable(Kind::Device, &item.location);
+        reader.add(FindingKind::Device, &item.location, DEVICE_NOTE, GRANT_DEVICE);
+        if let Ok(ServiceMount::Host(device)) = crate::value::mount::device(&text) {
+            reader
+                .findings
+                .mark_grantable(FindingKind::Device, &item.location);
             to.spec.bind_mounts.push(device);
             all.push(text);
         }
@@ -325,7 +334,7 @@ fn devices_json(of: &mut ServiceBuilder) -> Json {
     devices.map(one).collect()
 }
 
-fn security(reader: &mut Reader<'_>, node: &Node, _: &mut ServiceBuilder) {
+fn security(reader: &mut StackFileReader<'_>, node: &YamlNode, _: &mut ServiceBuilder) {
     for (location, text) in reader.texts(node) {
         let (name, value) = text.split_once(['=', ':']).unwrap_or((&text, "true"));
         let is_off = value.contains("unconfined")
@@ -334,39 +343,39 @@ fn security(reader: &mut Reader<'_>, node: &Node, _: &mut ServiceBuilder) {
         if is_off {
             let what = format!("'{text}' disables part of the sandbox");
             let help = "remove the option: ordinary applications work in the sandbox";
-            reader.add(Kind::Unconfined, &location, what, help);
+            reader.add(FindingKind::Unconfined, &location, what, help);
         } else if name != "no-new-privileges" {
             let what = format!("'{text}' has no effect");
             let help = "every task has the cluster's own sandbox, which is stricter than most";
-            reader.add(Kind::Ignored, &location, what, help);
+            reader.add(FindingKind::Ignored, &location, what, help);
         }
     }
 }
 
-fn host_namespace(reader: &mut Reader<'_>, node: &Node, _: &mut ServiceBuilder) {
+fn host_namespace(reader: &mut StackFileReader<'_>, node: &YamlNode, _: &mut ServiceBuilder) {
     let Some(text) = reader.text(node) else { return };
     if text == "host" || text.contains(':') {
         let what = format!("with '{text}' the task would share a namespace with its host or another service");
         let help = "remove the setting; to see a node's resources, use 'bulkhead node inspect'";
-        reader.add(Kind::HostNamespace, &node.location, what, help);
+        reader.add(FindingKind::HostNamespace, &node.location, what, help);
     }
 }
 
-fn networks(reader: &mut Reader<'_>, node: &Node, to: &mut ServiceBuilder) {
-    const NETWORK: &[Key<Vec<String>>] = &[
-        Key::field("aliases", Texts(|list| list)),
-        Key::unread("ipv4_address ipv6_address").ignored_with_warning(
+fn networks(reader: &mut StackFileReader<'_>, node: &YamlNode, to: &mut ServiceBuilder) {
+    const NETWORK: &[SchemaKey<Vec<String>>] = &[
+        SchemaKey::field("aliases", Texts(|list| list)),
+        SchemaKey::unread("ipv4_address ipv6_address").ignored_with_warning(
             "a service has one stable address, which the cluster assigns: use its name",
         ),
-        Key::unread("link_local_ips mac_address")
+        SchemaKey::unread("link_local_ips mac_address")
             .ignored_with_warning("a task has no network interface of its own"),
-        Key::unread("interface_name priority gw_priority driver_opts").ignored(""),
+        SchemaKey::unread("interface_name priority gw_priority driver_opts").ignored(""),
     ];
     let mut shown = Map::new();
     for (name, value) in reader.named(node, "write networks: [NAME]").entries() {
         let aliases = reader.item(value, NETWORK, Vec::new());
         shown.insert(name.to_string(), json!(aliases));
-        reader.refer(Kind::UndefinedNetwork, name, &value.location);
+        reader.refer(FindingKind::UndefinedNetwork, name, &value.location);
         to.spec.networks.push(NetworkMember {
             name: name.to_string(),
             aliases: aliases.iter().map(|alias| alias.to_lowercase()).collect(),
@@ -376,7 +385,7 @@ fn networks(reader: &mut Reader<'_>, node: &Node, to: &mut ServiceBuilder) {
     reader.show("networks", shown);
 }
 
-fn network_mode(reader: &mut Reader<'_>, node: &Node, to: &mut ServiceBuilder) {
+fn network_mode(reader: &mut StackFileReader<'_>, node: &YamlNode, to: &mut ServiceBuilder) {
     let Some(mode) = reader.text(node) else { return };
     match mode.as_str() {
         "bridge" | "default" => return,
@@ -388,7 +397,7 @@ fn network_mode(reader: &mut Reader<'_>, node: &Node, to: &mut ServiceBuilder) {
         other if other.starts_with("service:") || other.starts_with("container:") => {
             let what = "services cannot share a network namespace";
             let help = "attach both services to one network, where they find each other by name";
-            reader.add(Kind::SharedNetwork, &node.location, what, help);
+            reader.add(FindingKind::SharedNetwork, &node.location, what, help);
         }
         other => {
             let what = format!("unknown network mode '{other}'");
@@ -398,25 +407,26 @@ fn network_mode(reader: &mut Reader<'_>, node: &Node, to: &mut ServiceBuilder) {
     reader.show("network_mode", mode);
 }
 
-fn depends_on(reader: &mut Reader<'_>, node: &Node, to: &mut ServiceBuilder) {
+fn depends_on(reader: &mut StackFileReader<'_>, node: &YamlNode, to: &mut ServiceBuilder) {
     const CONDITIONS: &[&str] = &[
         "service_started",
         "service_healthy",
         "service_completed_successfully",
     ];
     /// The keys of a `depends_on` entry: the condition to wait for, and whether the file must define the dependency.
-    const DEPENDENCY: &[Key<(Option<&str>, bool)>] = &[
-        Key::custom("condition", |reader, node, to| {
+    const DEPENDENCY: &[SchemaKey<(Option<&str>, bool)>] = &[
+        SchemaKey::custom("condition", |reader, node, to| {
             to.0 = reader.word(node, CONDITIONS)
         }),
-        Key::field("required", Bool(|object| &mut object.1)),
-        Key::unread("restart").ignored_with_warning("a service is not restarted when a dependency restarts"),
+        SchemaKey::field("required", Bool(|object| &mut object.1)),
+        SchemaKey::unread("restart")
+            .ignored_with_warning("a service is not restarted when a dependency restarts"),
     ];
     let mut shown = Map::new();
     for (name, value) in reader.named(node, "write depends_on: [NAME]").entries() {
         let (condition, is_required) = reader.item(value, DEPENDENCY, (None, true));
         if is_required {
-            reader.refer(Kind::UndefinedService, name, &value.location);
+            reader.refer(FindingKind::UndefinedService, name, &value.location);
         }
         let (word, state) = match condition {
             Some("service_completed_successfully") => ("completed", DependencyState::Completed),
@@ -433,7 +443,7 @@ fn depends_on(reader: &mut Reader<'_>, node: &Node, to: &mut ServiceBuilder) {
     reader.show("depends_on", shown);
 }
 
-fn restart(reader: &mut Reader<'_>, node: &Node, to: &mut ServiceBuilder) {
+fn restart(reader: &mut StackFileReader<'_>, node: &YamlNode, to: &mut ServiceBuilder) {
     let Some(text) = reader.text(node) else { return };
     let (condition, attempts) = text.split_once(':').unwrap_or((&text, ""));
     let condition = match condition {
@@ -453,12 +463,12 @@ fn restart(reader: &mut Reader<'_>, node: &Node, to: &mut ServiceBuilder) {
     reader.show("restart", without_empty(shown));
 }
 
-fn ulimits(reader: &mut Reader<'_>, node: &Node, to: &mut ServiceBuilder) {
-    const LIMIT: &[Key<[u64; 2]>] = &[
-        Key::custom("soft", |reader, node, to| to[0] = limit(reader, node)),
-        Key::custom("hard", |reader, node, to| to[1] = limit(reader, node)),
+fn ulimits(reader: &mut StackFileReader<'_>, node: &YamlNode, to: &mut ServiceBuilder) {
+    const LIMIT: &[SchemaKey<[u64; 2]>] = &[
+        SchemaKey::custom("soft", |reader, node, to| to[0] = limit(reader, node)),
+        SchemaKey::custom("hard", |reader, node, to| to[1] = limit(reader, node)),
     ];
-    fn limit(reader: &mut Reader<'_>, node: &Node) -> u64 {
+    fn limit(reader: &mut StackFileReader<'_>, node: &YamlNode) -> u64 {
         let number = reader.parse(node, "a whole number", |text| text.parse::<i64>().ok());
         number
             .and_then(|number| number.try_into().ok())
@@ -483,9 +493,9 @@ fn ulimits_json(all: &[Ulimit]) -> Json {
 
 impl ServiceBuilder {
     /// Builds the service once all of its keys have been read.
-    pub(crate) fn finish(self, reader: &mut Reader<'_>, name: &str) -> Service {
+    pub(crate) fn finish(self, reader: &mut StackFileReader<'_>, name: &str) -> ServiceDefinition {
         let mut spec = self.spec;
-        let is_shown = |state: &Reader<'_>, key: &str| state.service.shown.contains_key(key);
+        let is_shown = |state: &StackFileReader<'_>, key: &str| state.service.shown.contains_key(key);
         if spec.global {
             spec.replicas = 0; // computed by the cluster
         } else {
@@ -520,7 +530,7 @@ impl ServiceBuilder {
         spec.resources.sort_by_key(|resource| resource.name.clone());
         reader.show("mounts", self.mounts);
         spec.environment = environment::finish(reader, self.environment, name);
-        Service {
+        ServiceDefinition {
             name: name.to_owned(),
             spec,
             ..std::mem::take(&mut reader.service)

@@ -2,7 +2,7 @@
 
 use std::rc::Rc;
 
-use crate::syntax::yaml::{Map, MergeMode, Node, Value};
+use crate::syntax::yaml::{Map, MergeMode, YamlNode, YamlValue};
 
 /// Lists that are replaced as a whole, because concatenating two commands makes no sense.
 const REPLACED_LISTS: &[&str] = &["command", "entrypoint", "test"];
@@ -21,12 +21,12 @@ const MAP_LIKE_LISTS: &[&str] = &[
 const SCALAR_OR_LIST_KEYS: &[&str] = &["env_file", "label_file", "tmpfs", "dns", "dns_search", "dns_opt"];
 
 /// Merges `over` into `base`: maps are merged, lists are concatenated, and otherwise `over` takes precedence.
-pub(crate) fn merge(base: &Node, over: &Node) -> Node {
+pub(crate) fn merge(base: &YamlNode, over: &YamlNode) -> YamlNode {
     if over.merge == MergeMode::Replace {
         return over.clone();
     }
     let name = over.location.name();
-    let is_list = |node: &Node| matches!(node.value, Value::List(_));
+    let is_list = |node: &YamlNode| matches!(node.value, YamlValue::List(_));
     if MAP_LIKE_LISTS.contains(&name) && (is_list(base) || is_list(over)) {
         return merge_maps(&keyed(base), &keyed(over));
     }
@@ -34,25 +34,25 @@ pub(crate) fn merge(base: &Node, over: &Node) -> Node {
         return merge(&listed(base), &listed(over));
     }
     match (&base.value, &over.value) {
-        (Value::Map(_), Value::Map(_)) => merge_maps(base, over),
-        (Value::List(_), Value::List(_)) if !REPLACED_LISTS.contains(&name) => {
-            over.with(Value::List(Rc::new([base.items(), over.items()].concat())))
+        (YamlValue::Map(_), YamlValue::Map(_)) => merge_maps(base, over),
+        (YamlValue::List(_), YamlValue::List(_)) if !REPLACED_LISTS.contains(&name) => {
+            over.with(YamlValue::List(Rc::new([base.items(), over.items()].concat())))
         }
         // A bare `web:` overrides nothing.
-        (_, Value::Null) => base.clone(),
+        (_, YamlValue::Null) => base.clone(),
         _ => over.clone(),
     }
 }
 
 /// Converts a single string to a list with that item.
-fn listed(node: &Node) -> Node {
+fn listed(node: &YamlNode) -> YamlNode {
     match &node.value {
-        Value::Text(_) => node.with(Value::List(Rc::new(vec![node.clone()]))),
+        YamlValue::Text(_) => node.with(YamlValue::List(Rc::new(vec![node.clone()]))),
         _ => node.clone(),
     }
 }
 
-fn merge_maps(base: &Node, over: &Node) -> Node {
+fn merge_maps(base: &YamlNode, over: &YamlNode) -> YamlNode {
     let mut entries: Map = base.entries().to_vec();
     for (key, node) in over.entries() {
         let at = entries.iter().position(|(name, _)| name == key);
@@ -67,8 +67,8 @@ fn merge_maps(base: &Node, over: &Node) -> Node {
 }
 
 /// Drops the entries that are marked as removed. Called once all merging is done.
-pub(crate) fn without_removed(node: &Node) -> Node {
-    let Value::Map(map) = &node.value else {
+pub(crate) fn without_removed(node: &YamlNode) -> YamlNode {
+    let YamlValue::Map(map) = &node.value else {
         return node.clone();
     };
     let left = map.iter().filter(|(_, node)| node.merge != MergeMode::Remove);
@@ -80,17 +80,17 @@ pub(crate) fn without_removed(node: &Node) -> Node {
 
 /// Converts a list of `NAME=value` items, or of names, to the equivalent map. The source location of each
 /// entry then uses its name instead of its list index.
-pub(crate) fn keyed(node: &Node) -> Node {
-    let Value::List(items) = &node.value else {
+pub(crate) fn keyed(node: &YamlNode) -> YamlNode {
+    let YamlValue::List(items) = &node.value else {
         return node.clone();
     };
     let by_name = !matches!(node.location.name(), "depends_on" | "networks");
     let is_separator = |c: char| c == '=' || (c == ':' && node.location.name() == "extra_hosts");
-    let one = |item: &Node| {
+    let one = |item: &YamlNode| {
         let text = item.text()?;
         let (name, value) = match text.split_once(is_separator) {
-            Some((name, value)) => (name, Value::Text(value.into())),
-            None => (text, Value::Null),
+            Some((name, value)) => (name, YamlValue::Text(value.into())),
+            None => (text, YamlValue::Null),
         };
         let location = if by_name {
             node.location.at(name, item.location.line)
@@ -100,7 +100,7 @@ pub(crate) fn keyed(node: &Node) -> Node {
         let merge = item.merge;
         Some((
             name.into(),
-            Node {
+            YamlNode {
                 location,
                 value,
                 merge,

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use bulkhead_proto::text::is_alphanumeric_or;
 
-use crate::finding::{Findings, Kind};
+use crate::finding::{FindingKind, StackFileFindings};
 use crate::location::SourceLocation;
 
 /// Maximum nesting of expressions such as `${A:-${B:-${C}}}`.
@@ -12,7 +12,7 @@ const MAX_DEPTH: usize = 16;
 
 /// Variables with their values.
 #[derive(Debug, Clone, Default)]
-pub struct Variables(BTreeMap<String, String>);
+pub struct InterpolationVariables(BTreeMap<String, String>);
 
 /// A variable reference that cannot be interpolated.
 #[derive(Debug, PartialEq, Eq)]
@@ -26,23 +26,23 @@ enum InterpolationError {
 }
 
 impl InterpolationError {
-    fn report(self, location: &SourceLocation, findings: &mut Findings, escape_hint: &str) {
+    fn report(self, location: &SourceLocation, findings: &mut StackFileFindings, escape_hint: &str) {
         match self {
             InterpolationError::Unset(name) => {
                 let what = format!("the variable {name} is not set, so it is empty");
                 let help = format!(
                     "set it in .env, or write ${{{name}:-default}}; for a literal '$', {escape_hint}"
                 );
-                findings.add(Kind::UnsetVariable, location, what, help);
+                findings.add(FindingKind::UnsetVariable, location, what, help);
             }
             InterpolationError::Required(name, why) => {
                 let colon = if why.is_empty() { "" } else { ": " };
                 let what = format!("the variable {name} must be set{colon}{why}");
                 let help = format!("write {name}=VALUE into .env, or set it in the shell");
-                findings.add(Kind::RequiredVariable, location, what, help);
+                findings.add(FindingKind::RequiredVariable, location, what, help);
             }
             InterpolationError::Malformed => findings.add(
-                Kind::BadVariable,
+                FindingKind::BadVariable,
                 location,
                 "a '$' is not followed by a valid variable",
                 escape_hint,
@@ -51,7 +51,7 @@ impl InterpolationError {
     }
 }
 
-impl Variables {
+impl InterpolationVariables {
     /// Creates a set from name-value pairs.
     pub(crate) fn new(all: impl IntoIterator<Item = (String, String)>) -> Self {
         Self(all.into_iter().collect())
@@ -74,7 +74,7 @@ impl Variables {
         &self,
         text: &str,
         location: &SourceLocation,
-        findings: &mut Findings,
+        findings: &mut StackFileFindings,
     ) -> String {
         let mut errors = Vec::new();
         let expanded = self.expand(text, MAX_DEPTH, &mut errors);
@@ -173,9 +173,9 @@ pub(crate) type Entry = (usize, String, Option<String>);
 /// Errors are reported as findings.
 pub(crate) fn read_file(
     text: &str,
-    known: &Variables,
+    known: &InterpolationVariables,
     file: &SourceLocation,
-    findings: &mut Findings,
+    findings: &mut StackFileFindings,
 ) -> Vec<Entry> {
     let mut errors = Vec::new();
     let entries = entries(text, known, &mut errors);
@@ -183,7 +183,12 @@ pub(crate) fn read_file(
         error.report(&file.on_line(line), findings, "put the value in single quotes");
     }
     entries.unwrap_or_else(|(line, what)| {
-        findings.add(Kind::BadValue, &file.on_line(line), what, "write NAME=value");
+        findings.add(
+            FindingKind::BadValue,
+            &file.on_line(line),
+            what,
+            "write NAME=value",
+        );
         Vec::new()
     })
 }
@@ -203,7 +208,7 @@ pub(crate) fn read_raw(text: &str) -> Vec<Entry> {
 /// and reason of a syntax error.
 fn entries(
     text: &str,
-    outside: &Variables,
+    outside: &InterpolationVariables,
     errors: &mut Vec<(usize, InterpolationError)>,
 ) -> Result<Vec<Entry>, (usize, String)> {
     let mut known = outside.clone();
@@ -245,7 +250,7 @@ fn entries(
 /// the value and the number of bytes consumed, which extends to the end of the value's last line.
 fn value(
     text: &str,
-    known: &Variables,
+    known: &InterpolationVariables,
     errors: &mut Vec<InterpolationError>,
 ) -> Result<(String, usize), String> {
     let indent = text.len() - text.trim_start_matches([' ', '\t']).len();
@@ -290,9 +295,9 @@ fn value(
 mod tests {
     use super::*;
 
-    fn known() -> Variables {
+    fn known() -> InterpolationVariables {
         let all = [("A", "one"), ("EMPTY", "")];
-        Variables::new(all.map(|(name, value)| (name.to_owned(), value.to_owned())))
+        InterpolationVariables::new(all.map(|(name, value)| (name.to_owned(), value.to_owned())))
     }
 
     #[test]

@@ -8,9 +8,9 @@ use std::rc::Rc;
 
 use granit_parser::{Event, Parser, ScalarStyle, ScanError, StrInput, Tag};
 
-use crate::finding::{Findings, Kind};
-use crate::location::{Name, Source, SourceLocation};
-use crate::syntax::variables::Variables;
+use crate::finding::{FindingKind, StackFileFindings};
+use crate::location::{SourceFile, SourceLocation, YamlKeyOrIndex};
+use crate::syntax::variables::InterpolationVariables;
 
 /// Maximum nesting of lists and maps. A stack file has about eight levels.
 const MAX_DEPTH: usize = 64;
@@ -19,23 +19,23 @@ const MAX_VALUES: usize = 100_000;
 
 /// A value with its location.
 #[derive(Debug, Clone)]
-pub(crate) struct Node {
+pub(crate) struct YamlNode {
     pub(crate) location: SourceLocation,
-    pub(crate) value: Value,
+    pub(crate) value: YamlValue,
     pub(crate) merge: MergeMode,
 }
 
 /// A YAML value. All scalars are strings.
 #[derive(Debug, Clone)]
-pub(crate) enum Value {
+pub(crate) enum YamlValue {
     Null,
     Text(Rc<str>),
-    List(Rc<Vec<Node>>),
+    List(Rc<Vec<YamlNode>>),
     Map(Rc<Map>),
 }
 
 /// A map's entries in source order.
-pub(crate) type Map = Vec<(Rc<str>, Node)>;
+pub(crate) type Map = Vec<(Rc<str>, YamlNode)>;
 
 /// The rule for merging a value with the same key in an earlier file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -49,38 +49,38 @@ pub(crate) enum MergeMode {
     Remove,
 }
 
-impl Node {
+impl YamlNode {
     /// Returns the entries of a map, or none for any other type.
-    pub(crate) fn entries(&self) -> &[(Rc<str>, Node)] {
+    pub(crate) fn entries(&self) -> &[(Rc<str>, YamlNode)] {
         match &self.value {
-            Value::Map(map) => map,
+            YamlValue::Map(map) => map,
             _ => &[],
         }
     }
 
     /// Returns the items of a list, or none for any other type.
-    pub(crate) fn items(&self) -> &[Node] {
+    pub(crate) fn items(&self) -> &[YamlNode] {
         match &self.value {
-            Value::List(list) => list,
+            YamlValue::List(list) => list,
             _ => &[],
         }
     }
 
     /// Returns the items of a list, or the value itself if it is not a list.
-    pub(crate) fn one_or_more(&self) -> &[Node] {
+    pub(crate) fn one_or_more(&self) -> &[YamlNode] {
         match &self.value {
-            Value::List(list) => list,
+            YamlValue::List(list) => list,
             _ => std::slice::from_ref(self),
         }
     }
 
     /// Returns a map with this node's location and merge mode.
     pub(crate) fn with_entries(&self, entries: Map) -> Self {
-        self.with(Value::Map(Rc::new(entries)))
+        self.with(YamlValue::Map(Rc::new(entries)))
     }
 
     /// Returns a new YAML node that holds `value` and keeps this node's source location and merge mode.
-    pub(crate) fn with(&self, value: Value) -> Self {
+    pub(crate) fn with(&self, value: YamlValue) -> Self {
         let location = self.location.clone();
         let merge = self.merge;
         Self {
@@ -97,7 +97,7 @@ impl Node {
     }
 
     /// Returns a map's value for `key`.
-    pub(crate) fn get(&self, key: &str) -> Option<&Node> {
+    pub(crate) fn get(&self, key: &str) -> Option<&YamlNode> {
         let found = self.entries().iter().find(|(name, _)| **name == *key);
         found.map(|(_, node)| node)
     }
@@ -105,7 +105,7 @@ impl Node {
     /// Returns a scalar as it was written.
     pub(crate) fn text(&self) -> Option<&str> {
         match &self.value {
-            Value::Text(text) => Some(text),
+            YamlValue::Text(text) => Some(text),
             _ => None,
         }
     }
@@ -115,12 +115,12 @@ impl Node {
 /// parsing continues.
 pub(crate) fn load(
     text: &str,
-    source: &Rc<Source>,
-    variables: &Variables,
-    findings: &mut Findings,
-) -> Option<Node> {
+    source: &Rc<SourceFile>,
+    variables: &InterpolationVariables,
+    findings: &mut StackFileFindings,
+) -> Option<YamlNode> {
     let text = text.strip_prefix('\u{feff}').unwrap_or(text);
-    let mut loader = Loader {
+    let mut loader = YamlLoader {
         parser: Parser::new_from_str(text),
         text,
         root: SourceLocation::of(source),
@@ -131,17 +131,18 @@ pub(crate) fn load(
         documents: 0,
     };
     let read = loader.document();
-    let stopped = |(location, what, help): SyntaxError| findings.add(Kind::Syntax, &location, what, help);
+    let stopped =
+        |(location, what, help): SyntaxError| findings.add(FindingKind::Syntax, &location, what, help);
     read.map_err(stopped).ok()
 }
 
-struct Loader<'a> {
+struct YamlLoader<'a> {
     parser: Parser<'a, StrInput<'a>>,
     text: &'a str,
     root: SourceLocation,
-    variables: &'a Variables,
-    findings: &'a mut Findings,
-    anchors: BTreeMap<usize, Value>,
+    variables: &'a InterpolationVariables,
+    findings: &'a mut StackFileFindings,
+    anchors: BTreeMap<usize, YamlValue>,
     values: usize,
     documents: usize,
 }
@@ -157,7 +158,7 @@ fn syntax_error<T>(location: &SourceLocation, why: impl Into<String>) -> Result<
     ))
 }
 
-impl<'a> Loader<'a> {
+impl<'a> YamlLoader<'a> {
     /// Returns the next value event and its line.
     fn next(&mut self) -> Result<Option<(Event<'a>, usize)>, SyntaxError> {
         while let Some(next) = self.parser.next_event() {
@@ -195,10 +196,10 @@ impl<'a> Loader<'a> {
         (location, error.info(), help)
     }
 
-    fn document(&mut self) -> Result<Node, SyntaxError> {
+    fn document(&mut self) -> Result<YamlNode, SyntaxError> {
         let Some((event, line)) = self.next()? else {
-            let (location, value, merge) = (self.root.clone(), Value::Null, MergeMode::Add);
-            return Ok(Node {
+            let (location, value, merge) = (self.root.clone(), YamlValue::Null, MergeMode::Add);
+            return Ok(YamlNode {
                 location,
                 value,
                 merge,
@@ -215,7 +216,7 @@ impl<'a> Loader<'a> {
         event: Event<'a>,
         location: SourceLocation,
         depth: usize,
-    ) -> Result<Node, SyntaxError> {
+    ) -> Result<YamlNode, SyntaxError> {
         self.count(&location)?;
         if depth > MAX_DEPTH {
             return syntax_error(&location, format!("more than {MAX_DEPTH} levels"));
@@ -234,26 +235,26 @@ impl<'a> Loader<'a> {
             self.anchors.insert(anchor, value.clone());
         }
         let merge = self.merge(tag.as_deref(), &location);
-        Ok(Node {
+        Ok(YamlNode {
             location,
             value,
             merge,
         })
     }
 
-    fn list(&mut self, location: &SourceLocation, depth: usize) -> Result<Value, SyntaxError> {
+    fn list(&mut self, location: &SourceLocation, depth: usize) -> Result<YamlValue, SyntaxError> {
         let mut items = Vec::new();
         while let Some((event, line)) = self.next()?.filter(|(event, _)| *event != Event::SequenceEnd) {
-            let location = location.step(Name::Item(items.len()), line);
+            let location = location.step(YamlKeyOrIndex::Item(items.len()), line);
             items.push(self.node(event, location, depth + 1)?);
         }
-        Ok(Value::List(Rc::new(items)))
+        Ok(YamlValue::List(Rc::new(items)))
     }
 
-    fn map(&mut self, location: &SourceLocation, depth: usize) -> Result<Value, SyntaxError> {
+    fn map(&mut self, location: &SourceLocation, depth: usize) -> Result<YamlValue, SyntaxError> {
         let (mut entries, mut keys) = (Map::new(), BTreeSet::new());
         // The maps merged in with `<<`.
-        let mut merged: Vec<Node> = Vec::new();
+        let mut merged: Vec<YamlNode> = Vec::new();
         while let Some((event, line)) = self.next()?.filter(|(event, _)| *event != Event::MappingEnd) {
             let key: Rc<str> = match event {
                 Event::Scalar(text, ..) => text.into(),
@@ -261,42 +262,48 @@ impl<'a> Loader<'a> {
                 _ => return syntax_error(&location.on_line(line), "a key must be a scalar"),
             };
             let Some((event, _)) = self.next()? else { break };
-            let node = self.node(event, location.step(Name::Key(key.clone()), line), depth + 1)?;
+            let node = self.node(
+                event,
+                location.step(YamlKeyOrIndex::Key(key.clone()), line),
+                depth + 1,
+            )?;
             match (&*key, &node.value) {
-                ("<<", Value::Map(_)) => merged.push(node),
-                ("<<", Value::List(list)) => merged.extend(list.iter().cloned()),
+                ("<<", YamlValue::Map(_)) => merged.push(node),
+                ("<<", YamlValue::List(list)) => merged.extend(list.iter().cloned()),
                 ("<<", _) => {
                     let what = "'<<' takes a map, or a list of maps";
                     let help = "write <<: *NAME, and mark the map with &NAME";
-                    self.findings.add(Kind::WrongType, &node.location, what, help);
+                    self.findings
+                        .add(FindingKind::WrongType, &node.location, what, help);
                 }
                 _ if keys.insert(key.clone()) => entries.push((key, node)),
                 _ => {
                     let what = format!("'{key}' is a duplicate key");
                     let help = "merge both under one key, since YAML keeps only one of them";
-                    self.findings.add(Kind::DuplicateKey, &node.location, what, help);
+                    self.findings
+                        .add(FindingKind::DuplicateKey, &node.location, what, help);
                 }
             }
         }
-        for (key, node) in merged.iter().flat_map(Node::entries) {
+        for (key, node) in merged.iter().flat_map(YamlNode::entries) {
             self.count(location)?;
             if keys.insert(key.clone()) {
                 entries.push((key.clone(), node.clone()));
             }
         }
-        Ok(Value::Map(Rc::new(entries)))
+        Ok(YamlValue::Map(Rc::new(entries)))
     }
 
-    fn scalar(&mut self, text: &str, style: ScalarStyle, location: &SourceLocation) -> Value {
+    fn scalar(&mut self, text: &str, style: ScalarStyle, location: &SourceLocation) -> YamlValue {
         if style == ScalarStyle::Plain {
             match text {
-                "" | "~" | "null" | "Null" | "NULL" => return Value::Null,
-                "True" | "TRUE" => return Value::Text("true".into()),
-                "False" | "FALSE" => return Value::Text("false".into()),
+                "" | "~" | "null" | "Null" | "NULL" => return YamlValue::Null,
+                "True" | "TRUE" => return YamlValue::Text("true".into()),
+                "False" | "FALSE" => return YamlValue::Text("false".into()),
                 _ => {}
             }
         }
-        Value::Text(self.variables.interpolate(text, location, self.findings).into())
+        YamlValue::Text(self.variables.interpolate(text, location, self.findings).into())
     }
 
     /// Returns the merge mode that a tag selects. Standard YAML tags are ignored.
@@ -311,7 +318,7 @@ impl<'a> Loader<'a> {
             Some(tag) => {
                 let what = format!("the tag {tag} is not supported");
                 let help = "the supported tags are !reset and !override";
-                self.findings.add(Kind::BadValue, location, what, help);
+                self.findings.add(FindingKind::BadValue, location, what, help);
             }
         }
         MergeMode::Add

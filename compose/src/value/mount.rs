@@ -8,13 +8,13 @@ pub(crate) const SLOT: &str = "{{.Task.Slot}}";
 
 /// A volume, tmpfs or bind mount.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Mount {
+pub enum ServiceMount {
     Volume(VolumeMount),
     Tmpfs(TmpfsMount),
     Host(BindMount),
 }
 
-impl Mount {
+impl ServiceMount {
     /// Returns a mount of the volume `source`. An empty source is an anonymous volume.
     pub fn volume(source: &str, path: &str, read_only: bool) -> Self {
         Self::Volume(VolumeMount {
@@ -36,15 +36,15 @@ impl Mount {
     /// Adds the mount to `spec`, replacing any mount at the same path.
     pub fn add_to(self, spec: &mut ServiceSpec) {
         let path = match &self {
-            Mount::Volume(mount) => &mount.path,
-            Mount::Tmpfs(mount) => &mount.path,
-            Mount::Host(mount) => &mount.path,
+            ServiceMount::Volume(mount) => &mount.path,
+            ServiceMount::Tmpfs(mount) => &mount.path,
+            ServiceMount::Host(mount) => &mount.path,
         };
         clear(spec, path);
         match self {
-            Mount::Volume(mount) => spec.volumes.push(mount),
-            Mount::Tmpfs(mount) => spec.tmpfs.push(mount),
-            Mount::Host(mount) => spec.bind_mounts.push(mount),
+            ServiceMount::Volume(mount) => spec.volumes.push(mount),
+            ServiceMount::Tmpfs(mount) => spec.tmpfs.push(mount),
+            ServiceMount::Host(mount) => spec.bind_mounts.push(mount),
         }
     }
 }
@@ -57,7 +57,7 @@ pub(crate) fn clear(spec: &mut ServiceSpec, path: &str) {
 }
 
 /// Parses Docker's device syntax: `/dev/ttyUSB0`, optionally followed by a container path and permissions.
-pub fn device(text: &str) -> Result<Mount, String> {
+pub fn device(text: &str) -> Result<ServiceMount, String> {
     const HELP: &str = "use /dev/NAME or /dev/NAME:/dev/OTHER; append :r for read-only access";
     let (mut source, mut path, mut read_only) = (None, None, false);
     for part in text.split(':') {
@@ -70,7 +70,7 @@ pub fn device(text: &str) -> Result<Mount, String> {
         }
     }
     let source = source.ok_or(HELP)?;
-    Ok(Mount::host(source, path.unwrap_or(source), read_only))
+    Ok(ServiceMount::host(source, path.unwrap_or(source), read_only))
 }
 
 #[cfg(test)]
@@ -90,7 +90,7 @@ mod tests {
             ("/dev/a:/dev/b:rwm", of("/dev/b", false)),
             ("/dev/a:r", of("/dev/a", true)),
         ] {
-            assert_eq!(device(text), Ok(Mount::Host(want)), "{text}");
+            assert_eq!(device(text), Ok(ServiceMount::Host(want)), "{text}");
         }
         for bad in [
             "",

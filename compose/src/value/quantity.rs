@@ -115,12 +115,12 @@ pub fn cpus(text: &str) -> Result<u64, ComposeError> {
 }
 
 /// An exact decimal number. Floating point is not used, because it could turn `0.3` into 299 thousandths.
-struct Decimal {
+struct ExactDecimal {
     digits: u128,
     fraction_digits: u32,
 }
 
-impl Decimal {
+impl ExactDecimal {
     fn scaled(&self, unit: u128) -> u128 {
         self.digits.saturating_mul(unit) / 10u128.pow(self.fraction_digits)
     }
@@ -134,7 +134,7 @@ fn is_number_char(c: char) -> bool {
     c.is_ascii_digit() || c == '.'
 }
 
-fn leading_number(text: &str) -> Option<(Decimal, &str)> {
+fn leading_number(text: &str) -> Option<(ExactDecimal, &str)> {
     let end = text.find(|c| !is_number_char(c)).unwrap_or(text.len());
     let (number, rest) = text.split_at(end);
     let (whole, fraction) = number.split_once('.').unwrap_or((number, ""));
@@ -142,7 +142,7 @@ fn leading_number(text: &str) -> Option<(Decimal, &str)> {
     if empty || whole.len() > MAX_DIGITS || fraction.len() > MAX_DIGITS || fraction.contains('.') {
         return None;
     }
-    let decimal = Decimal {
+    let decimal = ExactDecimal {
         digits: format!("{whole}{fraction}").parse().ok()?,
         fraction_digits: u32::try_from(fraction.len()).ok()?,
     };

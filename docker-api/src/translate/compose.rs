@@ -5,7 +5,7 @@
 use serde_json::{Value, json};
 
 use super::TranslateError;
-use crate::object::{Object, find_by_selector};
+use crate::object::{DockerObject, find_by_selector};
 use crate::request::service::{
     EndpointPortConfig, FileTarget, ModeOptions, Mount, Privileges, Resources, ServiceSpec,
 };
@@ -33,7 +33,7 @@ struct TopLevelDeclarations {
 
 pub(super) fn to_compose_file(
     spec: &ServiceSpec,
-    cluster_networks: &[Object],
+    cluster_networks: &[DockerObject],
 ) -> Result<Value, TranslateError> {
     let container = spec
         .task_template
@@ -202,11 +202,11 @@ fn file_mount(source: &str, file: &FileTarget, declared: &mut JsonObject) -> Val
 
 /// Returns the networks that the service is attached to, each with the service's DNS aliases on that network.
 /// Also adds the networks to `declared`.
-fn networks(spec: &ServiceSpec, cluster_networks: &[Object], declared: &mut JsonObject) -> JsonObject {
+fn networks(spec: &ServiceSpec, cluster_networks: &[DockerObject], declared: &mut JsonObject) -> JsonObject {
     let mut networks = JsonObject::new();
     for attachment in spec.task_template.networks.iter().chain(&spec.networks) {
-        let name =
-            find_by_selector(cluster_networks, &attachment.target).map_or(&*attachment.target, Object::name);
+        let name = find_by_selector(cluster_networks, &attachment.target)
+            .map_or(&*attachment.target, DockerObject::name);
         declare_external(name, declared);
         networks.insert(
             name.to_owned(),

@@ -7,9 +7,10 @@ use bulkhead_proto::{constraint, wire};
 
 use super::{NANOS_PER_MILLI, generic_resources, id, labels};
 use crate::response::{
-    ConfigReference, ContainerSpec, EmptyObject, EndpointPortConfig, EndpointSpec, FileTarget, HealthConfig,
-    Mount, NetworkAttachmentConfig, Placement, ReplicatedService, ResourceRequirements, Resources,
-    RestartPolicy, SecretReference, ServiceMode, ServiceSpec, TaskSpec, TmpfsOptions, Ulimit, UpdateConfig,
+    ConfigReference, ContainerSpec, EmptyJsonObject, EndpointPortConfig, EndpointSpec, FileTarget,
+    HealthConfig, Mount, NetworkAttachmentConfig, Placement, ReplicatedService, ResourceRequirements,
+    Resources, RestartPolicy, SecretReference, ServiceMode, ServiceSpec, TaskSpec, TmpfsOptions, Ulimit,
+    UpdateConfig,
 };
 
 /// The permissions that are reported for a secret or config without an explicit owner.
@@ -131,7 +132,7 @@ pub(super) fn service_spec(spec: &wire::ServiceSpec) -> ServiceSpec {
         task_template,
         mode: ServiceMode {
             replicated: (!global).then_some(ReplicatedService { replicas: *replicas }),
-            global: global.then_some(EmptyObject {}),
+            global: global.then_some(EmptyJsonObject {}),
         },
         update_config: update_config(update.unwrap_or_default()),
         rollback_config: rollback.map(update_config),

@@ -22,7 +22,7 @@ pub(crate) fn config(
     key: PrivateKeyDer<'static>,
 ) -> anyhow::Result<ServerConfig> {
     let provider = Arc::new(rustls::crypto::ring::default_provider());
-    let managers = ManagerVerifier {
+    let managers = ManagerCertificateVerifier {
         bundle,
         denied,
         provider: provider.clone(),
@@ -38,13 +38,13 @@ pub(crate) fn config(
 /// A client certificate verifier that accepts the cluster's managers. It also accepts a certificate that expired
 /// within the last 30 days, because a cluster that was offline for that long needs this signer to recover.
 #[derive(Debug)]
-struct ManagerVerifier {
+struct ManagerCertificateVerifier {
     bundle: Bundle,
     denied: Vec<NodeId>,
     provider: Arc<CryptoProvider>,
 }
 
-impl ManagerVerifier {
+impl ManagerCertificateVerifier {
     fn verify_manager(
         &self,
         leaf: &CertificateDer<'_>,
@@ -58,7 +58,7 @@ impl ManagerVerifier {
     }
 }
 
-impl ClientCertVerifier for ManagerVerifier {
+impl ClientCertVerifier for ManagerCertificateVerifier {
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
         &[]
     }

@@ -40,7 +40,7 @@ use tokio::sync::Semaphore;
 use tokio::time::timeout;
 use tokio_rustls::TlsAcceptor;
 
-use self::policy::Policy;
+use self::policy::SigningPolicy;
 
 /// The time limit for a connection, from handshake to response. A manager waits 5 s.
 const CONNECTION_TIMEOUT: Duration = Duration::from_secs(10);
@@ -85,9 +85,9 @@ struct SignerArgs {
 }
 
 /// The signing key and policy.
-struct Signer {
+struct CertificateSigner {
     authority: Authority,
-    policy: Policy,
+    policy: SigningPolicy,
 }
 
 fn main() -> anyhow::Result<()> {
@@ -128,9 +128,9 @@ async fn serve(options: SignerArgs) -> anyhow::Result<()> {
         certificates(&options.server_cert)?,
         server_key,
     )?;
-    let signer = Arc::new(Signer {
+    let signer = Arc::new(CertificateSigner {
         authority,
-        policy: Policy {
+        policy: SigningPolicy {
             allow_cross: options.allow_cross,
             only: options.only,
         },
@@ -160,7 +160,11 @@ async fn serve(options: SignerArgs) -> anyhow::Result<()> {
     }
 }
 
-async fn connection(acceptor: TlsAcceptor, signer: Arc<Signer>, stream: TcpStream) -> anyhow::Result<()> {
+async fn connection(
+    acceptor: TlsAcceptor,
+    signer: Arc<CertificateSigner>,
+    stream: TcpStream,
+) -> anyhow::Result<()> {
     let stream = acceptor.accept(stream).await.context("the handshake failed")?;
     let presented = stream.get_ref().1.peer_certificates();
     let leaf = presented.and_then(<[_]>::first).context("no certificate")?;
@@ -177,7 +181,7 @@ async fn connection(acceptor: TlsAcceptor, signer: Arc<Signer>, stream: TcpStrea
 }
 
 async fn handle_request(
-    signer: &Signer,
+    signer: &CertificateSigner,
     caller: NodeId,
     request: Request<Incoming>,
 ) -> Result<Response<Full<Bytes>>, http::Error> {
@@ -197,7 +201,7 @@ async fn handle_request(
 type HttpError = (StatusCode, String);
 
 async fn sign_request(
-    signer: &Signer,
+    signer: &CertificateSigner,
     caller: NodeId,
     request: Request<Incoming>,
 ) -> Result<Vec<u8>, HttpError> {

@@ -14,14 +14,14 @@ const MAX_CLOCK_SKEW: Duration = Duration::from_secs(600);
 
 /// The restrictions that the signer's operator configures.
 #[derive(Debug, Clone)]
-pub(crate) struct Policy {
+pub(crate) struct SigningPolicy {
     /// Whether the signer may cross-sign another root CA.
     pub(crate) allow_cross: bool,
     /// The node roles for which the signer signs certificates. If empty, all roles are allowed.
     pub(crate) only: Vec<Role>,
 }
 
-impl Policy {
+impl SigningPolicy {
     /// Checks whether `template` may be signed with the key whose ID is `root`.
     pub(crate) fn authorize(
         &self,
@@ -112,12 +112,13 @@ mod tests {
     fn signer_policy_allows_only_configured_requests() {
         let (authority, next) = (root(7), root(7));
         let id = root_of(&authority).key_id().to_string();
-        let usual = Policy {
+        let usual = SigningPolicy {
             allow_cross: false,
             only: Vec::new(),
         };
-        let judged =
-            |policy: &Policy, order: &CertificateTemplate| policy.authorize(&authority, &id, order, NOW);
+        let judged = |policy: &SigningPolicy, order: &CertificateTemplate| {
+            policy.authorize(&authority, &id, order, NOW)
+        };
         let good = leaf(7, Role::Manager, NOW, NOW + 90 * DAY);
         assert_eq!(judged(&usual, &good), Ok(()));
         let cross = CertificateTemplate::cross(&root_of(&authority), &root_of(&next), NOW).expect("ordered");
@@ -139,7 +140,7 @@ mod tests {
             .authorize(&authority, &other, &good, NOW)
             .expect_err("another root");
         assert!(why.contains("another root"), "{why}");
-        let away = Policy {
+        let away = SigningPolicy {
             allow_cross: true,
             only: vec![Role::Worker],
         };

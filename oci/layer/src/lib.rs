@@ -14,13 +14,13 @@ use std::io::{self, Read};
 use serde::{Deserialize, Serialize};
 
 use source::DecompressedArchive;
-use tar::{Archive, Entry};
-use tree::Tree;
+use tar::{TarEntry, TarReader};
+use tree::LayerFileTree;
 
 /// The size and count limits for unpacking an image layer. They are generous for real images, but keep a
 /// malicious layer from exhausting a node's disk or memory.
 #[derive(Debug, Clone)]
-pub struct Limits {
+pub struct LayerLimits {
     /// Sum of file sizes.
     pub bytes: u64,
     /// The size of the uncompressed archive.
@@ -35,9 +35,9 @@ pub struct Limits {
     pub name_bytes: usize,
 }
 
-impl Default for Limits {
+impl Default for LayerLimits {
     fn default() -> Self {
-        Limits {
+        LayerLimits {
             bytes: 4 << 30,
             archive_bytes: 5 << 30,
             entries: 400_000,
@@ -50,7 +50,7 @@ impl Default for Limits {
 
 /// The compression of a layer's blob.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub enum Compression {
+pub enum LayerCompression {
     /// A plain tar archive.
     None,
     /// gzip.
@@ -61,7 +61,7 @@ pub enum Compression {
 
 /// Whether the digest of the archive is computed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Hash {
+pub enum ArchiveHashing {
     /// Computes the SHA-256 of the archive. This is the slowest part of reading a layer.
     Sha256,
     /// Skips the digest, because another component verifies it.
@@ -141,7 +141,7 @@ pub enum ExistingEntry {
 pub enum EntryKind {
     /// A directory.
     Directory,
-    /// A regular file. Read its content next, with [`Layer::read_content`].
+    /// A regular file. Read its content next, with [`LayerReader::read_content`].
     File,
     /// A symlink to this target.
     Symlink(Vec<u8>),
@@ -166,33 +166,33 @@ pub struct LayerSummary {
 
 /// A streaming reader for the entries of a layer.
 #[derive(Debug)]
-pub struct Layer<'a> {
-    archive: Archive<DecompressedArchive<'a>>,
-    limits: &'a Limits,
-    tree: Tree,
+pub struct LayerReader<'a> {
+    archive: TarReader<DecompressedArchive<'a>>,
+    limits: &'a LayerLimits,
+    tree: LayerFileTree,
     summary: LayerSummary,
 }
 
-impl<'a> Layer<'a> {
+impl<'a> LayerReader<'a> {
     /// Starts reading a blob.
     ///
     /// # Errors
     /// Fails if the decompressor cannot be initialized.
     pub fn open(
         blob: impl Read + 'a,
-        compression: Compression,
-        hash: Hash,
-        limits: &'a Limits,
+        compression: LayerCompression,
+        hash: ArchiveHashing,
+        limits: &'a LayerLimits,
     ) -> Result<Self, LayerError> {
-        Ok(Layer {
-            archive: Archive::new(DecompressedArchive::open(
+        Ok(LayerReader {
+            archive: TarReader::new(DecompressedArchive::open(
                 blob,
                 compression,
                 hash,
                 limits.archive_bytes,
             )?),
             limits,
-            tree: Tree::new(limits.name_bytes),
+            tree: LayerFileTree::new(limits.name_bytes),
             summary: LayerSummary::default(),
         })
     }
@@ -226,7 +226,7 @@ impl<'a> Layer<'a> {
         }
     }
 
-    fn step(&mut self, entry: &Entry) -> Result<Option<ExtractStep>, LayerError> {
+    fn step(&mut self, entry: &TarEntry) -> Result<Option<ExtractStep>, LayerError> {
         self.count(1)?;
         let path = normalize(&entry.path, self.limits)?;
         if is_aufs_metadata(&path) {
@@ -287,9 +287,13 @@ impl<'a> Layer<'a> {
 ///
 /// # Errors
 /// Returns the error that unpacking would produce.
-pub fn check(blob: impl Read, compression: Compression, hash: Hash) -> Result<LayerSummary, LayerError> {
-    let limits = Limits::default();
-    let mut layer = Layer::open(blob, compression, hash, &limits)?;
+pub fn check(
+    blob: impl Read,
+    compression: LayerCompression,
+    hash: ArchiveHashing,
+) -> Result<LayerSummary, LayerError> {
+    let limits = LayerLimits::default();
+    let mut layer = LayerReader::open(blob, compression, hash, &limits)?;
     while layer.next_step()?.is_some() {}
     Ok(layer.finish())
 }
@@ -298,7 +302,7 @@ const INVALID_NAME: LayerError =
     LayerError::Malformed("an entry's path contains .. or is too long or too deep");
 
 /// Makes a path relative to the layer's root: `/x`, `./x` and `x/` become `x`. The root becomes empty.
-fn normalize(path: &[u8], limits: &Limits) -> Result<Vec<u8>, LayerError> {
+fn normalize(path: &[u8], limits: &LayerLimits) -> Result<Vec<u8>, LayerError> {
     let parts = path.split(|byte| *byte == b'/');
     let parts: Vec<&[u8]> = parts.filter(|part| !part.is_empty() && *part != b".").collect();
     let is_valid = |part: &&[u8]| part.len() <= 255 && *part != b"..";

@@ -4,7 +4,7 @@ use std::io::{self, BufReader, Read};
 
 use sha2::{Digest as _, Sha256};
 
-use crate::{Compression, Hash, LayerError};
+use crate::{ArchiveHashing, LayerCompression, LayerError};
 
 /// Base-2 logarithm of the maximum zstd window size: 128 MiB, which decoders should support (RFC 8878, section 3.1.1.1.2).
 const ZSTD_WINDOW_LOG: u32 = 27;
@@ -28,14 +28,14 @@ impl std::fmt::Debug for DecompressedArchive<'_> {
 impl<'a> DecompressedArchive<'a> {
     pub(crate) fn open(
         blob: impl Read + 'a,
-        compression: Compression,
-        hash: Hash,
+        compression: LayerCompression,
+        hash: ArchiveHashing,
         max_bytes: u64,
     ) -> Result<Self, LayerError> {
         let archive: Box<dyn Read + 'a> = match compression {
-            Compression::None => Box::new(blob),
-            Compression::Gzip => Box::new(flate2::read::MultiGzDecoder::new(blob)),
-            Compression::Zstd => {
+            LayerCompression::None => Box::new(blob),
+            LayerCompression::Gzip => Box::new(flate2::read::MultiGzDecoder::new(blob)),
+            LayerCompression::Zstd => {
                 let mut decoder = zstd::Decoder::new(blob)?;
                 decoder.window_log_max(ZSTD_WINDOW_LOG)?;
                 Box::new(decoder)
@@ -43,7 +43,7 @@ impl<'a> DecompressedArchive<'a> {
         };
         Ok(DecompressedArchive {
             reader: BufReader::with_capacity(BUFFER_BYTES, archive),
-            hash: (hash == Hash::Sha256).then(Sha256::new),
+            hash: (hash == ArchiveHashing::Sha256).then(Sha256::new),
             left: max_bytes,
         })
     }

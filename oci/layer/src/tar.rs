@@ -19,7 +19,7 @@ const SPARSE: LayerError = LayerError::Malformed(
 
 /// One archive entry, with unnormalized names.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Entry {
+pub struct TarEntry {
     /// The entry's path, as written in the archive.
     pub path: Vec<u8>,
     /// The kind of entry, or `None` for a device or pipe.
@@ -36,7 +36,7 @@ pub struct Entry {
 
 /// The values from PAX and GNU extension headers, which override fields of the next tar entry.
 #[derive(Debug, Default)]
-struct PendingExtensions {
+struct PendingTarExtensions {
     path: Option<Vec<u8>>,
     link: Option<Vec<u8>>,
     size: Option<u64>,
@@ -48,17 +48,17 @@ struct PendingExtensions {
 
 /// A sequential reader for tar entries.
 #[derive(Debug)]
-pub struct Archive<R> {
+pub struct TarReader<R> {
     source: R,
     /// The unread bytes of the current entry, and the padding after it.
     remaining: u64,
     padding: usize,
 }
 
-impl<R: Read> Archive<R> {
+impl<R: Read> TarReader<R> {
     /// Creates a reader that starts at the beginning of an archive.
     pub fn new(source: R) -> Self {
-        Archive {
+        TarReader {
             source,
             remaining: 0,
             padding: 0,
@@ -71,8 +71,8 @@ impl<R: Read> Archive<R> {
     }
 
     /// Returns the next entry, or `None` after the last. Data after the end marker is read and ignored.
-    pub fn next_entry(&mut self) -> Result<Option<Entry>, LayerError> {
-        let mut pending = PendingExtensions::default();
+    pub fn next_entry(&mut self) -> Result<Option<TarEntry>, LayerError> {
+        let mut pending = PendingTarExtensions::default();
         loop {
             self.skip_rest()?;
             let Some(header) = self.header()? else {
@@ -110,8 +110,8 @@ impl<R: Read> Archive<R> {
         header: &[u8; BLOCK],
         kind: u8,
         size: u64,
-        mut pending: PendingExtensions,
-    ) -> Result<Entry, LayerError> {
+        mut pending: PendingTarExtensions,
+    ) -> Result<TarEntry, LayerError> {
         let path = match pending.path.take() {
             Some(path) => path,
             None => header_path(header)?,
@@ -129,8 +129,8 @@ impl<R: Read> Archive<R> {
         header: &[u8; BLOCK],
         type_flag: u8,
         size: u64,
-        pending: PendingExtensions,
-    ) -> Result<Entry, LayerError> {
+        pending: PendingTarExtensions,
+    ) -> Result<TarEntry, LayerError> {
         if pending.size.is_some_and(|pax| pax != size) {
             return Err(LayerError::Malformed(
                 "an entry's tar header and PAX header give different sizes",
@@ -155,7 +155,7 @@ impl<R: Read> Archive<R> {
         };
         let number_or =
             |pax_value: Option<u64>, field| pax_value.map_or_else(|| parse_number(&header[field]), Ok);
-        Ok(Entry {
+        Ok(TarEntry {
             path: Vec::new(),
             // Only regular files have content. For other types the size field means something else or
             // nothing.
@@ -325,7 +325,7 @@ fn pax_records(mut content: &[u8]) -> Result<Vec<PaxRecord<'_>>, LayerError> {
     Ok(records)
 }
 
-fn parse_pax(content: &[u8], pending: &mut PendingExtensions) -> Result<(), LayerError> {
+fn parse_pax(content: &[u8], pending: &mut PendingTarExtensions) -> Result<(), LayerError> {
     let wrong = || LayerError::Malformed("a corrupt PAX number");
     for (key, value) in pax_records(content)? {
         match key {

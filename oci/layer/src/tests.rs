@@ -33,10 +33,15 @@ fn archive(entries: &[&str]) -> Vec<u8> {
 /// replacement.
 fn steps(entries: &[&str]) -> Result<String, String> {
     let archive = archive(entries);
-    let limits = Limits::default();
+    let limits = LayerLimits::default();
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-    let mut layer = Layer::open(&archive[..], Compression::None, Hash::Skip, &limits)
-        .map_err(|error| error.to_string())?;
+    let mut layer = LayerReader::open(
+        &archive[..],
+        LayerCompression::None,
+        ArchiveHashing::Skip,
+        &limits,
+    )
+    .map_err(|error| error.to_string())?;
     let mut words = Vec::new();
     while let Some(step) = layer.next_step().map_err(|error| error.to_string())? {
         words.extend(step.implied.iter().map(|path| format!("({})", text(path))));
@@ -120,21 +125,26 @@ fn invalid_layer_entry_is_rejected_with_its_name_in_the_error() {
 #[test]
 fn total_name_length_and_entry_count_are_limited() {
     let archive = archive(&["s a 0123456789", "s b 0123456789"]);
-    let read_with = |limits: Limits| {
-        let mut layer = Layer::open(&archive[..], Compression::None, Hash::Skip, &limits)
-            .expect("the archive is uncompressed");
+    let read_with = |limits: LayerLimits| {
+        let mut layer = LayerReader::open(
+            &archive[..],
+            LayerCompression::None,
+            ArchiveHashing::Skip,
+            &limits,
+        )
+        .expect("the archive is uncompressed");
         while layer.next_step().map_err(|error| error.to_string())?.is_some() {}
         Ok::<_, String>(())
     };
-    assert_eq!(read_with(Limits::default()), Ok(()));
-    let names = read_with(Limits {
+    assert_eq!(read_with(LayerLimits::default()), Ok(()));
+    let names = read_with(LayerLimits {
         name_bytes: 15,
-        ..Limits::default()
+        ..LayerLimits::default()
     });
     assert!(names.expect_err("too long").contains("total length"));
-    let entries = read_with(Limits {
+    let entries = read_with(LayerLimits {
         entries: 1,
-        ..Limits::default()
+        ..LayerLimits::default()
     });
     assert!(entries.expect_err("too many").contains("more entries"));
 }
@@ -148,11 +158,14 @@ fn layer_digest_covers_whole_tar_archive() {
         .map(|byte| format!("{byte:02x}"))
         .collect();
     let zstd = zstd::encode_all(&archive[..], 1).expect("writing to memory succeeds");
-    for (blob, compression) in [(&archive, Compression::None), (&zstd, Compression::Zstd)] {
-        let summary = check(&blob[..], compression, Hash::Sha256).expect("a layer");
+    for (blob, compression) in [
+        (&archive, LayerCompression::None),
+        (&zstd, LayerCompression::Zstd),
+    ] {
+        let summary = check(&blob[..], compression, ArchiveHashing::Sha256).expect("a layer");
         assert_eq!(summary.digest.as_ref(), Some(&expected));
         assert_eq!((summary.entries, summary.bytes), (1, 3));
     }
-    let summary = check(&archive[..], Compression::None, Hash::Skip).expect("a layer");
+    let summary = check(&archive[..], LayerCompression::None, ArchiveHashing::Skip).expect("a layer");
     assert_eq!(summary.digest, None);
 }

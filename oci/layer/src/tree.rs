@@ -11,17 +11,17 @@ const MAX_SYMLINKS: usize = 40;
 /// an archive full of symlinks.
 const MAX_LOOKUP_STEPS: usize = 4_096;
 
-type Directory = BTreeMap<Vec<u8>, Node>;
+type Directory = BTreeMap<Vec<u8>, FileTreeNode>;
 
 #[derive(Debug, Clone)]
-enum Node {
+enum FileTreeNode {
     Directory(Directory),
     File,
     Symlink(Vec<u8>),
 }
 
 #[derive(Debug)]
-pub(crate) struct Tree {
+pub(crate) struct LayerFileTree {
     root: Directory,
     /// The remaining budget for stored names, in bytes.
     name_budget: usize,
@@ -31,9 +31,9 @@ pub(crate) struct Tree {
 /// already exists at that path, and the kind of entry to create.
 type TreeInsertion = (Vec<Vec<u8>>, Vec<u8>, ExistingEntry, EntryKind);
 
-impl Tree {
+impl LayerFileTree {
     pub(crate) fn new(budget: usize) -> Self {
-        Tree {
+        LayerFileTree {
             root: Directory::new(),
             name_budget: budget,
         }
@@ -67,11 +67,11 @@ impl Tree {
         let (directory, implied) = self.ensure_directory(parent)?;
         let path = join(&directory, name);
         let (kind, node) = match kind {
-            EntryKind::Directory => (kind, Node::Directory(Directory::new())),
-            EntryKind::File => (kind, Node::File),
+            EntryKind::Directory => (kind, FileTreeNode::Directory(Directory::new())),
+            EntryKind::File => (kind, FileTreeNode::File),
             EntryKind::Symlink(target) => {
                 self.charge_name(target.len())?;
-                (EntryKind::Symlink(target.clone()), Node::Symlink(target))
+                (EntryKind::Symlink(target.clone()), FileTreeNode::Symlink(target))
             }
             EntryKind::Hardlink(target) => {
                 let (from, node) = self.resolve_hard_link(&target)?;
@@ -89,7 +89,7 @@ impl Tree {
         let siblings = self.get_directory_mut(&directory).ok_or(NOT_A_DIRECTORY)?;
         let before = match (siblings.get(name), &node) {
             (None, _) => ExistingEntry::Nothing,
-            (Some(Node::Directory(_)), Node::Directory(_)) => ExistingEntry::Directory,
+            (Some(FileTreeNode::Directory(_)), FileTreeNode::Directory(_)) => ExistingEntry::Directory,
             _ => ExistingEntry::Other,
         };
         if before != ExistingEntry::Directory {
@@ -99,11 +99,11 @@ impl Tree {
     }
 
     /// Resolves the target of a hard link. A symlink as the target is linked itself, not followed.
-    fn resolve_hard_link(&self, target: &[u8]) -> Result<(Vec<u8>, Node), LayerError> {
+    fn resolve_hard_link(&self, target: &[u8]) -> Result<(Vec<u8>, FileTreeNode), LayerError> {
         let (parent, name) = split(target);
         let (directory, siblings) = self.resolve_directory(parent).ok_or(NO_TARGET)?;
         match siblings.get(name) {
-            Some(Node::Directory(_)) => Err(LayerError::Malformed("a hard link to a directory")),
+            Some(FileTreeNode::Directory(_)) => Err(LayerError::Malformed("a hard link to a directory")),
             Some(node) => Ok((join(&directory, name), node.clone())),
             None => Err(NO_TARGET),
         }
@@ -129,7 +129,7 @@ impl Tree {
             if siblings.contains_key(name) {
                 return Err(NOT_A_DIRECTORY);
             }
-            siblings.insert(name.to_vec(), Node::Directory(Directory::new()));
+            siblings.insert(name.to_vec(), FileTreeNode::Directory(Directory::new()));
             directory = join(&directory, name);
             implied.push(directory.clone());
         }
@@ -162,9 +162,9 @@ impl Tree {
                 _ => {}
             }
             match here.get(&part)? {
-                Node::File => return None,
-                Node::Directory(directory) => behind.push((part, directory)),
-                Node::Symlink(target) => {
+                FileTreeNode::File => return None,
+                FileTreeNode::Directory(directory) => behind.push((part, directory)),
+                FileTreeNode::Symlink(target) => {
                     links += 1;
                     if links > MAX_SYMLINKS {
                         return None;
@@ -187,8 +187,8 @@ impl Tree {
         let mut directory = &mut self.root;
         for part in parts {
             directory = match directory.get_mut(part)? {
-                Node::Directory(directory) => directory,
-                Node::File | Node::Symlink(_) => return None,
+                FileTreeNode::Directory(directory) => directory,
+                FileTreeNode::File | FileTreeNode::Symlink(_) => return None,
             };
         }
         Some(directory)

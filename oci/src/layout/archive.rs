@@ -281,7 +281,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::layout::{Layout, LayoutErrorKind};
+    use crate::layout::{ImageLayout, LayoutErrorKind};
 
     /// Returns an archive as `docker save` 1.10 to 24 writes it: a directory per layer, and links for
     /// duplicate layers.
@@ -312,7 +312,7 @@ mod tests {
     fn read(archive: &[u8]) -> Result<(Option<String>, usize), LayoutErrorKind> {
         let mut file = tempfile::NamedTempFile::new().expect("a temporary file");
         file.write_all(archive).expect("write the archive");
-        let image = Layout::open(file.path()).and_then(|layout| layout.verify(None));
+        let image = ImageLayout::open(file.path()).and_then(|layout| layout.verify(None));
         image
             .map(|image| (image.reference, image.layers.len()))
             .map_err(|error| error.kind)

@@ -2,14 +2,14 @@
 //!
 //! The traversal is index → manifest → config and layers. Each blob's size is checked before it is read, and
 //! its digest before its content is used. Layers are verified against their digests by the manager that
-//! stores them, and by [`Layout::verify`]. Content outside this traversal is never read.
+//! stores them, and by [`ImageLayout::verify`]. Content outside this traversal is never read.
 
 use std::fs::File;
 use std::io::{self, Read};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
-use bulkhead_layer::{Compression, Hash};
+use bulkhead_layer::{ArchiveHashing, LayerCompression};
 use bulkhead_proto::{Digest, limits};
 use serde::de::{DeserializeOwned, IgnoredAny};
 
@@ -24,7 +24,7 @@ const MAX_DOCUMENT_BYTES: u64 = limits::MAX_MANIFEST_BYTES as u64;
 
 /// The digest and size of a blob.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Blob {
+pub struct BlobDescriptor {
     /// The digest of the content.
     pub digest: Digest,
     /// The size in bytes.
@@ -33,22 +33,22 @@ pub struct Blob {
 
 /// A layer of an image.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Layer {
+pub struct ImageLayer {
     /// The layer as stored and transferred.
-    pub blob: Blob,
-    compression: Compression,
+    pub blob: BlobDescriptor,
+    compression: LayerCompression,
     /// The digest of the uncompressed tar, according to the config.
     diff_id: Digest,
 }
 
-impl Layer {
+impl ImageLayer {
     /// Returns whether the layer must be hashed while it is checked. An uncompressed layer need not be: its
     /// diff id equals its blob digest, which the blob store verifies.
-    fn hash(&self) -> Hash {
-        if self.compression == Compression::None && self.diff_id == self.blob.digest {
-            Hash::Skip
+    fn hash(&self) -> ArchiveHashing {
+        if self.compression == LayerCompression::None && self.diff_id == self.blob.digest {
+            ArchiveHashing::Skip
         } else {
-            Hash::Sha256
+            ArchiveHashing::Sha256
         }
     }
 }
@@ -59,11 +59,11 @@ pub struct LayoutImage {
     /// The image's name in the layout, if any.
     pub reference: Option<String>,
     /// The manifest itself.
-    pub manifest: Blob,
+    pub manifest: BlobDescriptor,
     /// The configuration.
-    pub config: Blob,
+    pub config: BlobDescriptor,
     /// The layers, lowest first.
-    pub layers: Vec<Layer>,
+    pub layers: Vec<ImageLayer>,
     /// Number of devices and FIFOs in the layers, which unpacking skips. `None` until the layers have been
     /// read.
     pub skipped_entries: Option<u64>,
@@ -71,7 +71,7 @@ pub struct LayoutImage {
 
 /// An opened OCI image layout: a directory or an archive that contains images.
 #[derive(Debug)]
-pub struct Layout {
+pub struct ImageLayout {
     name: String,
     content: LayoutStorage,
 }
@@ -82,7 +82,7 @@ enum LayoutStorage {
     Archive(ArchiveEntries),
 }
 
-impl Layout {
+impl ImageLayout {
     /// Opens a layout directory or an archive.
     pub fn open(path: &Path) -> Result<Self, LayoutError> {
         let name = path.display().to_string();
@@ -95,7 +95,7 @@ impl Layout {
     /// Finds the image called `wanted` (or the only one), and reads its layers to check them.
     pub fn verify(&self, wanted: Option<&str>) -> Result<LayoutImage, LayoutError> {
         let image = self.find(wanted)?;
-        for Layer { blob, .. } in &image.layers {
+        for ImageLayer { blob, .. } in &image.layers {
             let digest = self.blob(blob)?.digest();
             if digest.map_err(|cause| self.read_error(&blob.digest.to_string(), cause))? != blob.digest {
                 return Err(self.error(LayoutErrorKind::CorruptBlob(blob.digest)));
@@ -172,7 +172,7 @@ impl Layout {
     }
 
     /// Opens a blob for reading.
-    pub fn blob(&self, blob: &Blob) -> Result<ArchiveEntry, LayoutError> {
+    pub fn blob(&self, blob: &BlobDescriptor) -> Result<ArchiveEntry, LayoutError> {
         self.open_file(&blob_path(blob.digest))
     }
 
@@ -194,8 +194,8 @@ impl Layout {
     }
 
     /// Reads an index, a manifest or a config into memory, and verifies its size and digest.
-    fn read_document(&self, descriptor: &Descriptor) -> Result<(Blob, Vec<u8>), LayoutError> {
-        let blob @ Blob { digest, size } = self.parse_descriptor(descriptor)?;
+    fn read_document(&self, descriptor: &Descriptor) -> Result<(BlobDescriptor, Vec<u8>), LayoutError> {
+        let blob @ BlobDescriptor { digest, size } = self.parse_descriptor(descriptor)?;
         if size > MAX_DOCUMENT_BYTES {
             return Err(self.error(LayoutErrorKind::DocumentTooLarge { digest, size }));
         }
@@ -207,7 +207,7 @@ impl Layout {
     }
 
     /// Checks that a layer has an OCI media type and that its blob exists with the right size.
-    fn find_layer(&self, descriptor: &Descriptor, diff_id: Digest) -> Result<Layer, LayoutError> {
+    fn find_layer(&self, descriptor: &Descriptor, diff_id: Digest) -> Result<ImageLayer, LayoutError> {
         // A layout may use only OCI media types, as for its manifest and config.
         let compression = media_type::layer_compression(&descriptor.media_type)
             .filter(|_| descriptor.media_type != media_type::DOCKER_LAYER_GZIP)
@@ -216,23 +216,23 @@ impl Layout {
                     descriptor.media_type.clone(),
                 ))
             })?;
-        let blob @ Blob { digest, size } = self.parse_descriptor(descriptor)?;
+        let blob @ BlobDescriptor { digest, size } = self.parse_descriptor(descriptor)?;
         if size > limits::MAX_BLOB_BYTES {
             return Err(self.error(LayoutErrorKind::LayerTooLarge { digest, size }));
         }
         if self.blob(&blob)?.size() != size {
             return Err(self.error(LayoutErrorKind::CorruptBlob(digest)));
         }
-        Ok(Layer {
+        Ok(ImageLayer {
             blob,
             compression,
             diff_id,
         })
     }
 
-    fn parse_descriptor(&self, descriptor: &Descriptor) -> Result<Blob, LayoutError> {
+    fn parse_descriptor(&self, descriptor: &Descriptor) -> Result<BlobDescriptor, LayoutError> {
         match descriptor.digest.parse() {
-            Ok(digest) => Ok(Blob {
+            Ok(digest) => Ok(BlobDescriptor {
                 digest,
                 size: descriptor.size,
             }),

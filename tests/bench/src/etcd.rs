@@ -52,12 +52,12 @@ struct StatusResponse {
 
 /// A connection to one etcd member.
 #[derive(Debug, Clone)]
-pub(crate) struct Client {
+pub(crate) struct EtcdClient {
     channel: Channel,
     value: Vec<u8>,
 }
 
-impl Client {
+impl EtcdClient {
     fn new(address: &str, value: Vec<u8>) -> anyhow::Result<Self> {
         let endpoint = Endpoint::from_shared(format!("http://{address}"))?.tcp_nodelay(true);
         Ok(Self {
@@ -86,7 +86,7 @@ impl Client {
     }
 }
 
-impl RequestSender for Client {
+impl RequestSender for EtcdClient {
     type Request = PutRequest;
 
     /// Returns an etcd put request that stores the benchmark's value under a new key.
@@ -105,7 +105,7 @@ impl RequestSender for Client {
 
 /// A three-member etcd cluster. Dropping it stops the members and removes their data.
 #[derive(Debug)]
-pub(crate) struct Etcd {
+pub(crate) struct EtcdCluster {
     members: Vec<Child>,
     addresses: Vec<String>,
     pub(crate) version: String,
@@ -130,7 +130,7 @@ pub(crate) fn find(named: Option<&Path>) -> anyhow::Result<PathBuf> {
     found.context("etcd is not installed; install it with `apt-get install etcd-server`")
 }
 
-impl Etcd {
+impl EtcdCluster {
     /// Starts the members on the first three addresses of `subnet`, with their data in `parent_dir`.
     pub(crate) async fn start(binary: &Path, parent_dir: &Path, subnet: &str) -> anyhow::Result<Self> {
         let directory = tempfile::Builder::new()
@@ -174,7 +174,7 @@ impl Etcd {
                 .with_context(|| format!("could not start {}", binary.display()))?;
             etcd.members.push(member);
         }
-        let mut probe = Client::new(&etcd.addresses[0], b"x".to_vec())?;
+        let mut probe = EtcdClient::new(&etcd.addresses[0], b"x".to_vec())?;
         poll_until(
             "etcd accepts a write",
             Duration::from_secs(30),
@@ -189,14 +189,18 @@ impl Etcd {
     }
 
     /// Opens `count` connections to the leader.
-    pub(crate) async fn connect_to_leader(&self, count: usize, value: &[u8]) -> anyhow::Result<Vec<Client>> {
+    pub(crate) async fn connect_to_leader(
+        &self,
+        count: usize,
+        value: &[u8],
+    ) -> anyhow::Result<Vec<EtcdClient>> {
         for address in &self.addresses {
-            let client = Client::new(address, Vec::new())?;
+            let client = EtcdClient::new(address, Vec::new())?;
             let status = client.status().await?;
             if status.header.is_some_and(|header| header.member == status.leader) {
                 let mut clients = Vec::with_capacity(count);
                 for _ in 0..count {
-                    let client = Client::new(address, value.to_vec())?;
+                    let client = EtcdClient::new(address, value.to_vec())?;
                     client.status().await?;
                     clients.push(client);
                 }
@@ -211,7 +215,7 @@ impl Etcd {
     }
 }
 
-impl Drop for Etcd {
+impl Drop for EtcdCluster {
     fn drop(&mut self) {
         for member in &mut self.members {
             // The member may have exited already.

@@ -31,7 +31,7 @@ pub(crate) struct LoadParameters {
 
 /// The result of one round of a load benchmark.
 #[derive(Debug)]
-pub(crate) struct RoundResult {
+pub(crate) struct LoadRoundResult {
     pub(crate) took: Duration,
     /// The latency of each request, including retries.
     pub(crate) latencies: Vec<Duration>,
@@ -39,7 +39,7 @@ pub(crate) struct RoundResult {
     pub(crate) retries: usize,
 }
 
-impl RoundResult {
+impl LoadRoundResult {
     pub(crate) fn per_second(&self) -> f64 {
         self.latencies.len() as f64 / self.took.as_secs_f64()
     }
@@ -55,7 +55,7 @@ const RETRY_TIMEOUT: Duration = Duration::from_secs(10);
 pub(crate) async fn round<S: RequestSender>(
     connections: &[S],
     load: LoadParameters,
-) -> anyhow::Result<RoundResult> {
+) -> anyhow::Result<LoadRoundResult> {
     let left = Arc::new(AtomicUsize::new(load.requests));
     let start = Instant::now();
     let clients = (0..load.clients).map(|at| {
@@ -63,7 +63,7 @@ pub(crate) async fn round<S: RequestSender>(
         tokio::spawn(client(sender, left.clone()))
     });
     let clients = try_join_all(clients).await?;
-    let mut round = RoundResult {
+    let mut round = LoadRoundResult {
         took: start.elapsed(),
         latencies: Vec::with_capacity(load.requests),
         retries: 0,

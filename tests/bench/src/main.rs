@@ -21,8 +21,8 @@ use anyhow::Context as _;
 use clap::{Parser, ValueEnum};
 use tokio::signal::unix::{SignalKind, signal};
 
-use parts::{Bench, Benchmark};
-use report::Report;
+use parts::{BenchmarkKind, BenchmarkRun};
+use report::BenchmarkReport;
 
 /// Benchmark Bulkhead and print the results
 #[derive(Debug, Parser)]
@@ -30,13 +30,13 @@ use report::Report;
 struct BenchArgs {
     /// Run only these benchmarks, in table order
     #[arg(long, value_delimiter = ',', value_enum)]
-    only: Vec<Benchmark>,
+    only: Vec<BenchmarkKind>,
     /// Use fewer repetitions, as a smoke test. Do not quote the results
     #[arg(long)]
     quick: bool,
     /// Output format
-    #[arg(long, value_enum, default_value_t = Format::Table)]
-    format: Format,
+    #[arg(long, value_enum, default_value_t = BenchReportFormat::Table)]
+    format: BenchReportFormat,
     /// Also write the results to this file as JSON
     #[arg(long, value_name = "FILE")]
     out: Option<PathBuf>,
@@ -55,7 +55,7 @@ struct BenchArgs {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-enum Format {
+enum BenchReportFormat {
     Table,
     Json,
 }
@@ -98,18 +98,18 @@ async fn run(arguments: BenchArgs) -> anyhow::Result<bool> {
     };
     let mut parts = arguments.only;
     if parts.is_empty() {
-        parts = Benchmark::defaults();
+        parts = BenchmarkKind::defaults();
     }
     parts.sort_unstable();
     parts.dedup();
-    let mut bench = Bench::new(parts::BenchOptions {
+    let mut bench = BenchmarkRun::new(parts::BenchOptions {
         bin_dir: arguments.bin.map_or_else(executable_dir, Ok)?,
         directory: arguments.directory.unwrap_or_else(std::env::temp_dir),
         subnet: arguments.subnet,
         etcd: arguments.etcd,
         quick: arguments.quick,
     });
-    let mut report = Report::new(system::machine(bench.directory()));
+    let mut report = BenchmarkReport::new(system::machine(bench.directory()));
     let mut complete = true;
     for part in parts {
         complete &= bench.measure(part, &mut report).await;
@@ -126,8 +126,8 @@ async fn run(arguments: BenchArgs) -> anyhow::Result<bool> {
     print!(
         "{}",
         match arguments.format {
-            Format::Table => report.table(),
-            Format::Json => report.json(),
+            BenchReportFormat::Table => report.table(),
+            BenchReportFormat::Json => report.json(),
         }
     );
     Ok(complete)

@@ -28,16 +28,16 @@ use bulkhead_simulated_worker::{SimulatedWorker, join_all};
 use clap::ValueEnum;
 use tokio::time::timeout;
 
-use crate::report::{Report, Row};
+use crate::report::{BenchmarkReport, BenchmarkResultRow};
 use crate::system::BackgroundLoad;
-use bulkhead_harness::{Network, TestCluster, TestClusterConfig};
+use bulkhead_harness::{TestCluster, TestClusterConfig, TestNetworkKind};
 
 /// The time allowed for a simulated worker to open its session.
 const SESSION_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// A benchmark. The variants are in table order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
-pub(crate) enum Benchmark {
+pub(crate) enum BenchmarkKind {
     /// Startup of a cluster with 3 managers and 2 workers
     Up,
     /// Memory after an idle minute
@@ -76,7 +76,7 @@ pub(crate) enum Benchmark {
     Endure,
 }
 
-impl Benchmark {
+impl BenchmarkKind {
     /// Returns the benchmarks that run by default.
     pub(crate) fn defaults() -> Vec<Self> {
         let all = Self::value_variants().iter().copied();
@@ -114,12 +114,12 @@ pub(crate) struct BenchOptions {
 
 /// A benchmark run: its options and the current cluster.
 #[derive(Debug)]
-pub(crate) struct Bench {
+pub(crate) struct BenchmarkRun {
     options: BenchOptions,
     cluster: Option<TestCluster>,
 }
 
-impl Bench {
+impl BenchmarkRun {
     pub(crate) fn new(options: BenchOptions) -> Self {
         Self {
             options,
@@ -132,30 +132,30 @@ impl Bench {
     }
 
     /// Runs one benchmark. Returns whether it succeeded.
-    pub(crate) async fn measure(&mut self, part: Benchmark, report: &mut Report) -> bool {
+    pub(crate) async fn measure(&mut self, part: BenchmarkKind, report: &mut BenchmarkReport) -> bool {
         let name = part.to_possible_value();
         let name = name.as_ref().map_or("", |value| value.get_name());
         eprintln!("bulkhead-bench: measuring: {name}");
         let others = BackgroundLoad::start();
         let rows = match part {
-            Benchmark::Up => Box::pin(up::measure(self)).await,
-            Benchmark::Idle => Box::pin(idle::measure(self)).await,
-            Benchmark::Tasks => Box::pin(tasks::measure(self)).await,
-            Benchmark::Calls => Box::pin(calls::measure(self)).await,
-            Benchmark::Image => Box::pin(image::measure(self)).await,
-            Benchmark::Worker => Box::pin(worker::measure(self)).await,
-            Benchmark::Kill => Box::pin(kill::measure(self)).await,
-            Benchmark::HandOver => Box::pin(hand_over::measure(self)).await,
-            Benchmark::Remove => Box::pin(remove::measure(self)).await,
-            Benchmark::Decide => tools::decide().await,
-            Benchmark::Growth => Box::pin(growth::measure(self)).await,
-            Benchmark::Renew => Box::pin(renew::measure(self)).await,
-            Benchmark::Rotate => Box::pin(rotate::measure(self)).await,
-            Benchmark::Reconnect => Box::pin(reconnect::measure(self)).await,
-            Benchmark::Write => Box::pin(write::measure(self)).await,
-            Benchmark::Log => tools::log_store(self).await,
-            Benchmark::Start => tools::task_start().await,
-            Benchmark::Endure => Box::pin(endure::measure(self)).await,
+            BenchmarkKind::Up => Box::pin(up::measure(self)).await,
+            BenchmarkKind::Idle => Box::pin(idle::measure(self)).await,
+            BenchmarkKind::Tasks => Box::pin(tasks::measure(self)).await,
+            BenchmarkKind::Calls => Box::pin(calls::measure(self)).await,
+            BenchmarkKind::Image => Box::pin(image::measure(self)).await,
+            BenchmarkKind::Worker => Box::pin(worker::measure(self)).await,
+            BenchmarkKind::Kill => Box::pin(kill::measure(self)).await,
+            BenchmarkKind::HandOver => Box::pin(hand_over::measure(self)).await,
+            BenchmarkKind::Remove => Box::pin(remove::measure(self)).await,
+            BenchmarkKind::Decide => tools::decide().await,
+            BenchmarkKind::Growth => Box::pin(growth::measure(self)).await,
+            BenchmarkKind::Renew => Box::pin(renew::measure(self)).await,
+            BenchmarkKind::Rotate => Box::pin(rotate::measure(self)).await,
+            BenchmarkKind::Reconnect => Box::pin(reconnect::measure(self)).await,
+            BenchmarkKind::Write => Box::pin(write::measure(self)).await,
+            BenchmarkKind::Log => tools::log_store(self).await,
+            BenchmarkKind::Start => tools::task_start().await,
+            BenchmarkKind::Endure => Box::pin(endure::measure(self)).await,
         };
         match rows {
             Ok(rows) => {
@@ -168,7 +168,7 @@ impl Bench {
             }
             Err(error) => {
                 eprintln!("bulkhead-bench: {name}: {error:#}");
-                report.add(Row::failed(name, &format!("{error:#}")));
+                report.add(BenchmarkResultRow::failed(name, &format!("{error:#}")));
                 self.cluster = None; // the cluster's state is unknown, so the next benchmark starts a new one
                 false
             }
@@ -185,7 +185,7 @@ impl Bench {
             bin_dir: self.options.bin_dir.clone(),
             parent_dir: self.options.directory.clone(),
             prefix: "bulkhead-bench.",
-            network: Network::Loopback(self.options.subnet.clone()),
+            network: TestNetworkKind::Loopback(self.options.subnet.clone()),
             disk: None,
         }
     }

@@ -2,12 +2,12 @@
 
 use serde::Serialize;
 
-use crate::samples::Summary;
-use crate::system::Machine;
+use crate::samples::SampleStatistics;
+use crate::system::BenchmarkMachineInfo;
 
 /// One row of the results table.
 #[derive(Debug, Clone, Default, Serialize)]
-pub(crate) struct Row {
+pub(crate) struct BenchmarkResultRow {
     /// The name of the measurement.
     pub(crate) what: String,
     pub(crate) median: String,
@@ -31,7 +31,7 @@ pub(crate) struct Row {
     pub(crate) figures: serde_json::Value,
 }
 
-impl Row {
+impl BenchmarkResultRow {
     /// Creates the row of a failed benchmark. The full error goes into the JSON, because a cell fits only a
     /// few words.
     pub(crate) fn failed(what: impl Into<String>, why: &str) -> Self {
@@ -44,7 +44,7 @@ impl Row {
     }
 
     /// Fills in the median, p99 and n from `summary`.
-    pub(crate) fn with_summary(mut self, summary: &Summary, unit: Unit) -> Self {
+    pub(crate) fn with_summary(mut self, summary: &SampleStatistics, unit: MeasurementUnit) -> Self {
         self.median = unit.format(summary.p50);
         self.p99 = unit.format(summary.p99);
         self.n = thousands(summary.n as f64);
@@ -54,14 +54,14 @@ impl Row {
 
 /// The unit in which a number is displayed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Unit {
+pub(crate) enum MeasurementUnit {
     Millis,
     Seconds,
     PerSecond,
     Mebibytes,
 }
 
-impl Unit {
+impl MeasurementUnit {
     pub(crate) fn format(self, value: f64) -> String {
         match self {
             Self::Millis if value < 10.0 => format!("{value:.2} ms"),
@@ -88,9 +88,9 @@ fn thousands(value: f64) -> String {
 
 /// All results, and the machine on which they were measured.
 #[derive(Debug, Serialize)]
-pub(crate) struct Report {
-    machine: Machine,
-    rows: Vec<Row>,
+pub(crate) struct BenchmarkReport {
+    machine: BenchmarkMachineInfo,
+    rows: Vec<BenchmarkResultRow>,
 }
 
 const HEADERS: [&str; 10] = [
@@ -106,15 +106,15 @@ const HEADERS: [&str; 10] = [
     "others",
 ];
 
-impl Report {
-    pub(crate) fn new(machine: Machine) -> Self {
+impl BenchmarkReport {
+    pub(crate) fn new(machine: BenchmarkMachineInfo) -> Self {
         Self {
             machine,
             rows: Vec::new(),
         }
     }
 
-    pub(crate) fn add(&mut self, row: Row) {
+    pub(crate) fn add(&mut self, row: BenchmarkResultRow) {
         self.rows.push(row);
     }
 
@@ -158,7 +158,7 @@ impl Report {
     }
 }
 
-fn cells(row: &Row) -> [String; 10] {
+fn cells(row: &BenchmarkResultRow) -> [String; 10] {
     let reached = match row.reached {
         Some(true) => "yes",
         Some(false) => "no",
@@ -191,12 +191,12 @@ mod tests {
     #[test]
     fn values_are_formatted_with_their_unit() {
         for (value, unit, shown) in [
-            (1234567.0, Unit::PerSecond, "1,234,567/s"),
-            (999.6, Unit::PerSecond, "1,000/s"),
-            (0.954, Unit::Millis, "0.95 ms"),
-            (412.4, Unit::Millis, "412 ms"),
-            (3.456, Unit::Seconds, "3.46 s"),
-            (17.25, Unit::Mebibytes, "17.2 MiB"),
+            (1234567.0, MeasurementUnit::PerSecond, "1,234,567/s"),
+            (999.6, MeasurementUnit::PerSecond, "1,000/s"),
+            (0.954, MeasurementUnit::Millis, "0.95 ms"),
+            (412.4, MeasurementUnit::Millis, "412 ms"),
+            (3.456, MeasurementUnit::Seconds, "3.46 s"),
+            (17.25, MeasurementUnit::Mebibytes, "17.2 MiB"),
         ] {
             assert_eq!(unit.format(value), shown);
         }
@@ -204,16 +204,16 @@ mod tests {
 
     #[test]
     fn benchmark_table_is_aligned_and_explains_missing_etcd_results() {
-        let mut report = Report::new(Machine::default());
-        report.add(Row {
+        let mut report = BenchmarkReport::new(BenchmarkMachineInfo::default());
+        report.add(BenchmarkResultRow {
             median: "1.00 ms".into(),
             goal: "≤ 2 ms",
             reached: Some(true),
             against: "0.50 ×".into(),
             etcd: "not run: it is not installed".into(),
-            ..Row::default()
+            ..BenchmarkResultRow::default()
         });
-        report.add(Row::failed("theirs", "a line\nand another"));
+        report.add(BenchmarkResultRow::failed("theirs", "a line\nand another"));
         let table = report.table();
         let lines: Vec<&str> = table.lines().filter(|line| line.starts_with('|')).collect();
         assert_eq!(lines.len(), 4);

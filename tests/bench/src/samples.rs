@@ -6,7 +6,7 @@ use serde::Serialize;
 
 /// Summary statistics of a set of samples.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize)]
-pub(crate) struct Summary {
+pub(crate) struct SampleStatistics {
     /// The number of samples.
     pub(crate) n: usize,
     pub(crate) min: f64,
@@ -15,7 +15,7 @@ pub(crate) struct Summary {
     pub(crate) max: f64,
 }
 
-impl Summary {
+impl SampleStatistics {
     /// Summarizes the values, or returns `None` if there are none.
     pub(crate) fn of(values: impl IntoIterator<Item = f64>) -> Option<Self> {
         let mut sorted: Vec<f64> = values.into_iter().collect();
@@ -48,7 +48,7 @@ mod tests {
 
     #[test]
     fn percentiles_are_sample_values_and_are_not_interpolated() {
-        let of = |count: u32| Summary::of((1..=count).rev().map(f64::from)).expect("some");
+        let of = |count: u32| SampleStatistics::of((1..=count).rev().map(f64::from)).expect("some");
         let check = |count, p50: f64, p99: f64| {
             let got = of(count);
             assert_eq!((got.p50, got.p99), (p50, p99), "{count}");
@@ -59,6 +59,6 @@ mod tests {
         check(3, 2.0, 3.0);
         check(50, 25.0, 50.0);
         check(1000, 500.0, 990.0);
-        assert_eq!(Summary::of([]), None);
+        assert_eq!(SampleStatistics::of([]), None);
     }
 }

@@ -12,7 +12,7 @@ use tokio::time::Instant;
 
 /// A description of the benchmark machine.
 #[derive(Debug, Clone, Default, Serialize)]
-pub(crate) struct Machine {
+pub(crate) struct BenchmarkMachineInfo {
     date: String,
     cpus: usize,
     model: String,
@@ -22,7 +22,7 @@ pub(crate) struct Machine {
     load_average: String,
 }
 
-impl fmt::Display for Machine {
+impl fmt::Display for BenchmarkMachineInfo {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(
             f,
@@ -39,7 +39,7 @@ impl fmt::Display for Machine {
 }
 
 /// Describes this machine and the file system that holds `directory`.
-pub(crate) fn machine(directory: &Path) -> Machine {
+pub(crate) fn machine(directory: &Path) -> BenchmarkMachineInfo {
     // Unreadable fields stay empty. They do not affect the results.
     let read = |path: &str| fs::read_to_string(path).unwrap_or_default();
     let field = |text: &str, name: &str| {
@@ -54,7 +54,7 @@ pub(crate) fn machine(directory: &Path) -> Machine {
         .parse()
         .map_or(0, |kib: u64| kib / 1024);
     let model = field(&read("/proc/cpuinfo"), "model name");
-    Machine {
+    BenchmarkMachineInfo {
         date: jiff::Timestamp::now().strftime("%Y-%m-%d %H:%M UTC").to_string(),
         cpus: std::thread::available_parallelism().map_or(0, usize::from),
         model: if model.is_empty() {
@@ -120,13 +120,13 @@ pub(crate) fn cpu_of_tree(root: u32) -> Duration {
 
 /// The RSS and PSS of a process, in bytes.
 #[derive(Debug, Clone, Copy, Serialize)]
-pub(crate) struct Memory {
+pub(crate) struct ProcessMemoryUsage {
     pub(crate) resident: u64,
     pub(crate) proportional: u64,
 }
 
 /// Reads `smaps_rollup`. Requires root, because the daemons are not dumpable.
-pub(crate) fn memory(pid: u32) -> anyhow::Result<Memory> {
+pub(crate) fn memory(pid: u32) -> anyhow::Result<ProcessMemoryUsage> {
     let path = format!("/proc/{pid}/smaps_rollup");
     let text = fs::read_to_string(&path).with_context(|| format!("could not read {path}"))?;
     let kib = |name: &str| {
@@ -140,7 +140,7 @@ pub(crate) fn memory(pid: u32) -> anyhow::Result<Memory> {
             })
             .with_context(|| format!("{path} has no {name}"))
     };
-    Ok(Memory {
+    Ok(ProcessMemoryUsage {
         resident: kib("Rss:")? * 1024,
         proportional: kib("Pss:")? * 1024,
     })

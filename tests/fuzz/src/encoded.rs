@@ -11,7 +11,7 @@ use bulkhead_identity::x509::csr as request_file;
 use bulkhead_identity::{Authority, Bundle, Certificate, Credentials, Key, Subject};
 use bulkhead_launcher::unpack::extract::extract;
 use bulkhead_launcher_protocol::log_file;
-use bulkhead_layer::{Compression, Hash, Layer, LayerError, Limits};
+use bulkhead_layer::{ArchiveHashing, LayerCompression, LayerError, LayerLimits, LayerReader};
 use bulkhead_manager::api::validate;
 use bulkhead_manager::ca::admission::AdmissionRequest;
 use bulkhead_manager::dispatcher::reports::check;
@@ -245,7 +245,7 @@ pub(crate) fn all_reports() -> Vec<Vec<u8>> {
 }
 
 /// Small limits for unpacking image layers, so that the fuzzer quickly detects a decompression bomb.
-const SMALL_LIMITS: Limits = Limits {
+const SMALL_LIMITS: LayerLimits = LayerLimits {
     bytes: 1 << 20,
     archive_bytes: 1 << 20,
     entries: 200,
@@ -266,7 +266,10 @@ pub(crate) fn layer(bytes: &[u8]) {
             std::fs::File::open(path).expect("the directory was just created")
         })
         .collect();
-    let layer = || Layer::open(bytes, Compression::None, Hash::Skip, &SMALL_LIMITS).expect("no decompressor");
+    let layer = || {
+        LayerReader::open(bytes, LayerCompression::None, ArchiveHashing::Skip, &SMALL_LIMITS)
+            .expect("no decompressor")
+    };
     let written = extract(layer(), dirs[0].as_fd(), dirs[1].as_fd());
     let mut checked = layer();
     let rejected = loop {

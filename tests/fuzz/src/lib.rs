@@ -12,7 +12,7 @@ use bulkhead_raft::state::{SnapshotDecoder, State, chunks};
 
 /// A fuzz target.
 #[derive(Debug)]
-pub struct Target {
+pub struct FuzzTarget {
     /// The name that `FUZZ_TARGET` selects.
     pub name: &'static str,
     /// The function that parses one fuzz input. A panic in it indicates a bug.
@@ -23,8 +23,8 @@ pub struct Target {
     pub seeds: fn() -> Vec<Vec<u8>>,
 }
 
-const fn target(name: &'static str, text: bool, run: fn(&[u8]), seeds: fn() -> Vec<Vec<u8>>) -> Target {
-    Target {
+const fn target(name: &'static str, text: bool, run: fn(&[u8]), seeds: fn() -> Vec<Vec<u8>>) -> FuzzTarget {
+    FuzzTarget {
         name,
         run,
         text,
@@ -33,7 +33,7 @@ const fn target(name: &'static str, text: bool, run: fn(&[u8]), seeds: fn() -> V
 }
 
 /// All fuzz targets.
-pub const TARGETS: &[Target] = &[
+pub const TARGETS: &[FuzzTarget] = &[
     target("token", true, text::join_token, text::join_tokens),
     target("unlock-key", true, text::unlock_key, text::unlock_keys),
     target("recovery-key", true, text::recovery_key, text::recovery_keys),

@@ -6,10 +6,10 @@
 use std::path::Path;
 use std::sync::LazyLock;
 
-use bulkhead_fuzz::{TARGETS, Target};
+use bulkhead_fuzz::{FuzzTarget, TARGETS};
 use libfuzzer_sys::fuzz_target;
 
-static TARGET: LazyLock<&'static Target> = LazyLock::new(|| {
+static TARGET: LazyLock<&'static FuzzTarget> = LazyLock::new(|| {
     let name = std::env::var("FUZZ_TARGET").unwrap_or_default();
     let target = TARGETS.iter().find(|target| target.name == name);
     target.unwrap_or_else(|| {

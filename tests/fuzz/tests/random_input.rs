@@ -1,6 +1,6 @@
 //! Runs the fuzz targets on their seeds, on mutated seeds and on random bytes.
 
-use bulkhead_fuzz::{TARGETS, Target};
+use bulkhead_fuzz::{FuzzTarget, TARGETS};
 use proptest::collection::vec;
 use proptest::prelude::*;
 use proptest::sample::Index;
@@ -8,24 +8,24 @@ use proptest::test_runner::{Config, TestRunner};
 
 /// A change that turns a fuzz target's seed input into a new input.
 #[derive(Clone, Debug)]
-enum Mutation {
+enum FuzzInputMutation {
     Change(Index, u8),
     Insert(Index, u8),
     Cut(Index, Index),
     Repeat(Index, Index),
 }
 
-fn any_mutation() -> impl Strategy<Value = Mutation> {
+fn any_mutation() -> impl Strategy<Value = FuzzInputMutation> {
     let any_index = any::<Index>;
     prop_oneof![
-        4 => (any_index(), any::<u8>()).prop_map(|(at, byte)| Mutation::Change(at, byte)),
-        2 => (any_index(), any::<u8>()).prop_map(|(at, byte)| Mutation::Insert(at, byte)),
-        1 => (any_index(), any_index()).prop_map(|(from, to)| Mutation::Cut(from, to)),
-        1 => (any_index(), any_index()).prop_map(|(from, to)| Mutation::Repeat(from, to)),
+        4 => (any_index(), any::<u8>()).prop_map(|(at, byte)| FuzzInputMutation::Change(at, byte)),
+        2 => (any_index(), any::<u8>()).prop_map(|(at, byte)| FuzzInputMutation::Insert(at, byte)),
+        1 => (any_index(), any_index()).prop_map(|(from, to)| FuzzInputMutation::Cut(from, to)),
+        1 => (any_index(), any_index()).prop_map(|(from, to)| FuzzInputMutation::Repeat(from, to)),
     ]
 }
 
-impl Mutation {
+impl FuzzInputMutation {
     fn apply(&self, bytes: &mut Vec<u8>, text: bool) {
         let byte = |byte: u8| if text { byte & 0x7f } else { byte };
         let range = |from: &Index, to: &Index| {
@@ -48,7 +48,7 @@ impl Mutation {
     }
 }
 
-fn exercise(target: &Target) {
+fn exercise(target: &FuzzTarget) {
     let seeds = (target.seeds)();
     assert!(!seeds.is_empty(), "{} has no seeds", target.name);
     for seed in &seeds {

@@ -312,7 +312,7 @@ pub(crate) fn until_presented(cluster: &TestCluster, name: &str) {
 
 /// The parameters of a root certificate. [`VALID_ROOT`] follows docs/how-to/rotate-root-ca.md.
 #[derive(Clone, Copy)]
-pub(crate) struct RootParams {
+pub(crate) struct RootCertificateParams {
     key: &'static str,
     kind: &'static str,
     digest: &'static str,
@@ -322,7 +322,7 @@ pub(crate) struct RootParams {
     organisation: Option<&'static str>,
 }
 
-pub(crate) const VALID_ROOT: RootParams = RootParams {
+pub(crate) const VALID_ROOT: RootCertificateParams = RootCertificateParams {
     key: "ec",
     kind: "ec_paramgen_curve:P-256",
     digest: "-sha256",
@@ -333,7 +333,7 @@ pub(crate) const VALID_ROOT: RootParams = RootParams {
 };
 
 /// Creates a root CA, and writes its certificate to `NAME.pem` and its key to `NAME-key.pem`.
-pub(crate) fn make_root(cluster: &TestCluster, name: &str, params: RootParams) {
+pub(crate) fn make_root(cluster: &TestCluster, name: &str, params: RootCertificateParams) {
     let cluster_id = text(&cluster.json("cluster status"), "cluster_id");
     let subject = format!("/O={}/CN=our {name}", params.organisation.unwrap_or(&cluster_id));
     let path = |name: &str| format!("{}/{name}.pem", cluster.directory().display());
@@ -377,7 +377,7 @@ fn invalid_roots_are_rejected(cluster: &TestCluster) {
     let bad = [
         (
             "sha1",
-            RootParams {
+            RootCertificateParams {
                 digest: "-sha1",
                 ..VALID_ROOT
             },
@@ -385,7 +385,7 @@ fn invalid_roots_are_rejected(cluster: &TestCluster) {
         ),
         (
             "p384",
-            RootParams {
+            RootCertificateParams {
                 kind: "ec_paramgen_curve:P-384",
                 ..VALID_ROOT
             },
@@ -393,7 +393,7 @@ fn invalid_roots_are_rejected(cluster: &TestCluster) {
         ),
         (
             "rsa",
-            RootParams {
+            RootCertificateParams {
                 key: "rsa",
                 kind: "rsa_keygen_bits:2048",
                 ..VALID_ROOT
@@ -402,7 +402,7 @@ fn invalid_roots_are_rejected(cluster: &TestCluster) {
         ),
         (
             "soon",
-            RootParams {
+            RootCertificateParams {
                 days: "30",
                 ..VALID_ROOT
             },
@@ -410,7 +410,7 @@ fn invalid_roots_are_rejected(cluster: &TestCluster) {
         ),
         (
             "no-authority",
-            RootParams {
+            RootCertificateParams {
                 basic: "basicConstraints=critical,CA:FALSE",
                 ..VALID_ROOT
             },
@@ -418,7 +418,7 @@ fn invalid_roots_are_rejected(cluster: &TestCluster) {
         ),
         (
             "short",
-            RootParams {
+            RootCertificateParams {
                 basic: "basicConstraints=critical,CA:TRUE,pathlen:0",
                 ..VALID_ROOT
             },
@@ -426,7 +426,7 @@ fn invalid_roots_are_rejected(cluster: &TestCluster) {
         ),
         (
             "more",
-            RootParams {
+            RootCertificateParams {
                 usage: "keyUsage=critical,keyCertSign,digitalSignature",
                 ..VALID_ROOT
             },
@@ -434,7 +434,7 @@ fn invalid_roots_are_rejected(cluster: &TestCluster) {
         ),
         (
             "foreign",
-            RootParams {
+            RootCertificateParams {
                 organisation: Some("Example"),
                 ..VALID_ROOT
             },

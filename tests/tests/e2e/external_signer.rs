@@ -14,9 +14,9 @@ use crate::ca_rotation::{
 use crate::openssl::{key_file_of, openssl};
 
 /// The running example signer. Dropping it kills the process.
-struct Signer(Child);
+struct ExternalSignerProcess(Child);
 
-impl Signer {
+impl ExternalSignerProcess {
     /// Starts the signer with the key of `root`, and waits until it listens.
     fn start(cluster: &TestCluster, address: &str, root: &str, more: &[&str]) -> Self {
         let log = cluster.directory().join("signer.log");
@@ -44,7 +44,7 @@ impl Signer {
     }
 }
 
-impl Drop for Signer {
+impl Drop for ExternalSignerProcess {
     fn drop(&mut self) {
         // The process may have exited already. Reap it in any case.
         let _ = self.0.kill();
@@ -139,7 +139,7 @@ fn external_ca_signs_certificates_and_the_cluster_tolerates_its_outage() {
         .assert_error(1, "BH-E0096")
         .assert_contains("cannot connect to the signer");
     {
-        let _other = Signer::start(&cluster, &address, "other", &[]);
+        let _other = ExternalSignerProcess::start(&cluster, &address, "other", &[]);
         rotate("")
             .assert_error(1, "BH-E0096")
             .assert_contains("another root");
@@ -149,7 +149,7 @@ fn external_ca_signs_certificates_and_the_cluster_tolerates_its_outage() {
     assert_eq!(plain.code, 2, "{}", plain.describe());
     assert!(status(&cluster)["phase"].is_null() && issuer(&cluster) == first);
 
-    let signer = Signer::start(&cluster, &address, "outside", &[]);
+    let signer = ExternalSignerProcess::start(&cluster, &address, "outside", &[]);
     rotate("").success();
     until_presented(&cluster, "outside");
     let outside = issuer(&cluster);
@@ -168,7 +168,7 @@ fn external_ca_signs_certificates_and_the_cluster_tolerates_its_outage() {
     assert!(cluster.ok("cluster status").contains("is failing (first failure"));
     cluster.secret("meanwhile", b"value");
     kept_roots();
-    let signer = Signer::start(&cluster, &address, "outside", &[]);
+    let signer = ExternalSignerProcess::start(&cluster, &address, "outside", &[]);
     wait_for_signer_state(&cluster, false);
     cluster.ok("operator issue late -o late.pem");
     cluster.ok(&format!(
@@ -182,7 +182,7 @@ fn external_ca_signs_certificates_and_the_cluster_tolerates_its_outage() {
         .assert_error(1, "BH-E0096")
         .assert_contains("--compromised");
     drop(signer);
-    let signer = Signer::start(&cluster, &address, "outside", &["--allow-cross"]);
+    let signer = ExternalSignerProcess::start(&cluster, &address, "outside", &["--allow-cross"]);
     cluster.ok("cluster ca rotate");
     let inside = issuer(&cluster);
     assert!(inside != outside && inside != first);
@@ -210,7 +210,7 @@ fn ca_rotation_stuck_on_external_signer_can_be_canceled() {
         cluster.ok("cluster ca roots") + "\n",
     )
     .expect("write the roots file");
-    let _signer = Signer::start(&cluster, &address, "half", &["--only", "worker"]);
+    let _signer = ExternalSignerProcess::start(&cluster, &address, "half", &["--only", "worker"]);
     let signer_flags = format!("--external-signer https://{address}/ --external-signer-ca server-ca.pem");
     cluster.ok(&format!("cluster ca rotate -d --ca-cert half.pem {signer_flags}"));
     eventually("only the worker has renewed", || {
@@ -263,7 +263,7 @@ fn nodes_join(cluster: &TestCluster) {
 /// certificates are issued. The rotation must resume when the signer is back.
 fn rotation_waits_for_signer(cluster: &TestCluster, address: &str) {
     let signer_flags = format!("--external-signer https://{address}/ --external-signer-ca server-ca.pem");
-    let signer = Signer::start(cluster, address, "other", &[]);
+    let signer = ExternalSignerProcess::start(cluster, address, "other", &[]);
     block_key_writes(cluster, "worker-1", true);
     cluster.ok(&format!(
         "cluster ca rotate -d --ca-cert other.pem {signer_flags}"
@@ -299,7 +299,7 @@ fn rotation_waits_for_signer(cluster: &TestCluster, address: &str) {
             .then_some(())
             .ok_or(status.to_string())
     });
-    let _signer = Signer::start(cluster, address, "other", &[]);
+    let _signer = ExternalSignerProcess::start(cluster, address, "other", &[]);
     eventually("the rotation completes once the signer is back", || {
         let status = status(cluster);
         status["phase"].is_null().then_some(()).ok_or(status.to_string())

@@ -10,13 +10,13 @@ use std::time::{Duration, Instant};
 use bulkhead_tests::bin_dir;
 
 /// A manager process that has its own directory and belongs to no cluster yet.
-struct Manager {
+struct UninitializedManager {
     directory: tempfile::TempDir,
     process: Child,
 }
 
-impl Manager {
-    fn start(uid: Option<u32>) -> Manager {
+impl UninitializedManager {
+    fn start(uid: Option<u32>) -> UninitializedManager {
         let directory = tempfile::tempdir().expect("create a temporary directory");
         fs::set_permissions(directory.path(), fs::Permissions::from_mode(0o755))
             .expect("the owner can change the mode");
@@ -30,7 +30,7 @@ impl Manager {
             command.uid(uid).gid(uid);
         }
         let process = command.spawn().expect("the manager starts");
-        let manager = Manager { directory, process };
+        let manager = UninitializedManager { directory, process };
         let end = Instant::now() + Duration::from_secs(30);
         while !manager.socket().exists() {
             assert!(Instant::now() < end, "the manager opens its socket");
@@ -62,7 +62,7 @@ impl Manager {
     }
 }
 
-impl Drop for Manager {
+impl Drop for UninitializedManager {
     fn drop(&mut self) {
         let _ = self.process.kill(); // it may have exited already
         let _ = self.process.wait();
@@ -79,7 +79,7 @@ fn mode(path: &Path) -> u32 {
 
 #[test]
 fn init_writes_join_tokens() {
-    let manager = Manager::start(None);
+    let manager = UninitializedManager::start(None);
     let join_tokens = manager.directory.path().join("tokens");
     fs::create_dir(&join_tokens).expect("create the token directory");
     let to = join_tokens.to_string_lossy().into_owned();
@@ -106,7 +106,7 @@ fn init_writes_join_tokens() {
 
 #[test]
 fn init_if_needed_writes_missing_join_tokens() {
-    let manager = Manager::start(None);
+    let manager = UninitializedManager::start(None);
     let join_tokens = manager.directory.path().join("tokens");
     let to = join_tokens.to_string_lossy().into_owned();
     let init = [
@@ -133,7 +133,7 @@ fn root_without_cap_dac_override_can_check_health_by_switching_to_the_daemon_use
         eprintln!("skipped: requires root");
         return;
     }
-    let manager = Manager::start(Some(77_082));
+    let manager = UninitializedManager::start(Some(77_082));
     let root = [
         "setpriv",
         "--bounding-set=-all,+setuid,+setgid",

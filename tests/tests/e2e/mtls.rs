@@ -123,13 +123,13 @@ fn openssl_sees_tls_1_3_and_certificate_profile(cluster: &TestCluster) {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Outcome {
+enum MtlsRequestOutcome {
     Served,
     Denied,
 }
 
 fn rpcs_are_limited_by_role(cluster: &TestCluster) {
-    use Outcome::{Denied, Served};
+    use MtlsRequestOutcome::{Denied, Served};
     let of = |path: &Path| key_file(cluster, path).credentials;
     let worker = of(&cluster.data("worker-1").join("worker/node.key"));
     let manager = of(&cluster.data("manager-1").join("keys"));
@@ -180,18 +180,18 @@ fn rpcs_are_limited_by_role(cluster: &TestCluster) {
 
 /// Classifies a response by whether the manager allowed the call. Any error other than an authentication or
 /// authorization failure counts as allowed.
-fn outcome<T>(response: Result<tonic::Response<T>, tonic::Status>) -> Outcome {
+fn outcome<T>(response: Result<tonic::Response<T>, tonic::Status>) -> MtlsRequestOutcome {
     match response {
-        Ok(_) => Outcome::Served,
+        Ok(_) => MtlsRequestOutcome::Served,
         Err(status) => match status.code() {
-            tonic::Code::PermissionDenied | tonic::Code::Unauthenticated => Outcome::Denied,
-            tonic::Code::InvalidArgument | tonic::Code::FailedPrecondition => Outcome::Served,
+            tonic::Code::PermissionDenied | tonic::Code::Unauthenticated => MtlsRequestOutcome::Denied,
+            tonic::Code::InvalidArgument | tonic::Code::FailedPrecondition => MtlsRequestOutcome::Served,
             other => panic!("{other:?}: {status:?}"),
         },
     }
 }
 
-async fn status(channel: Channel) -> Outcome {
+async fn status(channel: Channel) -> MtlsRequestOutcome {
     let mut client = ControlClient::new(channel);
     let status = outcome(client.get_cluster_status(GetClusterStatusRequest {}).await);
     let listed = outcome(client.list_objects(ListRequest::of(Kind::Secret)).await);
@@ -199,22 +199,22 @@ async fn status(channel: Channel) -> Outcome {
     status
 }
 
-async fn secret(channel: Channel) -> Outcome {
+async fn secret(channel: Channel) -> MtlsRequestOutcome {
     let request = CreateSecretRequest::default();
     outcome(ControlClient::new(channel).create_secret(request).await)
 }
 
-async fn raft(channel: Channel) -> Outcome {
+async fn raft(channel: Channel) -> MtlsRequestOutcome {
     let mut client = RaftClient::new(channel);
     outcome(client.vote(RaftMessage::default()).await)
 }
 
-async fn peer(channel: Channel) -> Outcome {
+async fn peer(channel: Channel) -> MtlsRequestOutcome {
     let mut client = PeerClient::new(channel);
     outcome(client.read_index(ReadIndexRequest::default()).await)
 }
 
-async fn dispatcher(channel: Channel) -> Outcome {
+async fn dispatcher(channel: Channel) -> MtlsRequestOutcome {
     let mut client = DispatcherClient::new(channel);
     outcome(client.renew(RenewRequest::default()).await)
 }

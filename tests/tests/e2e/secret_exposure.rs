@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::io::Read;
 
 use bulkhead_tests::{
-    Finding, SecretPatterns, TestCluster, eventually, may_run, search_files, search_memory, text,
+    SecretOccurrence, SecretPatterns, TestCluster, eventually, may_run, search_files, search_memory, text,
 };
 
 #[test]
@@ -84,7 +84,7 @@ fn assert_no_leak(cluster: &TestCluster, needles: &SecretPatterns) {
 
 /// Searches the memory of the cluster's processes for a secret value. Skips the task that uses the secret and
 /// the processes that deliver the secret to that task.
-fn in_memory(cluster: &TestCluster, needles: &SecretPatterns) -> Vec<Finding> {
+fn in_memory(cluster: &TestCluster, needles: &SecretPatterns) -> Vec<SecretOccurrence> {
     // Exclude the task's worker, and the manager of its session, whose buffer may still hold the last
     // message. See docs/explanation/threat-model.md.
     let detail = text(&cluster.status("worker-1"), "detail");
@@ -122,7 +122,7 @@ fn in_memory(cluster: &TestCluster, needles: &SecretPatterns) -> Vec<Finding> {
     );
     let search = |(pid, name): (&i32, &String)| {
         let found = search_memory(*pid, needles).unwrap_or_else(|e| panic!("{name}: {e}"));
-        let named = |finding: Finding| Finding {
+        let named = |finding: SecretOccurrence| SecretOccurrence {
             place: format!("{name} {}", finding.place),
             ..finding
         };

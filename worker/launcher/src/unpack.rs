@@ -21,7 +21,7 @@ use bulkhead_launcher_protocol::connection::Connection;
 use bulkhead_launcher_protocol::message::{
     DISK_FULL, LauncherError, LauncherErrorCode, UnpackLayer, is_disk_full,
 };
-use bulkhead_layer::{Hash, Layer, LayerError, Limits};
+use bulkhead_layer::{ArchiveHashing, LayerError, LayerLimits, LayerReader};
 use rustix::fs::{CWD, Mode};
 use rustix::io::Errno;
 use rustix::process::{Resource, Signal};
@@ -93,7 +93,7 @@ fn run_isolated(
     rustix::process::fchdir(&directory).step("enter the layer's directory")?;
     let map_ids = |process: &_| map_ids(process, IMAGE_RANGE);
     let (process, ()) = child::start(TASK_NAMESPACES, None, map_ids, |report| {
-        let limits = Limits::default();
+        let limits = LayerLimits::default();
         confine(&filters, Some(&limits))?;
         sys::close(report);
         let outcome = run_job(job, blob, &limits);
@@ -105,7 +105,7 @@ fn run_isolated(
 
 /// Makes the current directory the root of the file system, then drops privileges. `limits` is `None` when
 /// the process works on user data, such as a volume, and then size, CPU and memory are not limited.
-pub(crate) fn confine(filters: &SeccompFilters, limits: Option<&Limits>) -> Result<(), LauncherError> {
+pub(crate) fn confine(filters: &SeccompFilters, limits: Option<&LayerLimits>) -> Result<(), LauncherError> {
     become_namespace_root()?;
     let directory = clone_tree(".").step("enter the layer or volume directory")?;
     attach(&directory, ".").step("enter the layer or volume directory")?;
@@ -128,7 +128,7 @@ pub(crate) fn confine(filters: &SeccompFilters, limits: Option<&Limits>) -> Resu
     filters.load().step("load the seccomp filters")
 }
 
-fn run_job(job: &LayerJob, blob: Option<File>, limits: &Limits) -> JobResult {
+fn run_job(job: &LayerJob, blob: Option<File>, limits: &LayerLimits) -> JobResult {
     let open = |name| open_directory(CWD, name);
     if *job == LayerJob::Remove {
         for name in ["root", "mask"] {
@@ -167,7 +167,7 @@ fn unpack(
     blob: File,
     request: &UnpackLayer,
     [root, mask]: [BorrowedFd<'_>; 2],
-    limits: &Limits,
+    limits: &LayerLimits,
 ) -> JobResult {
     let diff_id = &request.diff_id;
     let convert_error = |error: LayerError| match &error {
@@ -176,7 +176,8 @@ fn unpack(
         }
         _ => LauncherError::new(LauncherErrorCode::HostileLayer, error.to_string()),
     };
-    let layer = Layer::open(blob, request.compression, Hash::Sha256, limits).map_err(convert_error)?;
+    let layer = LayerReader::open(blob, request.compression, ArchiveHashing::Sha256, limits)
+        .map_err(convert_error)?;
     let summary = extract::extract(layer, root, mask).map_err(convert_error)?;
     let found = summary.digest.unwrap_or_default();
     if found != diff_id.hex() {

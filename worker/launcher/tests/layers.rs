@@ -3,7 +3,7 @@
 
 mod support;
 
-use bulkhead_launcher_protocol::message::{Compression, DiffId, LauncherErrorCode, Reply, Request};
+use bulkhead_launcher_protocol::message::{DiffId, LauncherErrorCode, LayerCompression, Reply, Request};
 use std::io::Write;
 use std::os::unix::fs::MetadataExt;
 use support::{Layer, Node, diff_id, is_root, rootless};
@@ -116,7 +116,7 @@ fn hostile_archives_are_rejected_and_cleaned_up() {
     ];
     for (name, bytes) in cases {
         let error = node
-            .unpack_as(&bytes, diff_id(&bytes), Compression::None)
+            .unpack_as(&bytes, diff_id(&bytes), LayerCompression::None)
             .expect_err(name);
         assert_eq!(error.code, LauncherErrorCode::HostileLayer, "{name}: {error}");
         assert!(!error.message.contains("/tmp/"), "{name}: {error}");
@@ -184,7 +184,7 @@ fn unusual_but_valid_archives_are_unpacked() {
     ];
     for (name, layer, expected) in cases {
         let bytes = layer.bytes();
-        let record = node.unpack_as(&bytes, diff_id(&bytes), Compression::None);
+        let record = node.unpack_as(&bytes, diff_id(&bytes), LayerCompression::None);
         assert!(record.is_ok(), "{name}: {record:?}");
         let root = node
             .data()
@@ -217,7 +217,7 @@ fn archive_with_nonstandard_trailer_is_accepted() {
     ];
     for (name, bytes, end) in ends {
         let bytes = &bytes[..end];
-        let record = node.unpack_as(bytes, diff_id(bytes), Compression::None);
+        let record = node.unpack_as(bytes, diff_id(bytes), LayerCompression::None);
         let record = record.expect(name);
         assert_eq!(record.entries, u64::from(end > 0), "{name}");
     }
@@ -239,7 +239,7 @@ fn decompression_bomb_is_rejected() {
     let bomb = bomb.finish().unwrap();
     assert!(bomb.len() < 1 << 20);
     let error = node
-        .unpack_as(&bomb, diff_id(b""), Compression::Zstd)
+        .unpack_as(&bomb, diff_id(b""), LayerCompression::Zstd)
         .unwrap_err();
     assert_eq!(error.code, LauncherErrorCode::HostileLayer, "{error}");
 }
@@ -256,13 +256,13 @@ fn layer_digest_is_verified_for_every_compression() {
     let gzip = gzip.finish().unwrap();
     let zstd = zstd::encode_all(&tar[..], 1).unwrap();
     let wrong = diff_id(b"something else");
-    let error = node.unpack_as(&gzip, wrong, Compression::Gzip).unwrap_err();
+    let error = node.unpack_as(&gzip, wrong, LayerCompression::Gzip).unwrap_err();
     assert_eq!(error.code, LauncherErrorCode::DigestMismatch);
     let mut digests = Vec::new();
     for (blob, compression) in [
-        (&tar, Compression::None),
-        (&gzip, Compression::Gzip),
-        (&zstd, Compression::Zstd),
+        (&tar, LayerCompression::None),
+        (&gzip, LayerCompression::Gzip),
+        (&zstd, LayerCompression::Zstd),
     ] {
         let record = node.unpack_as(blob, diff_id(&tar), compression).unwrap();
         assert_eq!((record.entries, record.bytes, record.masks), (1, 7, false));
@@ -357,7 +357,7 @@ fn blob_with_wrong_size_is_rejected() {
     let id: DiffId = diff_id(b"");
     let layer = UnpackLayer {
         diff_id: id,
-        compression: Compression::None,
+        compression: LayerCompression::None,
         size: 5,
     };
     let request_id = node.send(Request::UnpackLayer(layer), &[&file.into()]);

@@ -10,8 +10,10 @@ use crate::ipc::WorkerClient;
 use crate::outbound::LocalTask;
 use crate::routing_table::TaskRoutes;
 use bulkhead_docker_api::response::SystemInfo;
-use bulkhead_docker_api::view::{self, Addresses};
-use bulkhead_docker_api::{ApiError, Body, ClusterReader, Object, Query, handle_get, path_segments};
+use bulkhead_docker_api::view::{self, WorkloadAddresses};
+use bulkhead_docker_api::{
+    ApiError, Body, ClusterReader, DockerObject, QueryParameters, handle_get, path_segments,
+};
 use bulkhead_proto::TaskId;
 use bulkhead_proto::wire::discovery_response::Payload;
 use bulkhead_proto::wire::from_proxy::Message as FromProxy;
@@ -145,7 +147,7 @@ fn unavailable(reason: impl ToString) -> ApiError {
     ApiError::Unavailable(reason.to_string())
 }
 
-impl Addresses for TaskClusterView<'_> {
+impl WorkloadAddresses for TaskClusterView<'_> {
     fn service(&self, name: &str) -> Option<Ipv4Addr> {
         self.routes.names.get(name).copied()
     }
@@ -156,7 +158,7 @@ impl Addresses for TaskClusterView<'_> {
 }
 
 impl ClusterReader for TaskClusterView<'_> {
-    async fn list(&self, kind: Kind) -> Result<Vec<Object>, ApiError> {
+    async fn list(&self, kind: Kind) -> Result<Vec<DockerObject>, ApiError> {
         if !matches!(kind, Kind::Service | Kind::Task | Kind::Node | Kind::Network) {
             let reason = "tasks may only list services, tasks, nodes and networks";
             return Err(ApiError::Forbidden(reason.to_owned()));
@@ -209,7 +211,7 @@ async fn handle_request(
             permit: request_permit,
         },
         path,
-        &Query::parse(query),
+        &QueryParameters::parse(query),
     )
     .await?;
     Ok((StatusCode::OK, response))

@@ -2,7 +2,7 @@
 //! bounded lists.
 
 use bulkhead_launcher_protocol::message::{
-    Compression, DiffId, FileOwner, SecretFile, VolumeId as LaunchVolume,
+    DiffId, FileOwner, LayerCompression, SecretFile, VolumeId as LaunchVolume,
 };
 use bulkhead_proto::ids::ParseIdError;
 use bulkhead_proto::wire::DesiredState;
@@ -193,7 +193,7 @@ pub struct Layer {
     /// The blob's size in bytes.
     pub size: u64,
     /// The blob's compression.
-    pub compression: Compression,
+    pub compression: LayerCompression,
     /// The digest of the archive inside the blob (the OCI diff ID).
     pub diff: Digest,
 }
@@ -209,7 +209,7 @@ pub(crate) fn volume(id: VolumeId) -> LaunchVolume {
 }
 
 /// Returns the compression for a layer's media type (image specification, "layer.md").
-fn compression(media_type: &str) -> Result<Compression, MalformedAssignmentError> {
+fn compression(media_type: &str) -> Result<LayerCompression, MalformedAssignmentError> {
     bulkhead_oci::media_type::layer_compression(media_type).ok_or_else(|| {
         MalformedAssignmentError(format!(
             "unsupported layer media type '{}': expected tar, tar+gzip or tar+zstd",

@@ -6,8 +6,8 @@ use bulkhead_proto::audit::AuditChainHead;
 use bulkhead_proto::wire::{AuditRecord, ListAuditRequest};
 use serde_json::{Value, json};
 
-use crate::app::App;
-use crate::client::connection::{Connection, Control, ManagerStatusResult};
+use crate::app::CliInvocation;
+use crate::client::connection::{ApiConnection, Control, ManagerStatusResult};
 use crate::client::wait::POLL_INTERVAL;
 use crate::error::{CliError, Code};
 use crate::output::lines;
@@ -43,7 +43,7 @@ pub(super) fn parse_head(value: &str) -> Result<AuditChainHead, String> {
 }
 
 /// Fetches all audit log records that the managers still store.
-pub(super) async fn fetch(connection: &mut Connection) -> Result<AuditLog, CliError> {
+pub(super) async fn fetch(connection: &mut ApiConnection) -> Result<AuditLog, CliError> {
     for _ in 0..MAX_ATTEMPTS {
         if let Some(log) = try_fetch(connection).await? {
             return Ok(log);
@@ -55,7 +55,7 @@ pub(super) async fn fetch(connection: &mut Connection) -> Result<AuditLog, CliEr
 
 /// Makes one attempt to fetch the audit log. Returns `None` if the manager deleted old records during the
 /// attempt.
-async fn try_fetch(connection: &mut Connection) -> Result<Option<AuditLog>, CliError> {
+async fn try_fetch(connection: &mut ApiConnection) -> Result<Option<AuditLog>, CliError> {
     let mut log = AuditLog::default();
     loop {
         let first = log.records.is_empty();
@@ -96,7 +96,7 @@ async fn try_fetch(connection: &mut Connection) -> Result<Option<AuditLog>, CliE
 
 /// The head of the audit log's hash chain, as one manager reports it.
 #[derive(Debug, Clone, PartialEq, Eq)]
-struct ReportedHead {
+struct ReportedAuditChainHead {
     who: String,
     /// The head of the manager's audit hash chain, or the reason why the manager reported none.
     head: Result<AuditChainHead, String>,
@@ -104,7 +104,7 @@ struct ReportedHead {
 
 /// The result of comparing the head of a manager's audit hash chain with the audit log that the CLI has read.
 #[derive(Debug, Clone, PartialEq, Eq)]
-enum HeadComparison {
+enum AuditChainHeadComparison {
     /// The head of the manager's audit hash chain is consistent with the audit log. It matches a stored
     /// record, or the position just before the oldest stored record.
     Agrees(u64),
@@ -117,31 +117,31 @@ enum HeadComparison {
 
 /// The result of successfully verifying the audit log's hash chain.
 #[derive(Debug, PartialEq, Eq)]
-struct Verification {
+struct VerifiedAuditChain {
     anchor: AuditChainHead,
     head: AuditChainHead,
-    managers: Vec<(String, HeadComparison)>,
+    managers: Vec<(String, AuditChainHeadComparison)>,
     earlier: Option<AuditChainHead>,
 }
 
-impl Verification {
+impl VerifiedAuditChain {
     fn needs_retry(&self) -> bool {
         self.managers
             .iter()
-            .any(|(_, comparison)| *comparison == HeadComparison::Ahead)
+            .any(|(_, comparison)| *comparison == AuditChainHeadComparison::Ahead)
     }
 }
 
 pub(super) async fn run(
-    connection: &mut Connection,
+    connection: &mut ApiConnection,
     earlier: Option<AuditChainHead>,
-    app: &mut App<'_>,
+    app: &mut CliInvocation<'_>,
 ) -> Result<(), CliError> {
     let mut round = 0;
     let verdict = loop {
         // Get the heads first, so that the log that is read afterwards includes them, whichever manager sends
         // it.
-        let heads: Vec<ReportedHead> = connection
+        let heads: Vec<ReportedAuditChainHead> = connection
             .each_status()
             .await?
             .into_iter()
@@ -162,21 +162,21 @@ pub(super) async fn run(
     }
 }
 
-fn reported_head(ManagerStatusResult { who, status }: ManagerStatusResult) -> ReportedHead {
+fn reported_head(ManagerStatusResult { who, status }: ManagerStatusResult) -> ReportedAuditChainHead {
     let head = status.and_then(|status| {
         let head = status.audit.as_ref().and_then(AuditChainHead::from_wire);
         head.ok_or_else(|| "the manager runs an older version that reports no audit log head".to_owned())
     });
-    ReportedHead { who, head }
+    ReportedAuditChainHead { who, head }
 }
 
 /// Verifies the audit log's hash chain. Checks the chain head that each manager reports, and any head that the user
 /// saved earlier, against that chain.
 fn verify_chain(
     log: &AuditLog,
-    reported: &[ReportedHead],
+    reported: &[ReportedAuditChainHead],
     earlier: Option<AuditChainHead>,
-) -> Result<Verification, CliError> {
+) -> Result<VerifiedAuditChain, CliError> {
     let mut head = log.anchor;
     for record in &log.records {
         head.verify_next(record)
@@ -190,13 +190,15 @@ fn verify_chain(
         log.records.get(index)?.hash.as_slice().try_into().ok()
     };
     let mut managers = Vec::new();
-    for ReportedHead { who, head: theirs } in reported {
+    for ReportedAuditChainHead { who, head: theirs } in reported {
         let comparison = match theirs {
-            Err(reason) => HeadComparison::Unavailable(reason.clone()),
-            Ok(theirs) if theirs.sequence > head.sequence => HeadComparison::Ahead,
-            Ok(theirs) if theirs.sequence < log.anchor.sequence => HeadComparison::Behind(theirs.sequence),
+            Err(reason) => AuditChainHeadComparison::Unavailable(reason.clone()),
+            Ok(theirs) if theirs.sequence > head.sequence => AuditChainHeadComparison::Ahead,
+            Ok(theirs) if theirs.sequence < log.anchor.sequence => {
+                AuditChainHeadComparison::Behind(theirs.sequence)
+            }
             Ok(theirs) if hash_at(theirs.sequence) == Some(theirs.hash) => {
-                HeadComparison::Agrees(theirs.sequence)
+                AuditChainHeadComparison::Agrees(theirs.sequence)
             }
             Ok(AuditChainHead { sequence, .. }) => {
                 let reason = format!(
@@ -211,7 +213,7 @@ fn verify_chain(
     if let Some(earlier) = earlier {
         check_saved_head(&log.anchor, &head, earlier, hash_at(earlier.sequence))?;
     }
-    Ok(Verification {
+    Ok(VerifiedAuditChain {
         anchor: log.anchor,
         head,
         managers,
@@ -256,7 +258,7 @@ fn integrity_error(subject: &str, reason: impl Into<String>) -> CliError {
     CliError::new(Code::AuditBroken, subject, reason, help)
 }
 
-fn format_text(verdict: &Verification) -> String {
+fn format_text(verdict: &VerifiedAuditChain) -> String {
     let (first, last) = (verdict.anchor.sequence + 1, verdict.head.sequence);
     let mut out = vec![match last + 1 - first {
         0 => "verified      the log is empty".to_owned(),
@@ -266,12 +268,14 @@ fn format_text(verdict: &Verification) -> String {
     }];
     for (who, comparison) in &verdict.managers {
         let comparison = match comparison {
-            HeadComparison::Agrees(sequence) => format!("matches up to record {sequence}"),
-            HeadComparison::Ahead => "is ahead of the records that were read; not compared".to_owned(),
-            HeadComparison::Behind(sequence) => {
+            AuditChainHeadComparison::Agrees(sequence) => format!("matches up to record {sequence}"),
+            AuditChainHeadComparison::Ahead => {
+                "is ahead of the records that were read; not compared".to_owned()
+            }
+            AuditChainHeadComparison::Behind(sequence) => {
                 format!("is at {sequence}, before the retained records; not compared")
             }
-            HeadComparison::Unavailable(why) => format!("not compared: {why}"),
+            AuditChainHeadComparison::Unavailable(why) => format!("not compared: {why}"),
         };
         out.push(format!("manager       {who} {comparison}"));
     }
@@ -284,13 +288,15 @@ fn format_text(verdict: &Verification) -> String {
     lines(&out)
 }
 
-fn json(verdict: &Verification) -> Value {
+fn json(verdict: &VerifiedAuditChain) -> Value {
     let managers = verdict.managers.iter().map(|(who, comparison)| {
         let (agrees, sequence, why) = match comparison {
-            HeadComparison::Agrees(sequence) => (true, Some(*sequence), None),
-            HeadComparison::Ahead => (false, None, Some("ahead of the records that were read")),
-            HeadComparison::Behind(sequence) => (false, Some(*sequence), Some("before the retained records")),
-            HeadComparison::Unavailable(why) => (false, None, Some(why.as_str())),
+            AuditChainHeadComparison::Agrees(sequence) => (true, Some(*sequence), None),
+            AuditChainHeadComparison::Ahead => (false, None, Some("ahead of the records that were read")),
+            AuditChainHeadComparison::Behind(sequence) => {
+                (false, Some(*sequence), Some("before the retained records"))
+            }
+            AuditChainHeadComparison::Unavailable(why) => (false, None, Some(why.as_str())),
         };
         json!({ "manager": who, "matches": agrees, "sequence": sequence, "skip_reason": why })
     });
@@ -333,14 +339,18 @@ mod tests {
         (log, heads)
     }
 
-    fn manager(head: AuditChainHead) -> ReportedHead {
-        ReportedHead {
+    fn manager(head: AuditChainHead) -> ReportedAuditChainHead {
+        ReportedAuditChainHead {
             who: "manager-1".into(),
             head: Ok(head),
         }
     }
 
-    fn code(log: &AuditLog, reported: &[ReportedHead], earlier: Option<AuditChainHead>) -> Result<(), Code> {
+    fn code(
+        log: &AuditLog,
+        reported: &[ReportedAuditChainHead],
+        earlier: Option<AuditChainHead>,
+    ) -> Result<(), Code> {
         verify_chain(log, reported, earlier)
             .map(|_| ())
             .map_err(|error| error.code())
@@ -353,7 +363,7 @@ mod tests {
         assert_eq!((verdict.anchor, verdict.head), (heads[2], heads[6]));
         assert_eq!(
             verdict.managers,
-            [("manager-1".to_owned(), HeadComparison::Agrees(5))]
+            [("manager-1".to_owned(), AuditChainHeadComparison::Agrees(5))]
         );
         let text = format_text(&verdict);
         assert!(
@@ -404,7 +414,7 @@ mod tests {
     #[test]
     fn audit_verification_reports_managers_whose_chain_head_cannot_be_compared() {
         let (log, heads) = log(6, 2);
-        let silent = ReportedHead {
+        let silent = ReportedAuditChainHead {
             who: "manager-2".into(),
             head: Err("no response".into()),
         };

@@ -21,7 +21,7 @@ use tokio::time::timeout;
 use zeroize::Zeroize as _;
 
 use super::{ca, recovery_key};
-use crate::app::App;
+use crate::app::CliInvocation;
 use crate::client::connection::Control;
 use crate::error::{CliError, CliResultExt as _, Code, from_status};
 use crate::output::new_file::{create_private, discard, unwritable};
@@ -61,7 +61,7 @@ pub(crate) enum BackupCommand {
     },
 }
 
-pub(super) async fn run(command: BackupCommand, app: &mut App<'_>) -> Result<(), CliError> {
+pub(super) async fn run(command: BackupCommand, app: &mut CliInvocation<'_>) -> Result<(), CliError> {
     match command {
         BackupCommand::Create { output } => create(&output, app).await,
         BackupCommand::Inspect { file, recovery_key } => match recovery_key {
@@ -76,7 +76,7 @@ pub(super) async fn run(command: BackupCommand, app: &mut App<'_>) -> Result<(),
     }
 }
 
-async fn create(path: &Path, app: &mut App<'_>) -> Result<(), CliError> {
+async fn create(path: &Path, app: &mut CliInvocation<'_>) -> Result<(), CliError> {
     let mut connection = app.connect()?;
     let mut file = create_private(path)?;
     let download = async {
@@ -117,7 +117,7 @@ pub(super) struct BackupSummary {
 }
 
 impl BackupSummary {
-    fn show(&self, app: &mut App<'_>) -> Result<(), CliError> {
+    fn show(&self, app: &mut CliInvocation<'_>) -> Result<(), CliError> {
         app.show(|| format_text(self), || format_json(self))
     }
 }

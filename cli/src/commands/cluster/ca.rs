@@ -14,11 +14,11 @@ use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 
 use super::lock;
-use crate::app::App;
-use crate::args::input::{self, Input};
+use crate::app::CliInvocation;
+use crate::args::input::{self, InputContent};
 use crate::args::parsers::duration_in;
 use crate::args::quantity::in_millis;
-use crate::client::connection::{Connection, Control, RequestTimeouts};
+use crate::client::connection::{ApiConnection, Control, RequestTimeouts};
 use crate::client::wait::{self, WaitOptions};
 use crate::error::{CHECK_PATH_HINT, CliError, Code};
 use crate::output::{lines, table, text};
@@ -105,7 +105,7 @@ fn parse_on_off(text: &str) -> Result<bool, String> {
     }
 }
 
-pub(super) async fn update(update: ClusterUpdateArgs, app: &mut App<'_>) -> Result<(), CliError> {
+pub(super) async fn update(update: ClusterUpdateArgs, app: &mut CliInvocation<'_>) -> Result<(), CliError> {
     let request = UpdateClusterRequest {
         request_id: text::new_id().to_vec(),
         node_certificate_validity_ms: update.cert_expiry.map_or(0, in_millis),
@@ -124,7 +124,7 @@ pub(super) async fn update(update: ClusterUpdateArgs, app: &mut App<'_>) -> Resu
     }
 }
 
-pub(super) async fn run(command: CaCommand, app: &mut App<'_>) -> Result<(), CliError> {
+pub(super) async fn run(command: CaCommand, app: &mut CliInvocation<'_>) -> Result<(), CliError> {
     match command {
         CaCommand::Rotate(options) => rotate(options, app).await,
         CaCommand::Status => show(&mut app.connect()?, app).await,
@@ -165,7 +165,7 @@ fn signer(url: &Url, ca: &Path) -> Result<ExternalSigner, CliError> {
 /// Reads a PEM file and parses it with `parse`.
 fn read_pem<T>(path: &Path, parse: impl FnOnce(&[u8]) -> Result<T, PemError>) -> Result<T, CliError> {
     let limit = limits::MAX_PEM_BYTES;
-    let Input {
+    let InputContent {
         source: subject,
         bytes,
     } = input::read(path, limit, CHECK_PATH_HINT)?;
@@ -177,7 +177,7 @@ fn read_pem<T>(path: &Path, parse: impl FnOnce(&[u8]) -> Result<T, PemError>) ->
     parse(&bytes).map_err(|e| CliError::new(Code::BadRoot, subject, e.to_string(), e.hint()))
 }
 
-async fn rotation_status(connection: &mut Connection) -> Result<RotationStatus, CliError> {
+async fn rotation_status(connection: &mut ApiConnection) -> Result<RotationStatus, CliError> {
     let request = GetRotationRequest {};
     connection
         .query("cluster ca", request, Control::get_rotation)
@@ -185,12 +185,12 @@ async fn rotation_status(connection: &mut Connection) -> Result<RotationStatus, 
 }
 
 /// Prints the cluster's root CA and the state of the root CA rotation.
-async fn show(connection: &mut Connection, app: &mut App<'_>) -> Result<(), CliError> {
+async fn show(connection: &mut ApiConnection, app: &mut CliInvocation<'_>) -> Result<(), CliError> {
     let status = rotation_status(connection).await?;
     app.show(|| format_text(&status), || json(&status))
 }
 
-async fn rotate(options: RotateCaArgs, app: &mut App<'_>) -> Result<(), CliError> {
+async fn rotate(options: RotateCaArgs, app: &mut CliInvocation<'_>) -> Result<(), CliError> {
     if options.compromised {
         app.confirm("Rotate without cross-signing by the old root? Nodes that are down now must join again")?;
     }
@@ -223,7 +223,7 @@ async fn rotate(options: RotateCaArgs, app: &mut App<'_>) -> Result<(), CliError
 }
 
 /// Shows the progress of a root CA rotation until the rotation finishes.
-async fn watch_rotation(connection: &mut Connection, app: &mut App<'_>) -> Result<(), CliError> {
+async fn watch_rotation(connection: &mut ApiConnection, app: &mut CliInvocation<'_>) -> Result<(), CliError> {
     let mut progress = app.progress();
     let mut next = Vec::new();
     loop {

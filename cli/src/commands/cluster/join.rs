@@ -9,7 +9,7 @@ use bulkhead_proto::wire::{JoinRequest, Role};
 use clap::Args;
 use zeroize::Zeroizing;
 
-use crate::app::App;
+use crate::app::CliInvocation;
 use crate::args::input;
 use crate::client::daemon;
 use crate::client::join::join_with_progress;
@@ -39,7 +39,7 @@ pub(crate) struct ClusterJoinArgs {
     name: Option<String>,
 }
 
-pub(super) async fn run(options: ClusterJoinArgs, app: &mut App<'_>) -> Result<(), CliError> {
+pub(super) async fn run(options: ClusterJoinArgs, app: &mut CliInvocation<'_>) -> Result<(), CliError> {
     let join_token = read_join_token(&options.admission.token_file)?;
     let daemon = app.connect_daemon()?;
     let before = daemon::local_status(&daemon).await?;

@@ -15,14 +15,14 @@ use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 use zeroize::Zeroizing;
 
-use crate::app::App;
+use crate::app::CliInvocation;
 use crate::args::field;
 use crate::args::parsers::duration_in;
 use crate::args::quantity;
-use crate::client::connection::{Connection, Control};
+use crate::client::connection::{ApiConnection, Control};
 use crate::error::{CliError, CliResultExt as _, Code};
 use crate::output::{FilterArgs, text};
-use crate::resource::{self, Printable, RemovalOutput};
+use crate::resource::{self, PrintableObject, RemovalOutput};
 
 /// The text of a join token, which is a secret.
 pub(crate) type JoinToken = Zeroizing<String>;
@@ -132,7 +132,7 @@ pub(crate) struct JoinTokenArgs {
     command: Option<JoinTokenCommand>,
 }
 
-pub(crate) async fn run(arguments: JoinTokenArgs, app: &mut App<'_>) -> Result<(), CliError> {
+pub(crate) async fn run(arguments: JoinTokenArgs, app: &mut CliInvocation<'_>) -> Result<(), CliError> {
     let Some(command) = arguments.command else {
         let role = arguments.role.expect("clap requires a role without a subcommand");
         return create(CreateJoinTokenArgs::for_uses(role, limits::JOIN_TOKEN_USES), app).await;
@@ -167,7 +167,7 @@ pub(crate) async fn run(arguments: JoinTokenArgs, app: &mut App<'_>) -> Result<(
 
 /// Requests a join token from the cluster.
 pub(crate) async fn issue(
-    connection: &mut Connection,
+    connection: &mut ApiConnection,
     options: &CreateJoinTokenArgs,
 ) -> Result<CreateJoinTokenResponse, CliError> {
     let request = CreateJoinTokenRequest {
@@ -188,7 +188,7 @@ pub(crate) async fn issue(
 
 /// Creates a token that can be used `uses` times, with the default lifetime.
 pub(crate) async fn issue_for(
-    connection: &mut Connection,
+    connection: &mut ApiConnection,
     role: Role,
     uses: u32,
 ) -> Result<JoinToken, CliError> {
@@ -198,7 +198,7 @@ pub(crate) async fn issue_for(
 
 /// Creates a single-use join token that adds a manager or worker to an existing node's machine.
 pub(crate) async fn issue_for_node(
-    connection: &mut Connection,
+    connection: &mut ApiConnection,
     role: Role,
     node_id: &[u8],
 ) -> Result<JoinToken, CliError> {
@@ -206,7 +206,10 @@ pub(crate) async fn issue_for_node(
     Ok(Zeroizing::new(issue(connection, &options).await?.join_token))
 }
 
-pub(crate) async fn create(options: CreateJoinTokenArgs, app: &mut App<'_>) -> Result<(), CliError> {
+pub(crate) async fn create(
+    options: CreateJoinTokenArgs,
+    app: &mut CliInvocation<'_>,
+) -> Result<(), CliError> {
     let mut response = issue(&mut app.connect()?, &options).await?;
     let join_token: JoinToken = Zeroizing::new(std::mem::take(&mut response.join_token));
     let managers: Vec<&str> = response.managers.iter().map(|m| m.address.as_str()).collect();
@@ -260,11 +263,11 @@ fn next_steps(options: &CreateJoinTokenArgs, expires_at: i64) -> Vec<String> {
     steps
 }
 
-impl Printable for wire::JoinToken {
+impl PrintableObject for wire::JoinToken {
     const HEADERS: &'static [&'static str] = &["ID", "ROLE", "USES LEFT", "EXPIRES", "FOR NODE", "APPROVAL"];
     const KEYS: &'static [&'static str] = &["id", "role"];
 
-    fn cells(&self, _: &ListItem, app: &App<'_>) -> Vec<String> {
+    fn cells(&self, _: &ListItem, app: &CliInvocation<'_>) -> Vec<String> {
         vec![
             app.id_cell(&text::id(&self.id)),
             text::role(self.role()).into(),
@@ -291,7 +294,7 @@ impl Printable for wire::JoinToken {
 /// Writes `manager/token` and `worker/token` for nodes that join automatically. Each role has its own
 /// directory, so that workers can be given their token without the managers'.
 pub(super) async fn write_files(
-    connection: &mut Connection,
+    connection: &mut ApiConnection,
     directory: &Path,
     uses: u32,
 ) -> Result<(), CliError> {

@@ -5,7 +5,7 @@ use bulkhead_proto::wire::{ClusterStatus, RotateKeyRingRequest};
 use clap::Subcommand;
 
 use super::status::describe_reencryption;
-use crate::app::App;
+use crate::app::CliInvocation;
 use crate::client::connection::Control;
 use crate::client::wait::{self, WaitOptions};
 use crate::error::CliError;
@@ -19,7 +19,7 @@ pub(crate) enum KeyRingCommand {
     Rotate(WaitOptions),
 }
 
-pub(super) async fn run(command: KeyRingCommand, app: &mut App<'_>) -> Result<(), CliError> {
+pub(super) async fn run(command: KeyRingCommand, app: &mut CliInvocation<'_>) -> Result<(), CliError> {
     let KeyRingCommand::Rotate(WaitOptions { detach, patience }) = command;
     let mut connection = app.connect()?;
     let subject = "cluster key-ring rotate";

@@ -16,9 +16,9 @@ use nix::sys::termios::{self, LocalFlags, SetArg};
 use tokio::time::{Instant, sleep};
 use zeroize::Zeroizing;
 
-use crate::app::App;
+use crate::app::CliInvocation;
 use crate::args::input;
-use crate::client::connection::{Connection, Control, READ_LOG_HINT, call_once};
+use crate::client::connection::{ApiConnection, Control, READ_LOG_HINT, call_once};
 use crate::client::daemon;
 use crate::client::wait;
 use crate::error::{CHECK_PATH_HINT, CliError, CliResultExt as _, Code};
@@ -57,7 +57,7 @@ pub(crate) enum UnlockKeyCommand {
     Rotate,
 }
 
-pub(super) async fn run(command: UnlockKeyCommand, app: &mut App<'_>) -> Result<(), CliError> {
+pub(super) async fn run(command: UnlockKeyCommand, app: &mut CliInvocation<'_>) -> Result<(), CliError> {
     let mut connection = app.connect()?;
     match command {
         UnlockKeyCommand::Show { generation } => {
@@ -80,7 +80,10 @@ pub(super) async fn run(command: UnlockKeyCommand, app: &mut App<'_>) -> Result<
     }
 }
 
-async fn fetch_key(connection: &mut Connection, generation: u32) -> Result<GetUnlockKeyResponse, CliError> {
+async fn fetch_key(
+    connection: &mut ApiConnection,
+    generation: u32,
+) -> Result<GetUnlockKeyResponse, CliError> {
     let request = GetUnlockKeyRequest { generation };
     connection
         .query(ERROR_SUBJECT, request, Control::get_unlock_key)
@@ -88,14 +91,21 @@ async fn fetch_key(connection: &mut Connection, generation: u32) -> Result<GetUn
 }
 
 /// Prints the latest unlock key, and waits until all running managers use that key.
-pub(super) async fn show_new(connection: &mut Connection, app: &mut App<'_>) -> Result<(), CliError> {
+pub(super) async fn show_new(
+    connection: &mut ApiConnection,
+    app: &mut CliInvocation<'_>,
+) -> Result<(), CliError> {
     let key = fetch_key(connection, 0).await?;
     app.print(&format!("{}\n", key.unlock_key))?;
     confirm(connection, key.generation, app).await
 }
 
 /// Tells the cluster that the user has seen the unlock key of this generation, so that the managers start using it.
-async fn confirm(connection: &mut Connection, generation: u32, app: &mut App<'_>) -> Result<(), CliError> {
+async fn confirm(
+    connection: &mut ApiConnection,
+    generation: u32,
+    app: &mut CliInvocation<'_>,
+) -> Result<(), CliError> {
     app.info(STORE_KEY_NOTICE);
     let request_id = text::new_id().to_vec();
     let request = ConfirmUnlockKeyRequest {
@@ -111,9 +121,9 @@ async fn confirm(connection: &mut Connection, generation: u32, app: &mut App<'_>
 /// Waits briefly until every manager uses the given generation of the unlock key, and reports the managers
 /// that do not. Generation 0 means that autolock is off.
 pub(super) async fn wait_for_adoption(
-    connection: &mut Connection,
+    connection: &mut ApiConnection,
     generation: u32,
-    app: &mut App<'_>,
+    app: &mut CliInvocation<'_>,
 ) -> Result<(), CliError> {
     let until = Instant::now() + KEY_ADOPTION_TIMEOUT;
     loop {
@@ -151,7 +161,7 @@ pub(super) async fn wait_for_adoption(
     }
 }
 
-pub(super) async fn unlock(options: UnlockArgs, app: &mut App<'_>) -> Result<(), CliError> {
+pub(super) async fn unlock(options: UnlockArgs, app: &mut CliInvocation<'_>) -> Result<(), CliError> {
     let manager = app.connect_daemon()?;
     let status = daemon::local_status(&manager).await?;
     if status.unlock_key_generation == 0 {
@@ -183,16 +193,16 @@ pub(super) async fn unlock(options: UnlockArgs, app: &mut App<'_>) -> Result<(),
     Ok(())
 }
 
-async fn send(manager: &Connection, key: &UnlockKey) -> Result<UnlockResponse, CliError> {
+async fn send(manager: &ApiConnection, key: &UnlockKey) -> Result<UnlockResponse, CliError> {
     let unlock_key = key.to_text().to_string();
     let call = async { manager.local().unlock(UnlockRequest { unlock_key }).await };
     call_once("cluster unlock", UNLOCK_TIMEOUT, READ_LOG_HINT, call).await
 }
 
 /// Fetches an older unlock key from the cluster of the selected context. Returns `None` on any failure.
-async fn from_cluster(app: &App<'_>, generation: u32) -> Option<UnlockKey> {
+async fn from_cluster(app: &CliInvocation<'_>, generation: u32) -> Option<UnlockKey> {
     let context = app.contexts().find(app.global.context.as_deref()).ok()?;
-    let mut connection = Connection::from_context(context).ok()?;
+    let mut connection = ApiConnection::from_context(context).ok()?;
     let response = fetch_key(&mut connection, generation).await.ok()?;
     Zeroizing::new(response.unlock_key).parse().ok()
 }
@@ -209,7 +219,7 @@ fn parse(text: &str, subject: &str) -> Result<UnlockKey, CliError> {
 }
 
 /// Prompts for the key without echo. Without a terminal, reads it from stdin.
-fn prompt_for_key(app: &mut App<'_>, generation: u32) -> Result<UnlockKey, CliError> {
+fn prompt_for_key(app: &mut CliInvocation<'_>, generation: u32) -> Result<UnlockKey, CliError> {
     if !app.environment.stdin_terminal {
         return from_file(Path::new("-"));
     }

@@ -17,9 +17,9 @@ use super::{
     ManagerAddressArgs, backup, become_operator, connect_empty_manager, operator_name, print_context_notice,
     recovery_key,
 };
-use crate::app::App;
+use crate::app::CliInvocation;
 use crate::args::input::chunks;
-use crate::client::connection::{Connection, READ_LOG_HINT, call_once};
+use crate::client::connection::{ApiConnection, READ_LOG_HINT, call_once};
 use crate::client::daemon;
 use crate::error::{CliError, CliResultExt as _, Code};
 use crate::output::text;
@@ -65,7 +65,7 @@ pub(crate) struct RecoverArgs {
     dry_run: bool,
 }
 
-pub(super) async fn restore(options: RestoreArgs, app: &mut App<'_>) -> Result<(), CliError> {
+pub(super) async fn restore(options: RestoreArgs, app: &mut CliInvocation<'_>) -> Result<(), CliError> {
     let (listen, advertise) = options.addresses.resolve()?;
     let key = recovery_key::read(&options.recovery_key, app)?;
     // Validate what can be checked locally before changing anything.
@@ -137,7 +137,7 @@ pub(super) async fn restore(options: RestoreArgs, app: &mut App<'_>) -> Result<(
     Ok(())
 }
 
-pub(super) async fn recover(options: RecoverArgs, app: &mut App<'_>) -> Result<(), CliError> {
+pub(super) async fn recover(options: RecoverArgs, app: &mut CliInvocation<'_>) -> Result<(), CliError> {
     let manager = app.connect_daemon()?;
     let preview = request_recovery(&manager, &options.forget, true).await?;
     let summary = preview.summary.unwrap_or_default();
@@ -175,7 +175,7 @@ pub(super) async fn recover(options: RecoverArgs, app: &mut App<'_>) -> Result<(
 }
 
 async fn request_recovery(
-    manager: &Connection,
+    manager: &ApiConnection,
     forget: &[String],
     dry_run: bool,
 ) -> Result<RecoverResponse, CliError> {
@@ -186,7 +186,7 @@ async fn request_recovery(
 
 /// Waits until the manager is ready after `cluster recover`. A recovery increments the cluster epoch, so the
 /// recovery has failed if the manager comes back with the old epoch.
-async fn wait_for_recovery(manager: &Connection, epoch: u64) -> Result<(), CliError> {
+async fn wait_for_recovery(manager: &ApiConnection, epoch: u64) -> Result<(), CliError> {
     let until = Instant::now() + RECOVER_TIMEOUT;
     let help = "see the manager's log for the cause; 'bulkhead health --socket' shows its state";
     while Instant::now() < until {
@@ -209,7 +209,7 @@ async fn wait_for_recovery(manager: &Connection, epoch: u64) -> Result<(), CliEr
 }
 
 /// Prints the consequences of the restore or recovery for the other nodes.
-fn print_consequences(app: &mut App<'_>, summary: &RecoverySummary) {
+fn print_consequences(app: &mut CliInvocation<'_>, summary: &RecoverySummary) {
     let lists = [&summary.managers, &summary.forgotten, &summary.workers];
     let [managers, forgotten, workers] = lists.map(|names| names.join(", "));
     if !managers.is_empty() {

@@ -13,7 +13,7 @@ use serde_json::json;
 use zeroize::Zeroizing;
 
 use super::NO_ENTROPY_HINT;
-use crate::app::App;
+use crate::app::CliInvocation;
 use crate::args::input;
 use crate::client::connection::Control;
 use crate::error::{CliError, CliResultExt as _, Code};
@@ -40,14 +40,14 @@ pub(crate) enum RecoveryKeyCommand {
     Show,
 }
 
-pub(super) async fn run(command: RecoveryKeyCommand, app: &mut App<'_>) -> Result<(), CliError> {
+pub(super) async fn run(command: RecoveryKeyCommand, app: &mut CliInvocation<'_>) -> Result<(), CliError> {
     match command {
         RecoveryKeyCommand::Create { output, replace } => create(&output, replace, app).await,
         RecoveryKeyCommand::Show => show(app).await,
     }
 }
 
-async fn create(path: &Path, replace: bool, app: &mut App<'_>) -> Result<(), CliError> {
+async fn create(path: &Path, replace: bool, app: &mut CliInvocation<'_>) -> Result<(), CliError> {
     if app.global.socket.is_none() {
         let reason = "operators cannot set the recovery key, because it gives access to every secret in the next backup";
         let help = "run the command on a manager's host, with --socket DIR/manager.sock";
@@ -97,7 +97,7 @@ async fn create(path: &Path, replace: bool, app: &mut App<'_>) -> Result<(), Cli
     app.print(&format!("{fingerprint}\n"))
 }
 
-async fn show(app: &mut App<'_>) -> Result<(), CliError> {
+async fn show(app: &mut CliInvocation<'_>) -> Result<(), CliError> {
     let Some(key) = app.connect()?.status().await?.recovery_key else {
         let reason = "the cluster has no recovery key, so backups cannot be created";
         let help = "create one on a manager's host: bulkhead --socket DIR/manager.sock cluster recovery-key create \
@@ -112,7 +112,7 @@ async fn show(app: &mut App<'_>) -> Result<(), CliError> {
 }
 
 /// Reads the private recovery key, which decrypts backups, from a file. The path `-` means stdin.
-pub(super) fn read(path: &Path, app: &mut App<'_>) -> Result<RecoveryKey, CliError> {
+pub(super) fn read(path: &Path, app: &mut CliInvocation<'_>) -> Result<RecoveryKey, CliError> {
     let help = "specify the file that was created by 'bulkhead cluster recovery-key create'";
     let input = input::read(path, RECOVERY_FILE_BYTES, help)?;
     let mode = std::fs::metadata(path).map_or(0, |metadata| metadata.mode() & 0o777);

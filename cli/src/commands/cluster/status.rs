@@ -5,8 +5,8 @@ use bulkhead_proto::wire::{ClusterStatus, MemberStatus, Node, NodeStatus};
 use serde_json::{Value, json};
 
 use super::ca;
-use crate::app::App;
-use crate::commands::node::Machine;
+use crate::app::CliInvocation;
+use crate::commands::node::ClusterHost;
 use crate::error::CliError;
 use crate::output::{lines, table, text};
 
@@ -16,7 +16,7 @@ const OVERDUE_CERTIFICATE_DIVISOR: u64 = 6;
 /// Maximum number of nodes that are listed by name under "Needs attention".
 const MAX_LISTED_NODES: usize = 10;
 
-pub(super) async fn run(app: &mut App<'_>) -> Result<(), CliError> {
+pub(super) async fn run(app: &mut CliInvocation<'_>) -> Result<(), CliError> {
     let mut connection = app.connect()?;
     let status = connection.status().await?;
     // A stale manager serves no other request.
@@ -25,7 +25,7 @@ pub(super) async fn run(app: &mut App<'_>) -> Result<(), CliError> {
     } else {
         connection.all().await?
     };
-    let machines = Machine::group(&nodes);
+    let machines = ClusterHost::group(&nodes);
     let now = text::now_ms();
     app.show(
         || format_text(&status, &machines, now),
@@ -39,7 +39,7 @@ pub(super) async fn run(app: &mut App<'_>) -> Result<(), CliError> {
     )
 }
 
-fn format_text(status: &ClusterStatus, machines: &[Machine], now: i64) -> String {
+fn format_text(status: &ClusterStatus, machines: &[ClusterHost], now: i64) -> String {
     let fault_injection_note = status
         .allow_fault_injection
         .then_some(" (fault injection is allowed)");
@@ -83,7 +83,7 @@ fn managers(status: &ClusterStatus) -> String {
     format!("{reachable} of {} reachable; {margin}", status.members.len())
 }
 
-fn count_ready(machines: &[Machine]) -> usize {
+fn count_ready(machines: &[ClusterHost]) -> usize {
     machines
         .iter()
         .filter(|machine| machine.state() == "ready")
@@ -91,7 +91,7 @@ fn count_ready(machines: &[Machine]) -> usize {
 }
 
 /// Returns one sentence for each condition that an operator should know about or act on.
-fn attention_items(status: &ClusterStatus, machines: &[Machine], now: i64) -> Vec<String> {
+fn attention_items(status: &ClusterStatus, machines: &[ClusterHost], now: i64) -> Vec<String> {
     let mut items = Vec::new();
     if status.stale {
         items.push(
@@ -109,7 +109,7 @@ fn attention_items(status: &ClusterStatus, machines: &[Machine], now: i64) -> Ve
             member.name, member.address
         ));
     }
-    let records = machines.iter().flat_map(Machine::records);
+    let records = machines.iter().flat_map(ClusterHost::records);
     let unready = records.filter(|node| !node.role().is_raft_member() && node.status() != NodeStatus::Ready);
     let unready: Vec<&Node> = unready.collect();
     for node in unready.iter().take(MAX_LISTED_NODES) {

@@ -30,7 +30,7 @@ pub(super) enum ProcessGroup {
 
 /// A process that belongs to a node of the local development cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Process {
+pub(super) struct DevNodeProcess {
     pub(super) pid: i32,
     pub(super) binary: String,
 }
@@ -84,7 +84,7 @@ impl ProcessGroup {
     }
 
     /// Returns the group's processes, excluding tasks that run in child cgroups.
-    pub(super) fn processes(&self) -> Vec<Process> {
+    pub(super) fn processes(&self) -> Vec<DevNodeProcess> {
         let members = |group: &Path| std::fs::read_to_string(group.join("cgroup.procs")).unwrap_or_default();
         let pids: Vec<i32> = match self {
             // If the controllers are in the v2 hierarchy, the launcher moves itself into a leaf cgroup.
@@ -94,7 +94,7 @@ impl ProcessGroup {
             }
             Self::Started(started) => started.processes(),
         };
-        let known = |pid| executable_name(pid).map(|binary| Process { pid, binary });
+        let known = |pid| executable_name(pid).map(|binary| DevNodeProcess { pid, binary });
         pids.into_iter().filter_map(known).collect()
     }
 
@@ -133,7 +133,7 @@ impl ProcessGroup {
     }
 
     /// Kills one process if it is still in this group. Returns whether it was killed.
-    pub(super) fn kill_process(&self, process: &Process) -> io::Result<bool> {
+    pub(super) fn kill_process(&self, process: &DevNodeProcess) -> io::Result<bool> {
         let Some(pid) = Pid::from_raw(process.pid) else {
             return Ok(false);
         };

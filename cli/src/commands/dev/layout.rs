@@ -29,7 +29,7 @@ pub(super) const READY_FILE: &str = "ready";
 /// The kind of a node in the local development cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub(super) enum Kind {
+pub(super) enum DevNodeKind {
     Manager,
     Worker,
     Standby,
@@ -37,13 +37,13 @@ pub(super) enum Kind {
     Simulated,
 }
 
-impl Kind {
+impl DevNodeKind {
     pub(super) fn as_str(self) -> &'static str {
         match self {
-            Kind::Manager => "manager",
-            Kind::Worker => "worker",
-            Kind::Standby => "standby",
-            Kind::Simulated => "simulated",
+            DevNodeKind::Manager => "manager",
+            DevNodeKind::Worker => "worker",
+            DevNodeKind::Standby => "standby",
+            DevNodeKind::Simulated => "simulated",
         }
     }
 
@@ -54,30 +54,30 @@ impl Kind {
 
     /// Returns the name of the node's binary that connects to the managers.
     pub(super) fn agent(self) -> &'static str {
-        self.binaries()[usize::from(self == Kind::Worker)]
+        self.binaries()[usize::from(self == DevNodeKind::Worker)]
     }
 
     /// Returns all binaries that a node runs, starting with the one that spawns the others.
     pub(super) fn binaries(self) -> &'static [&'static str] {
         match self {
-            Kind::Manager | Kind::Standby => &["bulkhead-manager"],
-            Kind::Worker => &["bulkhead-launcher", "bulkhead-worker", "bulkhead-proxy"],
-            Kind::Simulated => &["bulkhead-simulated-worker"],
+            DevNodeKind::Manager | DevNodeKind::Standby => &["bulkhead-manager"],
+            DevNodeKind::Worker => &["bulkhead-launcher", "bulkhead-worker", "bulkhead-proxy"],
+            DevNodeKind::Simulated => &["bulkhead-simulated-worker"],
         }
     }
 }
 
 /// One node of the local development cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Node {
+pub(super) struct DevNode {
     pub(super) name: String,
-    pub(super) kind: Kind,
+    pub(super) kind: DevNodeKind,
     pub(super) address: Ipv4Addr,
     /// The UID of the manager or worker daemon.
     pub(super) uid: u32,
 }
 
-impl Node {
+impl DevNode {
     /// Returns the listen address of a manager.
     pub(super) fn listen(&self) -> String {
         format!("{}:{}", self.address, limits::MANAGER_PORT)
@@ -86,35 +86,35 @@ impl Node {
 
 /// The description of a development cluster whose nodes all run on this machine.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Cluster {
+pub(super) struct DevCluster {
     /// The name of the CLI context that `dev up` created.
     pub(super) context: String,
     /// The parent cgroup of all nodes. `None` in rootless mode.
     pub(super) group: Option<PathBuf>,
-    pub(super) nodes: Vec<Node>,
+    pub(super) nodes: Vec<DevNode>,
     /// The number of simulated workers, all in one process.
     pub(super) simulated: u16,
     /// The workers' `--send-logs` destination, if any.
     pub(super) send_logs: Option<String>,
 }
 
-impl Cluster {
+impl DevCluster {
     /// Assigns names, consecutive addresses and UIDs to the given number of nodes of each kind.
     pub(super) fn plan(
-        counts: [(Kind, u8); 3],
+        counts: [(DevNodeKind, u8); 3],
         simulated: u16,
         subnet: [u8; 3],
         context: String,
         group: Option<PathBuf>,
-    ) -> Cluster {
+    ) -> DevCluster {
         let kinds = counts
             .into_iter()
             .flat_map(|(kind, count)| (1..=count).map(move |n| (kind, n)));
-        let kinds = kinds.chain((simulated > 0).then_some((Kind::Simulated, 1)));
+        let kinds = kinds.chain((simulated > 0).then_some((DevNodeKind::Simulated, 1)));
         let current_uid = nix::unistd::geteuid();
-        let node = |(index, (kind, n)): (u8, (Kind, u8))| Node {
+        let node = |(index, (kind, n)): (u8, (DevNodeKind, u8))| DevNode {
             name: match kind {
-                Kind::Simulated => kind.as_str().to_owned(),
+                DevNodeKind::Simulated => kind.as_str().to_owned(),
                 _ => format!("{}-{n}", kind.as_str()),
             },
             kind,
@@ -122,13 +122,15 @@ impl Cluster {
             // In rootless mode, managers run as the current user, and workers as users in their launcher's
             // namespace.
             uid: match kind {
-                Kind::Manager | Kind::Standby | Kind::Simulated if !current_uid.is_root() => {
+                DevNodeKind::Manager | DevNodeKind::Standby | DevNodeKind::Simulated
+                    if !current_uid.is_root() =>
+                {
                     current_uid.as_raw()
                 }
                 _ => FIRST_UID + u32::from(index),
             },
         };
-        Cluster {
+        DevCluster {
             context,
             group,
             nodes: (1..).zip(kinds).map(node).collect(),
@@ -137,25 +139,27 @@ impl Cluster {
         }
     }
 
-    pub(super) fn of(&self, kind: Kind) -> impl Iterator<Item = &Node> {
+    pub(super) fn of(&self, kind: DevNodeKind) -> impl Iterator<Item = &DevNode> {
         self.nodes.iter().filter(move |node| node.kind == kind)
     }
 
     /// Returns the nodes that are not simulated. Each joins individually and has its own socket.
-    pub(super) fn real_nodes(&self) -> impl Iterator<Item = &Node> {
-        self.nodes.iter().filter(|node| node.kind != Kind::Simulated)
+    pub(super) fn real_nodes(&self) -> impl Iterator<Item = &DevNode> {
+        self.nodes
+            .iter()
+            .filter(|node| node.kind != DevNodeKind::Simulated)
     }
 
     /// Returns whether a CLI context with these manager addresses belongs to this development cluster. The
     /// context's name alone is not enough. It may have been reused for another cluster, whose only operator
     /// key the context then holds.
     pub(super) fn owns_context(&self, managers: &[String]) -> bool {
-        self.of(Kind::Manager)
+        self.of(DevNodeKind::Manager)
             .any(|manager| managers.contains(&manager.listen()))
     }
 
     /// Returns the node with this name.
-    pub(super) fn node(&self, name: &str) -> Result<&Node, CliError> {
+    pub(super) fn node(&self, name: &str) -> Result<&DevNode, CliError> {
         self.nodes.iter().find(|node| node.name == name).ok_or_else(|| {
             let names: Vec<&str> = self.nodes.iter().map(|node| node.name.as_str()).collect();
             let reason = format!("node '{name}' does not exist");
@@ -170,10 +174,10 @@ impl Cluster {
             1 => format!("1 {what}"),
             more => format!("{more} {what}s"),
         };
-        let of = |kind: Kind| count(self.of(kind).count(), kind.as_str());
-        let mut summary = format!("{} and {}", of(Kind::Manager), of(Kind::Worker));
-        if self.of(Kind::Standby).next().is_some() {
-            summary += &format!(", {}", of(Kind::Standby));
+        let of = |kind: DevNodeKind| count(self.of(kind).count(), kind.as_str());
+        let mut summary = format!("{} and {}", of(DevNodeKind::Manager), of(DevNodeKind::Worker));
+        if self.of(DevNodeKind::Standby).next().is_some() {
+            summary += &format!(", {}", of(DevNodeKind::Standby));
         }
         if self.simulated > 0 {
             summary += &format!(", {}", count(self.simulated.into(), "simulated worker"));
@@ -223,7 +227,7 @@ impl ClusterDir {
     }
 
     /// Returns the process group of the whole cluster.
-    pub(super) fn group(&self, cluster: &Cluster) -> ProcessGroup {
+    pub(super) fn group(&self, cluster: &DevCluster) -> ProcessGroup {
         match &cluster.group {
             Some(path) => ProcessGroup::Cgroup(path.clone()),
             None => ProcessGroup::Started(UnitProcesses {
@@ -234,7 +238,7 @@ impl ClusterDir {
     }
 
     /// Returns the process group of one node.
-    pub(super) fn group_of(&self, cluster: &Cluster, node: &Node) -> ProcessGroup {
+    pub(super) fn group_of(&self, cluster: &DevCluster, node: &DevNode) -> ProcessGroup {
         match self.group(cluster) {
             ProcessGroup::Cgroup(path) => ProcessGroup::Cgroup(path.join(&node.name)),
             ProcessGroup::Started(all) => ProcessGroup::Started(UnitProcesses {
@@ -245,7 +249,7 @@ impl ClusterDir {
     }
 
     /// Loads the cluster in this directory, if there is one.
-    pub(super) fn load(&self) -> Result<Option<Cluster>, CliError> {
+    pub(super) fn load(&self) -> Result<Option<DevCluster>, CliError> {
         let path = self.root.join(CLUSTER_FILE);
         let read = std::fs::metadata(&path).and_then(|file| Ok((file.uid(), std::fs::read(&path)?)));
         let (owner, text) = match read {
@@ -265,14 +269,14 @@ impl ClusterDir {
     }
 
     /// Loads the cluster in this directory, and fails if there is none.
-    pub(super) fn cluster(&self) -> Result<Cluster, CliError> {
+    pub(super) fn cluster(&self) -> Result<DevCluster, CliError> {
         let help = "create one with 'bulkhead dev up', or choose another directory with --dir";
         let absent = || path_error(&self.root, Code::DevAbsent, "there is no local cluster", help);
         self.load()?.ok_or_else(absent)
     }
 
     /// Creates the cluster directory, which must be empty or absent, and the nodes' directories.
-    pub(super) fn create(&self, cluster: &Cluster) -> Result<(), CliError> {
+    pub(super) fn create(&self, cluster: &DevCluster) -> Result<(), CliError> {
         create_traversable_dir(&self.root)?;
         ensure_private_dir(&self.root).map_err(|e| io_error(&self.root, &e))?;
         let mut entries = std::fs::read_dir(&self.root).map_err(|e| io_error(&self.root, &e))?;
@@ -289,8 +293,8 @@ impl ClusterDir {
             create_traversable_dir(&self.node(node))?;
             let data = self.data(node);
             match node.kind {
-                Kind::Worker => create_traversable_dir(&data)?, // owned by the launcher, which creates the worker's directory
-                Kind::Manager | Kind::Standby | Kind::Simulated => {
+                DevNodeKind::Worker => create_traversable_dir(&data)?, // owned by the launcher, which creates the worker's directory
+                DevNodeKind::Manager | DevNodeKind::Standby | DevNodeKind::Simulated => {
                     create_private_dir(&data, node.uid).map_err(|e| io_error(&data, &e))?;
                 }
             }
@@ -303,12 +307,12 @@ impl ClusterDir {
         std::fs::remove_dir_all(&self.root).map_err(|e| io_error(&self.root, &e))
     }
 
-    fn node(&self, node: &Node) -> PathBuf {
+    fn node(&self, node: &DevNode) -> PathBuf {
         self.root.join(&node.name)
     }
 
     /// Returns the data directory of a node's daemon.
-    pub(super) fn data(&self, node: &Node) -> PathBuf {
+    pub(super) fn data(&self, node: &DevNode) -> PathBuf {
         self.node(node).join("data")
     }
 
@@ -318,16 +322,16 @@ impl ClusterDir {
     }
 
     /// Returns the path of a node's log file.
-    pub(super) fn log(&self, node: &Node) -> PathBuf {
+    pub(super) fn log(&self, node: &DevNode) -> PathBuf {
         self.node(node).join("log")
     }
 
     /// Returns the local socket of a node's manager or worker.
-    pub(super) fn socket(&self, node: &Node) -> PathBuf {
+    pub(super) fn socket(&self, node: &DevNode) -> PathBuf {
         match node.kind {
-            Kind::Manager | Kind::Standby => self.data(node).join("manager.sock"),
-            Kind::Worker => self.data(node).join("worker/worker.sock"),
-            Kind::Simulated => self.data(node).join("none"),
+            DevNodeKind::Manager | DevNodeKind::Standby => self.data(node).join("manager.sock"),
+            DevNodeKind::Worker => self.data(node).join("worker/worker.sock"),
+            DevNodeKind::Simulated => self.data(node).join("none"),
         }
     }
 }
@@ -378,13 +382,13 @@ pub(super) fn subnet(text: &str) -> Result<[u8; 3], String> {
 mod tests {
     use super::*;
 
-    fn plan(managers: u8, workers: u8) -> Cluster {
+    fn plan(managers: u8, workers: u8) -> DevCluster {
         let counts = [
-            (Kind::Manager, managers),
-            (Kind::Worker, workers),
-            (Kind::Standby, 0),
+            (DevNodeKind::Manager, managers),
+            (DevNodeKind::Worker, workers),
+            (DevNodeKind::Standby, 0),
         ];
-        Cluster::plan(counts, 0, [127, 77, 0], "dev".into(), Some("/g".into()))
+        DevCluster::plan(counts, 0, [127, 77, 0], "dev".into(), Some("/g".into()))
     }
 
     #[test]

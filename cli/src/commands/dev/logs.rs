@@ -6,7 +6,7 @@ use std::time::Duration;
 use clap::Args;
 
 use super::layout::{ClusterDir, io_error};
-use crate::app::App;
+use crate::app::CliInvocation;
 use crate::error::{CliError, Exit};
 
 /// Poll interval for `--follow`.
@@ -32,7 +32,7 @@ pub(super) struct DevLogsArgs {
 pub(super) async fn run(
     directory: &ClusterDir,
     options: DevLogsArgs,
-    app: &mut App<'_>,
+    app: &mut CliInvocation<'_>,
 ) -> Result<Exit, CliError> {
     let cluster = directory.cluster()?;
     let path = directory.log(cluster.node(&options.node)?);

@@ -6,14 +6,14 @@ use std::time::Duration;
 use bulkhead_proto::wire::{LocalStatus, Phase};
 use serde_json::json;
 
-use super::group::Process;
-use super::layout::{Cluster, ClusterDir, Kind, Node, io_error, path_error};
+use super::group::DevNodeProcess;
+use super::layout::{ClusterDir, DevCluster, DevNode, DevNodeKind, io_error, path_error};
 use super::{simulated, unit};
-use crate::app::App;
-use crate::client::connection::Connection;
+use crate::app::CliInvocation;
+use crate::client::connection::ApiConnection;
 use crate::client::daemon;
 use crate::error::{CliError, Code, Exit};
-use crate::output::{FilterArgs, Listing, Row, text};
+use crate::output::{FilterArgs, ListingRow, ObjectListing, text};
 
 /// The node name that selects the current leader.
 const LEADER: &str = "leader";
@@ -26,7 +26,7 @@ const MAX_STARTUP_EXITS: usize = 3;
 pub(super) async fn status(
     directory: &ClusterDir,
     filters: &FilterArgs,
-    app: &mut App<'_>,
+    app: &mut CliInvocation<'_>,
 ) -> Result<Exit, CliError> {
     let cluster = directory.cluster()?;
     let mut rows = Vec::new();
@@ -39,11 +39,11 @@ pub(super) async fn status(
             None
         };
         rows.push(match node.kind {
-            Kind::Simulated => simulated::row(directory, &cluster, node, is_running),
+            DevNodeKind::Simulated => simulated::row(directory, &cluster, node, is_running),
             _ => row(node, is_running, status.as_ref(), &group.processes()),
         });
     }
-    let listing = Listing {
+    let listing = ObjectListing {
         headers: &["NODE", "ROLE", "ADDRESS", "STATE", "PROCESSES"],
         keys: &["id", "name", "role", "address", "state", "leader"],
         rows,
@@ -52,7 +52,12 @@ pub(super) async fn status(
     Ok(Exit::Done)
 }
 
-fn row(node: &Node, is_running: bool, status: Option<&LocalStatus>, processes: &[Process]) -> Row {
+fn row(
+    node: &DevNode,
+    is_running: bool,
+    status: Option<&LocalStatus>,
+    processes: &[DevNodeProcess],
+) -> ListingRow {
     let state = match (is_running, status) {
         (false, _) => "killed",
         (true, None) => "starting",
@@ -63,7 +68,7 @@ fn row(node: &Node, is_running: bool, status: Option<&LocalStatus>, processes: &
     let leader = status.is_some_and(|status| status.leader);
     // A standby may have been promoted, or a manager demoted.
     let role = status.map_or(node.kind.as_str(), |status| text::role(status.role()));
-    let is_ours = |process: &&Process| node.kind.binaries().contains(&process.binary.as_str());
+    let is_ours = |process: &&DevNodeProcess| node.kind.binaries().contains(&process.binary.as_str());
     let ours = processes.iter().filter(is_ours);
     let shown: Vec<String> = ours
         .clone()
@@ -77,7 +82,7 @@ fn row(node: &Node, is_running: bool, status: Option<&LocalStatus>, processes: &
     if !detail.is_empty() {
         cell = format!("{cell}: {detail}");
     }
-    Row {
+    ListingRow {
         id: node.name.clone(),
         cells: vec![
             node.name.clone(),
@@ -98,7 +103,7 @@ fn row(node: &Node, is_running: bool, status: Option<&LocalStatus>, processes: &
 pub(super) async fn start(
     directory: &ClusterDir,
     names: &[String],
-    app: &mut App<'_>,
+    app: &mut CliInvocation<'_>,
 ) -> Result<Exit, CliError> {
     let cluster = directory.cluster()?;
     for name in names {
@@ -122,7 +127,7 @@ pub(super) async fn start(
 }
 
 /// Waits until a node's daemon responds. Fails if it keeps exiting.
-pub(super) async fn wait_until_started(directory: &ClusterDir, node: &Node) -> Result<(), CliError> {
+pub(super) async fn wait_until_started(directory: &ClusterDir, node: &DevNode) -> Result<(), CliError> {
     let before = unit::exit_history(&directory.log(node)).0;
     let responding = async {
         while local_status(directory, node).await.is_none() && !simulated::is_ready(directory, node) {
@@ -149,7 +154,7 @@ pub(super) async fn wait_until_started(directory: &ClusterDir, node: &Node) -> R
 /// with `timeout_reason` as the error message.
 pub(super) async fn wait_for_node(
     limit: Duration,
-    node: &Node,
+    node: &DevNode,
     timeout_reason: &str,
     wait: impl Future<Output = ()>,
 ) -> Result<(), CliError> {
@@ -165,7 +170,7 @@ pub(super) async fn kill(
     directory: &ClusterDir,
     names: &[String],
     agent_only: bool,
-    app: &mut App<'_>,
+    app: &mut CliInvocation<'_>,
 ) -> Result<Exit, CliError> {
     let cluster = directory.cluster()?;
     for name in names {
@@ -175,7 +180,7 @@ pub(super) async fn kill(
         };
         let group = directory.group_of(&cluster, node);
         let failed = |e: std::io::Error| io_error(directory.path(), &e);
-        let killed = if agent_only && node.kind != Kind::Simulated {
+        let killed = if agent_only && node.kind != DevNodeKind::Simulated {
             let mut processes = group.processes().into_iter();
             let agent = processes.find(|process| process.binary == node.kind.agent());
             match agent {
@@ -202,8 +207,8 @@ pub(super) async fn kill(
 }
 
 /// Returns the manager that reports being the leader.
-async fn leader<'a>(directory: &ClusterDir, cluster: &'a Cluster) -> Result<&'a Node, CliError> {
-    for node in cluster.of(Kind::Manager) {
+async fn leader<'a>(directory: &ClusterDir, cluster: &'a DevCluster) -> Result<&'a DevNode, CliError> {
+    for node in cluster.of(DevNodeKind::Manager) {
         if local_status(directory, node)
             .await
             .is_some_and(|status| status.leader)
@@ -217,17 +222,17 @@ async fn leader<'a>(directory: &ClusterDir, cluster: &'a Cluster) -> Result<&'a 
 }
 
 /// Returns the status of a node's daemon, or `None` if it does not respond.
-pub(super) async fn local_status(directory: &ClusterDir, node: &Node) -> Option<LocalStatus> {
-    let daemon = Connection::to_socket(&directory.socket(node));
+pub(super) async fn local_status(directory: &ClusterDir, node: &DevNode) -> Option<LocalStatus> {
+    let daemon = ApiConnection::to_socket(&directory.socket(node));
     daemon::local_status(&daemon).await.ok()
 }
 
 /// Kills all nodes and removes the cluster.
-pub(super) async fn down(directory: &ClusterDir, app: &mut App<'_>) -> Result<Exit, CliError> {
+pub(super) async fn down(directory: &ClusterDir, app: &mut CliInvocation<'_>) -> Result<Exit, CliError> {
     let cluster = directory.cluster()?;
     let all = directory.group(&cluster);
     all.kill().await.map_err(|e| io_error(directory.path(), &e))?;
-    for node in cluster.of(Kind::Worker) {
+    for node in cluster.of(DevNodeKind::Worker) {
         let data = directory.data(node);
         // A launcher that never ran has no state outside its directory.
         if data.join("launcher").is_dir() {
@@ -252,7 +257,7 @@ pub(super) async fn down(directory: &ClusterDir, app: &mut App<'_>) -> Result<Ex
 fn delete(data: &Path) -> Result<(), CliError> {
     let help = "fix the cause, and run 'bulkhead dev down' again";
     let failed = |reason: String| path_error(data, Code::DevFailed, reason, help);
-    let output = std::process::Command::new(unit::binary_path(Kind::Worker.binary())?)
+    let output = std::process::Command::new(unit::binary_path(DevNodeKind::Worker.binary())?)
         .arg("--data")
         .arg(data)
         .arg("--delete")

@@ -12,13 +12,15 @@ use bulkhead_proto::limits;
 use bulkhead_proto::wire::Role;
 use serde_json::json;
 
-use super::layout::{Cluster, ClusterDir, Kind, Node, READY_FILE, TOKENS_FILE, io_error, set_owner};
+use super::layout::{
+    ClusterDir, DevCluster, DevNode, DevNodeKind, READY_FILE, TOKENS_FILE, io_error, set_owner,
+};
 use super::nodes::{POLL_INTERVAL, wait_for_node};
 use super::unit;
-use crate::client::connection::Connection;
+use crate::client::connection::ApiConnection;
 use crate::commands::cluster::join_token;
 use crate::error::CliError;
-use crate::output::{Progress, Row};
+use crate::output::{ListingRow, ProgressDisplay};
 
 /// Maximum number of simulated workers in one process. Each simulated worker has its own connection and
 /// session with a manager.
@@ -30,26 +32,31 @@ const READY_TIMEOUT: Duration = Duration::from_secs(600);
 const SPARE_TOKEN_USES: u32 = 200;
 
 /// Removes the file that marks the simulated workers as ready. Called before those workers are restarted.
-pub(super) fn clear_ready(directory: &ClusterDir, node: &Node) {
-    if node.kind == Kind::Simulated {
+pub(super) fn clear_ready(directory: &ClusterDir, node: &DevNode) {
+    if node.kind == DevNodeKind::Simulated {
         let _ = std::fs::remove_file(directory.data(node).join(READY_FILE)); // absent if they were never ready
     }
 }
 
 /// Returns whether every simulated worker has connected to a manager since the simulator process started.
-pub(super) fn is_ready(directory: &ClusterDir, node: &Node) -> bool {
-    node.kind == Kind::Simulated && directory.data(node).join(READY_FILE).exists()
+pub(super) fn is_ready(directory: &ClusterDir, node: &DevNode) -> bool {
+    node.kind == DevNodeKind::Simulated && directory.data(node).join(READY_FILE).exists()
 }
 
 /// Returns the single `dev status` row for all simulated workers.
-pub(super) fn row(directory: &ClusterDir, cluster: &Cluster, node: &Node, is_running: bool) -> Row {
+pub(super) fn row(
+    directory: &ClusterDir,
+    cluster: &DevCluster,
+    node: &DevNode,
+    is_running: bool,
+) -> ListingRow {
     let state = match (is_running, is_ready(directory, node)) {
         (false, _) => "killed",
         (true, false) => "starting",
         (true, true) => "ready",
     };
     let (id, count) = (node.name.clone(), cluster.simulated);
-    Row {
+    ListingRow {
         cells: vec![
             id.clone(),
             "worker".into(),
@@ -65,11 +72,11 @@ pub(super) fn row(directory: &ClusterDir, cluster: &Cluster, node: &Node, is_run
 /// Creates join tokens, starts the simulated workers, and waits until each worker has connected to a manager.
 pub(super) async fn start_workers(
     directory: &ClusterDir,
-    cluster: &Cluster,
-    manager: &mut Connection,
-    progress: &RefCell<Progress<'_>>,
+    cluster: &DevCluster,
+    manager: &mut ApiConnection,
+    progress: &RefCell<ProgressDisplay<'_>>,
 ) -> Result<(), CliError> {
-    let Some(node) = cluster.of(Kind::Simulated).next() else {
+    let Some(node) = cluster.of(DevNodeKind::Simulated).next() else {
         return Ok(());
     };
     let data = directory.data(node);

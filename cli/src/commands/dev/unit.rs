@@ -11,7 +11,9 @@ use nix::sys::wait::{Id, WaitPidFlag, waitid};
 use tokio::process::{Child, Command};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
-use super::layout::{Cluster, ClusterDir, Kind, Node, READY_FILE, TOKENS_FILE, io_error, path_error};
+use super::layout::{
+    ClusterDir, DevCluster, DevNode, DevNodeKind, READY_FILE, TOKENS_FILE, io_error, path_error,
+};
 use crate::error::{CliError, Code, Exit};
 
 /// Backoff before a daemon is restarted.
@@ -54,7 +56,7 @@ pub(super) fn binary_path(name: &str) -> Result<PathBuf, CliError> {
     if path.is_file() {
         return Ok(path);
     }
-    let help = if name == Kind::Simulated.binary() {
+    let help = if name == DevNodeKind::Simulated.binary() {
         "--simulated-workers needs this test tool, which the Debian package does not include; build it with \
          'make' and put it in the same directory as bulkhead"
     } else {
@@ -65,7 +67,7 @@ pub(super) fn binary_path(name: &str) -> Result<PathBuf, CliError> {
 }
 
 /// Starts a node's unit: the supervisor process that runs and restarts its daemon. The unit outlives this command.
-pub(super) fn spawn(directory: &ClusterDir, node: &Node) -> Result<(), CliError> {
+pub(super) fn spawn(directory: &ClusterDir, node: &DevNode) -> Result<(), CliError> {
     let log = directory.log(node);
     let output = || {
         let file = std::fs::File::options().create(true).append(true).open(&log);
@@ -176,20 +178,20 @@ fn send_sigterm(child: &mut Child) {
     }
 }
 
-fn command(directory: &ClusterDir, cluster: &Cluster, node: &Node) -> Result<Command, CliError> {
+fn command(directory: &ClusterDir, cluster: &DevCluster, node: &DevNode) -> Result<Command, CliError> {
     let mut command = Command::new(binary_path(node.kind.binary())?);
-    if node.kind == Kind::Simulated {
+    if node.kind == DevNodeKind::Simulated {
         let data = directory.data(node);
         command.arg("--token-file").arg(data.join(TOKENS_FILE));
         command.arg("--ready-file").arg(data.join(READY_FILE));
         command.arg(cluster.simulated.to_string());
-        command.args(cluster.of(Kind::Manager).map(Node::listen));
+        command.args(cluster.of(DevNodeKind::Manager).map(DevNode::listen));
     }
     command.arg("--data").arg(directory.data(node));
-    if node.kind == Kind::Standby {
+    if node.kind == DevNodeKind::Standby {
         command.arg("--standby");
     }
-    if node.kind == Kind::Worker {
+    if node.kind == DevNodeKind::Worker {
         command.args(["--worker-uid", &node.uid.to_string()]);
         command.args(["--proxy-uid", &(node.uid + PROXY_UID_OFFSET).to_string()]);
         if directory.allowlist().exists() {

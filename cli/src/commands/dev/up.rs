@@ -13,15 +13,15 @@ use clap::Args;
 use futures::future::try_join_all;
 
 use super::group::cgroup2_mount_point;
-use super::layout::{Cluster, ClusterDir, Kind, Node, io_error, path_error, subnet};
+use super::layout::{ClusterDir, DevCluster, DevNode, DevNodeKind, io_error, path_error, subnet};
 use super::{nodes, simulated, unit};
-use crate::app::App;
-use crate::client::connection::Connection;
+use crate::app::CliInvocation;
+use crate::client::connection::ApiConnection;
 use crate::client::join;
 use crate::commands::cluster::{InitArgs, JoinToken, create_cluster, join_token};
 use crate::commands::node;
 use crate::error::{CliError, Code, Exit};
-use crate::output::Progress;
+use crate::output::ProgressDisplay;
 
 /// Name of the context to create if none is given.
 const DEFAULT_CONTEXT: &str = "dev";
@@ -65,18 +65,18 @@ pub(super) struct DevUpArgs {
 pub(super) async fn run(
     directory: &ClusterDir,
     options: DevUpArgs,
-    app: &mut App<'_>,
+    app: &mut CliInvocation<'_>,
 ) -> Result<Exit, CliError> {
     if let Some(running) = directory.load()? {
         return Err(already_exists_error(directory, &running));
     }
-    for kind in [Kind::Manager, Kind::Worker] {
+    for kind in [DevNodeKind::Manager, DevNodeKind::Worker] {
         for binary in kind.binaries() {
             unit::binary_path(binary)?;
         }
     }
     if options.simulated_workers > 0 {
-        unit::binary_path(Kind::Simulated.binary())?;
+        unit::binary_path(DevNodeKind::Simulated.binary())?;
     }
     let context = app
         .global
@@ -94,14 +94,17 @@ pub(super) async fn run(
         None
     };
     let counts = [
-        (Kind::Manager, options.managers),
-        (Kind::Worker, options.workers),
-        (Kind::Standby, options.standbys),
+        (DevNodeKind::Manager, options.managers),
+        (DevNodeKind::Worker, options.workers),
+        (DevNodeKind::Standby, options.standbys),
     ];
     let simulated = options.simulated_workers;
-    let mut cluster = Cluster::plan(counts, simulated, options.subnet, context, group);
+    let mut cluster = DevCluster::plan(counts, simulated, options.subnet, context, group);
     cluster.send_logs = options.send_logs;
-    for manager in cluster.of(Kind::Manager).chain(cluster.of(Kind::Standby)) {
+    for manager in cluster
+        .of(DevNodeKind::Manager)
+        .chain(cluster.of(DevNodeKind::Standby))
+    {
         check_free(manager)?;
     }
     directory.create(&cluster)?;
@@ -124,7 +127,7 @@ pub(super) async fn run(
         started.elapsed().as_secs_f32(),
         cluster.context
     ));
-    if let (None, Some(worker)) = (&cluster.group, cluster.of(Kind::Worker).next()) {
+    if let (None, Some(worker)) = (&cluster.group, cluster.of(DevNodeKind::Worker).next()) {
         app.info("without root, workers have these limitations:");
         for fallback in node::fallbacks(app, &worker.name).await? {
             app.info(&format!("  {fallback}"));
@@ -133,7 +136,7 @@ pub(super) async fn run(
     nodes::status(directory, &crate::output::FilterArgs::default(), app).await
 }
 
-fn already_exists_error(directory: &ClusterDir, running: &Cluster) -> CliError {
+fn already_exists_error(directory: &ClusterDir, running: &DevCluster) -> CliError {
     let is_running = directory.group(running).populated().unwrap_or(true);
     let state = if is_running { "is running" } else { "is stopped" };
     let why = format!("a local cluster {state} here: {}", running.summary());
@@ -150,7 +153,7 @@ fn cgroup_name(directory: &ClusterDir) -> PathBuf {
 }
 
 /// Checks that a manager's address is free. A cluster in another directory may be using it.
-fn check_free(manager: &Node) -> Result<(), CliError> {
+fn check_free(manager: &DevNode) -> Result<(), CliError> {
     let address = manager.listen();
     let Err(error) = TcpListener::bind(&address) else {
         return Ok(());
@@ -166,9 +169,9 @@ fn check_free(manager: &Node) -> Result<(), CliError> {
 
 async fn start_cluster(
     directory: &ClusterDir,
-    cluster: &Cluster,
+    cluster: &DevCluster,
     timeouts: Timeouts,
-    app: &mut App<'_>,
+    app: &mut CliInvocation<'_>,
 ) -> Result<(), CliError> {
     let all = directory.group(cluster);
     all.create().map_err(|e| io_error(directory.path(), &e))?;
@@ -182,7 +185,7 @@ async fn start_cluster(
     )
     .await?;
 
-    let first = cluster.of(Kind::Manager).next();
+    let first = cluster.of(DevNodeKind::Manager).next();
     let first = first.ok_or_else(|| {
         CliError::new(
             Code::Internal,
@@ -200,9 +203,9 @@ async fn start_cluster(
     let others = || cluster.real_nodes().filter(|node| node.name != first.name);
     let mut join_tokens = BTreeMap::new();
     for (kind, role) in [
-        (Kind::Manager, Role::Manager),
-        (Kind::Worker, Role::Worker),
-        (Kind::Standby, Role::Standby),
+        (DevNodeKind::Manager, Role::Manager),
+        (DevNodeKind::Worker, Role::Worker),
+        (DevNodeKind::Standby, Role::Standby),
     ] {
         let uses = others().filter(|node| node.kind == kind).count();
         if let uses @ 1.. = u32::try_from(uses).unwrap_or(u32::MAX) {
@@ -218,14 +221,14 @@ async fn start_cluster(
 
 async fn join_node(
     directory: &ClusterDir,
-    node: &Node,
+    node: &DevNode,
     join_token: &JoinToken,
-    first: &Node,
-    progress: &RefCell<Progress<'_>>,
+    first: &DevNode,
+    progress: &RefCell<ProgressDisplay<'_>>,
 ) -> Result<(), CliError> {
     let listen = match node.kind {
-        Kind::Manager | Kind::Standby => node.listen(),
-        Kind::Worker | Kind::Simulated => String::new(),
+        DevNodeKind::Manager | DevNodeKind::Standby => node.listen(),
+        DevNodeKind::Worker | DevNodeKind::Simulated => String::new(),
     };
     let request = JoinRequest {
         join_token: join_token.to_string(),
@@ -235,7 +238,7 @@ async fn join_node(
         name: node.name.clone(),
         require_name: true,
     };
-    let daemon = Connection::to_socket(&directory.socket(node));
+    let daemon = ApiConnection::to_socket(&directory.socket(node));
     progress.borrow_mut().set(&node.name, "joining");
     // A single join prints a line per step. With many nodes, only failures are printed.
     let on_step = |step: &JoinProgress, line: &str| {
@@ -250,7 +253,7 @@ async fn join_node(
     Ok(())
 }
 
-async fn wait_until_ready(directory: &ClusterDir, node: &Node) -> Result<(), CliError> {
+async fn wait_until_ready(directory: &ClusterDir, node: &DevNode) -> Result<(), CliError> {
     let ready = async {
         while !nodes::local_status(directory, node)
             .await

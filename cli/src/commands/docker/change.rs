@@ -7,10 +7,10 @@ use bulkhead_docker_api::response::{
     IdResponse, NetworkCreateResponse, ServiceCreateResponse, ServiceUpdateResponse,
 };
 use bulkhead_docker_api::translate::TranslatedSpec;
-use bulkhead_docker_api::view::{self, NoAddresses};
+use bulkhead_docker_api::view::{self, NoWorkloadAddresses};
 use bulkhead_docker_api::{
-    ApiError, Body, ClusterReader as _, Query, STACK_LABEL, json_body, kind_for_segment, path_segments,
-    url_decode,
+    ApiError, Body, ClusterReader as _, QueryParameters, STACK_LABEL, json_body, kind_for_segment,
+    path_segments, url_decode,
 };
 use bulkhead_proto::limits;
 use bulkhead_proto::object::{StateObject as _, rollback_target, with_task_template};
@@ -26,7 +26,7 @@ use serde_json::Value;
 
 use super::OperatorBackend;
 use super::spec::translator;
-use crate::client::connection::{Connection, Control, removal};
+use crate::client::connection::{ApiConnection, Control, removal};
 use crate::commands::{config, image, secret, service};
 use crate::error::{CliError, Code};
 use crate::output::text;
@@ -54,7 +54,7 @@ pub(super) async fn handle_change(
     operator: &OperatorBackend,
     request: Request<Incoming>,
     path: &str,
-    query: &Query,
+    query: &QueryParameters,
 ) -> HandlerResult {
     let method = request.method().clone();
     let body = Limited::new(request.into_body(), limits::MAX_MESSAGE_BYTES).collect();
@@ -131,7 +131,7 @@ async fn update_service(
     operator: &OperatorBackend,
     selector: &str,
     body: &Value,
-    query: &Query,
+    query: &QueryParameters,
 ) -> HandlerResult {
     let networks = operator.list(Kind::Network).await?;
     let mut connection = operator.connection.lock().await;
@@ -146,7 +146,7 @@ async fn update_service(
         let warnings = Vec::new();
         TranslatedSpec { spec, warnings }
     } else {
-        let reported = view::service(&summary, &NoAddresses);
+        let reported = view::service(&summary, &NoWorkloadAddresses);
         translator(&networks).translate_update(&current, &reported.spec, body)?
     };
     if spec.image_name != current.image_name {
@@ -304,7 +304,12 @@ async fn update_node(operator: &OperatorBackend, selector: &str, body: &NodeSpec
     Ok((StatusCode::OK, json_body(&Value::Null)))
 }
 
-async fn remove(operator: &OperatorBackend, kind: &str, selector: &str, query: &Query) -> HandlerResult {
+async fn remove(
+    operator: &OperatorBackend,
+    kind: &str,
+    selector: &str,
+    query: &QueryParameters,
+) -> HandlerResult {
     let Some(object_kind) = kind_for_segment(kind).filter(|kind| *kind != Kind::Task) else {
         let message = format!("{kind} cannot be removed through this API");
         return Err(ApiError::NotImplemented(message));
@@ -329,7 +334,7 @@ async fn remove(operator: &OperatorBackend, kind: &str, selector: &str, query: &
 
 /// Waits for pending service removals. `docker stack rm` removes a stack's networks, secrets and configs right
 /// after its services, but a service uses them until its last task has stopped.
-async fn wait_for_service_removals(connection: &mut Connection) -> Result<(), CliError> {
+async fn wait_for_service_removals(connection: &mut ApiConnection) -> Result<(), CliError> {
     for _ in 0..MAX_REMOVAL_POLLS {
         let services: Vec<Service> = connection.all().await?;
         if !services.iter().any(|service| service.removing) {

@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
-use bulkhead_docker_api::{Body, Query, events};
+use bulkhead_docker_api::{Body, QueryParameters, events};
 use bulkhead_proto::wire::{WatchRequest, WatchResponse};
 use futures::StreamExt as _;
 
-use crate::client::connection::{Connection, Control};
+use crate::client::connection::{ApiConnection, Control};
 use crate::error::CliError;
 use crate::output::text;
 
@@ -16,7 +16,7 @@ const MIN_STREAM_DURATION: Duration = Duration::from_millis(500);
 
 /// Streams cluster events until the query's `until` time. If the query sets `since`, the stream starts with
 /// the past events that the manager still stores.
-pub(super) async fn stream(connection: &mut Connection, query: Query) -> Result<Body, CliError> {
+pub(super) async fn stream(connection: &mut ApiConnection, query: QueryParameters) -> Result<Body, CliError> {
     let since = query.time_ms("since");
     let until = query.time_ms("until");
     let request = WatchRequest {

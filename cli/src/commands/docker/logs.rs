@@ -3,18 +3,18 @@
 use std::collections::BTreeMap;
 
 use bulkhead_docker_api::logs::{self, LogSource};
-use bulkhead_docker_api::{Body, Object, Query};
+use bulkhead_docker_api::{Body, DockerObject, QueryParameters};
 use bulkhead_proto::wire::{LogLine, LogsRequest, LogsResponse, Task};
 
-use crate::client::connection::{Connection, Control};
+use crate::client::connection::{ApiConnection, Control};
 use crate::error::CliError;
 use crate::output::text;
 
 /// Streams the existing log lines of a service or task, and also new lines if the query sets `follow`.
 pub(super) async fn stream(
-    connection: &mut Connection,
-    object: &Object,
-    query: Query,
+    connection: &mut ApiConnection,
+    object: &DockerObject,
+    query: QueryParameters,
 ) -> Result<Body, CliError> {
     let mut request = LogsRequest {
         follow: query.is_enabled("follow"),

@@ -1,11 +1,11 @@
 //! Connects the translation of Docker service specs to the Compose loader, and tests the two together.
 
-use bulkhead_docker_api::Object;
+use bulkhead_docker_api::DockerObject;
 use bulkhead_docker_api::translate::{SpecTranslator, TranslateError, TranslatedSpec};
 use serde_json::Value;
 
 /// Returns a translator for a cluster with these networks.
-pub(super) fn translator(networks: &[Object]) -> SpecTranslator<'_> {
+pub(super) fn translator(networks: &[DockerObject]) -> SpecTranslator<'_> {
     SpecTranslator {
         networks,
         load_compose,
@@ -20,7 +20,7 @@ fn load_compose(file: &Value) -> Result<TranslatedSpec, TranslateError> {
 #[cfg(test)]
 mod tests {
     use bulkhead_docker_api::response;
-    use bulkhead_docker_api::view::{self, NoAddresses};
+    use bulkhead_docker_api::view::{self, NoWorkloadAddresses};
     use bulkhead_proto::object::IntoObject as _;
     use bulkhead_proto::wire::{
         ListItem, PublishedPort, SecretReference, Service, ServiceSpec, ServiceVersion,
@@ -43,11 +43,11 @@ mod tests {
             object: Some(service.into_object()),
             ..Default::default()
         };
-        view::service(&summary, &NoAddresses).spec
+        view::service(&summary, &NoWorkloadAddresses).spec
     }
 
-    fn front_network() -> Object {
-        Object::Network(response::Network {
+    fn front_network() -> DockerObject {
+        DockerObject::Network(response::Network {
             id: "n1".into(),
             name: "front".into(),
             ..Default::default()

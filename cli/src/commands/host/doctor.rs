@@ -15,8 +15,8 @@ use serde_json::{Value, json};
 use tokio::process::Command;
 
 use super::setup;
-use crate::app::App;
-use crate::client::daemon::Daemon;
+use crate::app::CliInvocation;
+use crate::client::daemon::DaemonKind;
 use crate::error::{CliError, Code};
 use crate::output::{lines, text};
 
@@ -28,14 +28,14 @@ const RAMFS_MAGIC: FsType = FsType(0x8584_58f6);
 /// Flags of `doctor`.
 #[derive(Debug, Args)]
 #[command(after_help = "Example:\n  sudo bulkhead doctor")]
-pub(crate) struct DoctorOptions {
+pub(crate) struct DoctorArgs {
     /// Also check connectivity to the managers in this join token; '-' reads it from stdin
     #[arg(long, value_name = "FILE")]
     token_file: Option<PathBuf>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Severity {
+enum HostCheckSeverity {
     Ok,
     Warning,
     Error,
@@ -43,18 +43,18 @@ enum Severity {
 
 /// The result of one host check. Every result other than `Ok` includes a suggested fix.
 #[derive(Debug)]
-struct Finding {
+struct HostCheckResult {
     check: &'static str,
-    severity: Severity,
+    severity: HostCheckSeverity,
     detail: String,
     fix: String,
 }
 
-impl Finding {
+impl HostCheckResult {
     fn ok(check: &'static str, detail: impl Into<String>) -> Self {
         Self {
             check,
-            severity: Severity::Ok,
+            severity: HostCheckSeverity::Ok,
             detail: detail.into(),
             fix: String::new(),
         }
@@ -62,7 +62,7 @@ impl Finding {
 
     fn warning(check: &'static str, detail: impl Into<String>, fix: impl Into<String>) -> Self {
         Self {
-            severity: Severity::Warning,
+            severity: HostCheckSeverity::Warning,
             fix: fix.into(),
             ..Self::ok(check, detail)
         }
@@ -70,16 +70,16 @@ impl Finding {
 
     fn error(check: &'static str, detail: impl Into<String>, fix: impl Into<String>) -> Self {
         Self {
-            severity: Severity::Error,
+            severity: HostCheckSeverity::Error,
             ..Self::warning(check, detail, fix)
         }
     }
 
     fn label(&self) -> &'static str {
         match self.severity {
-            Severity::Ok => "ok",
-            Severity::Warning => "warning",
-            Severity::Error => "error",
+            HostCheckSeverity::Ok => "ok",
+            HostCheckSeverity::Warning => "warning",
+            HostCheckSeverity::Error => "error",
         }
     }
 
@@ -96,12 +96,12 @@ impl Finding {
     }
 }
 
-pub(crate) async fn run(options: DoctorOptions, app: &mut App<'_>) -> Result<(), CliError> {
+pub(crate) async fn run(options: DoctorArgs, app: &mut CliInvocation<'_>) -> Result<(), CliError> {
     setup::require_root("doctor")?;
     let token = options.token_file.as_deref().map(setup::read_token).transpose()?;
     let mut managers = token.map(|(_, hints)| hints.managers).unwrap_or_default();
     let (mut joined, mut daemons) = (Vec::new(), Vec::new());
-    for daemon in Daemon::ALL {
+    for daemon in DaemonKind::ALL {
         if let Some(status) = daemon.membership().await {
             joined.push(daemon);
             daemons.push(check_daemon(daemon, &status));
@@ -111,7 +111,7 @@ pub(crate) async fn run(options: DoctorOptions, app: &mut App<'_>) -> Result<(),
                 "read 'journalctl -u {0}', then run 'systemctl start {0}'",
                 daemon.unit()
             );
-            daemons.push(Finding::error(
+            daemons.push(HostCheckResult::error(
                 daemon.name(),
                 "the unit is enabled, but the daemon does not respond",
                 fix,
@@ -121,39 +121,42 @@ pub(crate) async fn run(options: DoctorOptions, app: &mut App<'_>) -> Result<(),
     managers.sort();
     managers.dedup();
     let roles = if joined.is_empty() {
-        &Daemon::ALL[..]
+        &DaemonKind::ALL[..]
     } else {
         &joined
     };
-    let mut findings = check_host(roles, Daemon::Manager.port()).await;
+    let mut findings = check_host(roles, DaemonKind::Manager.port()).await;
     findings.extend(daemons);
     findings.extend(check_managers(&managers).await);
     app.show(
-        || findings.iter().map(Finding::render).collect(),
-        || findings.iter().map(Finding::json).collect(),
+        || findings.iter().map(HostCheckResult::render).collect(),
+        || findings.iter().map(HostCheckResult::json).collect(),
     )?;
     verdict(&findings)
 }
 
 /// Runs the checks for the daemons that `init` or `join` will start, and prints only the problems.
 pub(super) async fn preflight(
-    daemons: &[Daemon],
+    daemons: &[DaemonKind],
     manager_port: u16,
     managers: &[String],
-    app: &mut App<'_>,
+    app: &mut CliInvocation<'_>,
 ) -> Result<(), CliError> {
     let mut findings = check_host(daemons, manager_port).await;
     findings.extend(check_managers(managers).await);
-    for finding in findings.iter().filter(|finding| finding.severity != Severity::Ok) {
+    for finding in findings
+        .iter()
+        .filter(|finding| finding.severity != HostCheckSeverity::Ok)
+    {
         app.print_stderr(finding.render().trim_end());
     }
     verdict(&findings)
 }
 
-fn verdict(findings: &[Finding]) -> Result<(), CliError> {
+fn verdict(findings: &[HostCheckResult]) -> Result<(), CliError> {
     match findings
         .iter()
-        .find(|finding| finding.severity == Severity::Error)
+        .find(|finding| finding.severity == HostCheckSeverity::Error)
     {
         Some(first) => Err(CliError::new(
             Code::HostCheckFailed,
@@ -165,12 +168,12 @@ fn verdict(findings: &[Finding]) -> Result<(), CliError> {
     }
 }
 
-async fn check_host(daemons: &[Daemon], manager_port: u16) -> Vec<Finding> {
+async fn check_host(daemons: &[DaemonKind], manager_port: u16) -> Vec<HostCheckResult> {
     let mut findings = vec![
         check_kernel(read("/proc/sys/kernel/osrelease").trim()),
         check_systemd(),
     ];
-    if daemons.contains(&Daemon::Worker) {
+    if daemons.contains(&DaemonKind::Worker) {
         findings.push(check_cgroups(
             fs::read_to_string("/sys/fs/cgroup/cgroup.controllers")
                 .ok()
@@ -186,7 +189,7 @@ async fn check_host(daemons: &[Daemon], manager_port: u16) -> Vec<Finding> {
             .await
             .map_or(Phase::Uninitialized, |status| status.phase());
         if phase == Phase::Uninitialized {
-            findings.push(check_port(if daemon == Daemon::Manager {
+            findings.push(check_port(if daemon == DaemonKind::Manager {
                 manager_port
             } else {
                 daemon.port()
@@ -197,47 +200,47 @@ async fn check_host(daemons: &[Daemon], manager_port: u16) -> Vec<Finding> {
     findings
 }
 
-fn check_kernel(release: &str) -> Finding {
+fn check_kernel(release: &str) -> HostCheckResult {
     let mut numbers = release
         .split(|c: char| !c.is_ascii_digit())
         .map(|number| number.parse().unwrap_or(0));
     let version = (numbers.next().unwrap_or(0), numbers.next().unwrap_or(0));
     if version >= MIN_KERNEL {
-        return Finding::ok("kernel", format!("Linux {release}"));
+        return HostCheckResult::ok("kernel", format!("Linux {release}"));
     }
     let fix = format!(
         "install and boot Linux {}.{} or newer",
         MIN_KERNEL.0, MIN_KERNEL.1
     );
-    Finding::error("kernel", format!("Linux {release} is not supported"), fix)
+    HostCheckResult::error("kernel", format!("Linux {release} is not supported"), fix)
 }
 
-fn check_systemd() -> Finding {
+fn check_systemd() -> HostCheckResult {
     // sd_booted(3) uses the same test.
     if Path::new("/run/systemd/system").is_dir() {
-        return Finding::ok("systemd", "running");
+        return HostCheckResult::ok("systemd", "running");
     }
     let fix = "use a host with systemd, or start the daemons yourself and use 'bulkhead cluster init' or 'cluster join'";
-    Finding::error("systemd", "this host was not booted with systemd", fix)
+    HostCheckResult::error("systemd", "this host was not booted with systemd", fix)
 }
 
 /// Checks the content of the root cgroup's `cgroup.controllers`, which exists only with cgroup v2.
-fn check_cgroups(controllers: Option<&str>) -> Finding {
+fn check_cgroups(controllers: Option<&str>) -> HostCheckResult {
     let Some(controllers) = controllers else {
         let fix = "boot with systemd.unified_cgroup_hierarchy=1";
-        return Finding::error("cgroups", "the systemd units need cgroup v2", fix);
+        return HostCheckResult::error("cgroups", "the systemd units need cgroup v2", fix);
     };
     let is_missing = |name: &&str| !controllers.split_whitespace().any(|present| present == *name);
     match ["cpu", "memory", "pids"].into_iter().find(is_missing) {
-        None => Finding::ok("cgroups", "cgroup v2 with the cpu, memory and pids controllers"),
+        None => HostCheckResult::ok("cgroups", "cgroup v2 with the cpu, memory and pids controllers"),
         Some(name) => {
             let fix = format!("boot with cgroup_enable={name}, and without cgroup_disable");
-            Finding::error("cgroups", format!("the {name} controller is missing"), fix)
+            HostCheckResult::error("cgroups", format!("the {name} controller is missing"), fix)
         }
     }
 }
 
-async fn check_sandbox() -> Vec<Finding> {
+async fn check_sandbox() -> Vec<HostCheckResult> {
     let has_user_namespaces = read("/proc/sys/user/max_user_namespaces")
         .trim()
         .parse()
@@ -256,17 +259,17 @@ async fn check_sandbox() -> Vec<Finding> {
     ];
     let check = |(name, is_present, fix)| {
         if is_present {
-            Finding::ok(name, "available")
+            HostCheckResult::ok(name, "available")
         } else {
-            Finding::error(name, "not available", fix)
+            HostCheckResult::error(name, "not available", fix)
         }
     };
     let mut findings = Vec::from(required.map(check));
     findings.push(if read("/sys/kernel/security/lsm").contains("landlock") {
-        Finding::ok("Landlock", "available")
+        HostCheckResult::ok("Landlock", "available")
     } else {
         let fix = "add landlock to the kernel's lsm= parameter";
-        Finding::warning(
+        HostCheckResult::warning(
             "Landlock",
             "not enabled; tasks run without this layer of isolation",
             fix,
@@ -275,12 +278,12 @@ async fn check_sandbox() -> Vec<Finding> {
     findings
 }
 
-fn check_data_directory(directory: &Path) -> Finding {
+fn check_data_directory(directory: &Path) -> HostCheckResult {
     const CHECK: &str = "data directory";
     let shown = directory.display();
     let fix = format!("mount a local ext4, XFS or Btrfs file system at {shown}");
     let Some(stats) = directory.ancestors().find_map(|path| statfs::statfs(path).ok()) else {
-        return Finding::error(CHECK, format!("cannot examine {shown}"), fix);
+        return HostCheckResult::error(CHECK, format!("cannot examine {shown}"), fix);
     };
     let unsuitable = [
         (statfs::TMPFS_MAGIC, "tmpfs, which loses its content on reboot"),
@@ -298,53 +301,53 @@ fn check_data_directory(directory: &Path) -> Finding {
         .iter()
         .find(|(magic, _)| *magic == stats.filesystem_type())
     {
-        return Finding::error(CHECK, format!("{shown} is on {kind}"), fix);
+        return HostCheckResult::error(CHECK, format!("{shown} is on {kind}"), fix);
     }
     let free = stats
         .blocks_available()
         .saturating_mul(stats.block_size().unsigned_abs());
     let detail = format!("{shown}: {} free", text::bytes(free));
     if free < LOW_DISK_BYTES {
-        return Finding::warning(
+        return HostCheckResult::warning(
             CHECK,
             detail,
             "free some space; images, volumes and logs are stored there",
         );
     }
-    Finding::ok(CHECK, detail)
+    HostCheckResult::ok(CHECK, detail)
 }
 
-fn check_port(port: u16) -> Finding {
+fn check_port(port: u16) -> HostCheckResult {
     match TcpListener::bind((Ipv4Addr::UNSPECIFIED, port)) {
-        Ok(_) => Finding::ok("port", format!("TCP port {port} is free")),
+        Ok(_) => HostCheckResult::ok("port", format!("TCP port {port} is free")),
         Err(error) => {
             let fix = format!("stop the process that 'ss -ltnp sport = :{port}' shows");
-            Finding::error("port", format!("cannot listen on TCP port {port}: {error}"), fix)
+            HostCheckResult::error("port", format!("cannot listen on TCP port {port}: {error}"), fix)
         }
     }
 }
 
-async fn check_time_sync() -> Finding {
+async fn check_time_sync() -> HostCheckResult {
     let output = Command::new("timedatectl")
         .args(["show", "--value", "--property=NTPSynchronized"])
         .output()
         .await;
     if output.is_ok_and(|output| output.stdout.starts_with(b"yes")) {
-        return Finding::ok("clock", "synchronized");
+        return HostCheckResult::ok("clock", "synchronized");
     }
     let fix = "enable an NTP client, for example with 'timedatectl set-ntp true'";
-    Finding::warning(
+    HostCheckResult::warning(
         "clock",
         "the clock may not be synchronized; certificate validation needs the correct time",
         fix,
     )
 }
 
-fn check_daemon(daemon: Daemon, status: &LocalStatus) -> Finding {
+fn check_daemon(daemon: DaemonKind, status: &LocalStatus) -> HostCheckResult {
     if status.ready {
-        return Finding::ok(daemon.name(), format!("node {} is ready", status.name));
+        return HostCheckResult::ok(daemon.name(), format!("node {} is ready", status.name));
     }
-    Finding::error(
+    HostCheckResult::error(
         daemon.name(),
         format!("not ready: {}", status.detail),
         format!("read 'journalctl -u {}'", daemon.unit()),
@@ -352,26 +355,29 @@ fn check_daemon(daemon: Daemon, status: &LocalStatus) -> Finding {
 }
 
 /// Connects to each manager and compares the clocks. An unreachable manager is only a warning if another one responds.
-async fn check_managers(managers: &[String]) -> Vec<Finding> {
+async fn check_managers(managers: &[String]) -> Vec<HostCheckResult> {
     let mut findings = join_all(managers.iter().map(|address| Box::pin(check_manager(address)))).await;
-    if findings.iter().any(|finding| finding.severity == Severity::Ok) {
+    if findings
+        .iter()
+        .any(|finding| finding.severity == HostCheckSeverity::Ok)
+    {
         for finding in findings
             .iter_mut()
-            .filter(|finding| finding.severity == Severity::Error)
+            .filter(|finding| finding.severity == HostCheckSeverity::Error)
         {
-            finding.severity = Severity::Warning;
+            finding.severity = HostCheckSeverity::Warning;
         }
     }
     findings
 }
 
-async fn check_manager(address: &str) -> Finding {
+async fn check_manager(address: &str) -> HostCheckResult {
     const CHECK: &str = "manager path";
     let theirs = match tls::fetch_clock(address).await {
         Ok(theirs) => theirs,
         Err(error) => {
             let fix = format!("check that the manager is running, and that firewalls allow TCP to {address}");
-            return Finding::error(CHECK, format!("{:#}", anyhow::Error::new(error)), fix);
+            return HostCheckResult::error(CHECK, format!("{:#}", anyhow::Error::new(error)), fix);
         }
     };
     let skew = Duration::from_millis(text::now_ms().abs_diff(theirs));
@@ -380,9 +386,9 @@ async fn check_manager(address: &str) -> Finding {
             "the clock of {address} differs from this host's by {}",
             text::rough_duration(skew)
         );
-        return Finding::error("clock", detail, "synchronize both clocks with NTP");
+        return HostCheckResult::error("clock", detail, "synchronize both clocks with NTP");
     }
-    Finding::ok(CHECK, format!("{address} responds"))
+    HostCheckResult::ok(CHECK, format!("{address} responds"))
 }
 
 async fn succeeds(binary: &str, arguments: &[&str]) -> bool {
@@ -405,12 +411,12 @@ mod tests {
     #[test]
     fn host_check_fails_on_linux_older_than_6_1() {
         for (release, severity) in [
-            ("6.1.0-28-cloud-amd64", Severity::Ok),
-            ("6.12.9+bpo", Severity::Ok),
-            ("7.0", Severity::Ok),
-            ("6.0.19", Severity::Error),
-            ("5.15.0-91-generic", Severity::Error),
-            ("", Severity::Error),
+            ("6.1.0-28-cloud-amd64", HostCheckSeverity::Ok),
+            ("6.12.9+bpo", HostCheckSeverity::Ok),
+            ("7.0", HostCheckSeverity::Ok),
+            ("6.0.19", HostCheckSeverity::Error),
+            ("5.15.0-91-generic", HostCheckSeverity::Error),
+            ("", HostCheckSeverity::Error),
         ] {
             assert_eq!(check_kernel(release).severity, severity, "{release}");
         }
@@ -420,14 +426,14 @@ mod tests {
     fn host_check_names_the_missing_cgroup_controller() {
         assert_eq!(
             check_cgroups(Some("cpuset cpu io memory pids\n")).severity,
-            Severity::Ok
+            HostCheckSeverity::Ok
         );
         assert!(
             check_cgroups(Some("cpuset memory pids"))
                 .detail
                 .contains("the cpu controller")
         );
-        assert_eq!(check_cgroups(None).severity, Severity::Error);
+        assert_eq!(check_cgroups(None).severity, HostCheckSeverity::Error);
     }
 
     #[test]

@@ -10,9 +10,9 @@ use clap::Args;
 use zeroize::Zeroizing;
 
 use super::{address, doctor, ssh};
-use crate::app::App;
+use crate::app::CliInvocation;
 use crate::client::connection::{READ_LOG_HINT, call_once};
-use crate::client::daemon::{Daemon, READY_TIMEOUT};
+use crate::client::daemon::{DaemonKind, READY_TIMEOUT};
 use crate::client::join;
 use crate::commands::cluster::{self, join_token, read_join_token};
 use crate::error::{CliError, CliResultExt as _, Code};
@@ -24,7 +24,7 @@ const INITIAL_TOKEN_USES: u32 = 2;
 
 /// Flags that describe the node, for `init`, `join` and `node add`.
 #[derive(Debug, Args)]
-pub(crate) struct NodeOptions {
+pub(crate) struct NodeSetupArgs {
     /// Address at which the other nodes reach this manager, HOST or HOST:PORT [default: detected]
     #[arg(long, value_name = "ADDRESS", value_parser = cluster::parse_advertise_address)]
     pub(super) advertise: Option<String>,
@@ -41,9 +41,9 @@ pub(crate) struct NodeOptions {
 #[command(
     after_help = "Examples:\n  sudo bulkhead init\n  bulkhead init --ssh root@server1 --package bulkhead_0.1.0_amd64.deb"
 )]
-pub(crate) struct InitOptions {
+pub(crate) struct HostInitArgs {
     #[command(flatten)]
-    node: NodeOptions,
+    node: NodeSetupArgs,
     /// Create the cluster on this server over SSH, and select a context for it here
     #[arg(long, value_name = "[USER@]HOST", value_parser = ssh::destination)]
     ssh: Option<String>,
@@ -59,13 +59,13 @@ pub(crate) struct InitOptions {
     after_help = "A manager token makes the machine a manager and a worker. A worker token makes it a worker.\n\n\
                   Examples:\n  sudo bulkhead join BULKHEAD-1-...\n  sudo bulkhead join --token-file token.txt"
 )]
-pub(crate) struct JoinOptions {
+pub(crate) struct HostJoinArgs {
     // `hide_join_token` replaces a token among the arguments with `--token-file -` before they are parsed.
     /// File with the join token; '-' reads it from stdin. This keeps the token out of the shell's history and sudo's log
     #[arg(long, value_name = "FILE")]
     token_file: PathBuf,
     #[command(flatten)]
-    node: NodeOptions,
+    node: NodeSetupArgs,
 }
 
 /// Validates a node name as a DNS label (RFC 1123), so that the cluster does not normalize it to another one.
@@ -82,13 +82,13 @@ fn node_name(text: &str) -> Result<String, String> {
     ))
 }
 
-impl NodeOptions {
+impl NodeSetupArgs {
     /// Returns the daemons to run on a manager machine.
-    fn manager_daemons(&self) -> &'static [Daemon] {
+    fn manager_daemons(&self) -> &'static [DaemonKind] {
         if self.no_worker {
-            &[Daemon::Manager]
+            &[DaemonKind::Manager]
         } else {
-            &Daemon::ALL
+            &DaemonKind::ALL
         }
     }
 
@@ -97,11 +97,11 @@ impl NodeOptions {
             .advertise
             .as_ref()
             .and_then(|address| address.rsplit_once(':')?.1.parse().ok());
-        port.unwrap_or(Daemon::Manager.port())
+        port.unwrap_or(DaemonKind::Manager.port())
     }
 }
 
-pub(crate) async fn init(options: InitOptions, app: &mut App<'_>) -> Result<(), CliError> {
+pub(crate) async fn init(options: HostInitArgs, app: &mut CliInvocation<'_>) -> Result<(), CliError> {
     let node = &options.node;
     if let Some(destination) = options.ssh {
         return ssh::init(&destination, options.package.as_deref(), node, app).await;
@@ -109,18 +109,18 @@ pub(crate) async fn init(options: InitOptions, app: &mut App<'_>) -> Result<(), 
     require_root("init")?;
     doctor::preflight(node.manager_daemons(), node.manager_port(), &[], app).await?;
     // Only a running manager reports its cluster. Without this, its own worker would look like a member of another cluster.
-    if Daemon::Manager.data_directory().exists() {
-        Daemon::Manager.start().await?;
+    if DaemonKind::Manager.data_directory().exists() {
+        DaemonKind::Manager.start().await?;
     }
-    let advertise = match Daemon::Manager.membership().await {
+    let advertise = match DaemonKind::Manager.membership().await {
         Some(_) => None,
         None => {
             check_no_other_cluster(None).await?;
             Some(node.advertise.clone().map_or_else(address::detect, Ok)?)
         }
     };
-    Daemon::Manager.start().await?;
-    match (Daemon::Manager.settle().await?.phase(), advertise) {
+    DaemonKind::Manager.start().await?;
+    match (DaemonKind::Manager.settle().await?.phase(), advertise) {
         (Phase::Uninitialized, Some(advertise)) => {
             let request = InitRequest {
                 listen: address::listen_for(&advertise),
@@ -132,7 +132,7 @@ pub(crate) async fn init(options: InitOptions, app: &mut App<'_>) -> Result<(), 
                 "init",
                 READY_TIMEOUT,
                 READ_LOG_HINT,
-                Daemon::Manager.connect().local().init(request),
+                DaemonKind::Manager.connect().local().init(request),
             )
             .await?;
         }
@@ -140,10 +140,10 @@ pub(crate) async fn init(options: InitOptions, app: &mut App<'_>) -> Result<(), 
     }
     let name = finish_manager(node, app).await?;
     if app.global.quiet {
-        return app.print_id(&Daemon::Manager.status().await?.cluster_id);
+        return app.print_id(&DaemonKind::Manager.status().await?.cluster_id);
     }
     let token = join_token::issue_for(
-        &mut Daemon::Manager.connect(),
+        &mut DaemonKind::Manager.connect(),
         wire::Role::Manager,
         INITIAL_TOKEN_USES,
     )
@@ -156,7 +156,7 @@ pub(crate) async fn init(options: InitOptions, app: &mut App<'_>) -> Result<(), 
     Ok(())
 }
 
-pub(crate) async fn join(options: JoinOptions, app: &mut App<'_>) -> Result<(), CliError> {
+pub(crate) async fn join(options: HostJoinArgs, app: &mut CliInvocation<'_>) -> Result<(), CliError> {
     let (token, hints) = read_token(&options.token_file)?;
     let node = &options.node;
     let daemons = daemons_for(hints.role, node)?;
@@ -177,9 +177,9 @@ pub(crate) async fn join(options: JoinOptions, app: &mut App<'_>) -> Result<(), 
             require_name: true,
             ..Default::default()
         };
-        if first == Daemon::Manager {
+        if first == DaemonKind::Manager {
             // On a worker's host, only a token that adds the manager to that node succeeds.
-            if let Some(worker) = Daemon::Worker.membership().await {
+            if let Some(worker) = DaemonKind::Worker.membership().await {
                 request.name = worker.name;
             }
             request.advertise = match &node.advertise {
@@ -193,8 +193,8 @@ pub(crate) async fn join(options: JoinOptions, app: &mut App<'_>) -> Result<(), 
         app.info("This host has already joined the cluster; the token was not used.");
     }
     let name = match first {
-        Daemon::Manager => finish_manager(node, app).await?,
-        Daemon::Worker => wait_ready(first, node).await?.name,
+        DaemonKind::Manager => finish_manager(node, app).await?,
+        DaemonKind::Worker => wait_ready(first, node).await?.name,
     };
     app.info(&format!("Node {name} is ready."));
     Ok(())
@@ -202,7 +202,7 @@ pub(crate) async fn join(options: JoinOptions, app: &mut App<'_>) -> Result<(), 
 
 /// Returns the daemons to start for a join token with this role. The first daemon in the list uses the token
 /// to join.
-fn daemons_for(role: Role, node: &NodeOptions) -> Result<&'static [Daemon], CliError> {
+fn daemons_for(role: Role, node: &NodeSetupArgs) -> Result<&'static [DaemonKind], CliError> {
     let help =
         "create a token with 'bulkhead cluster join-token manager' or 'bulkhead cluster join-token worker'";
     match role {
@@ -211,7 +211,7 @@ fn daemons_for(role: Role, node: &NodeOptions) -> Result<&'static [Daemon], CliE
             let reason = "--no-worker and --advertise apply to managers, but this is a worker token";
             Err(CliError::new(Code::JoinTokenRole, "join", reason, help))
         }
-        Role::Worker => Ok(&[Daemon::Worker]),
+        Role::Worker => Ok(&[DaemonKind::Worker]),
         Role::Standby | Role::Operator => Err(CliError::new(
             Code::JoinTokenRole,
             "join",
@@ -223,8 +223,8 @@ fn daemons_for(role: Role, node: &NodeOptions) -> Result<&'static [Daemon], CliE
 
 /// Completes the setup of a manager host and returns the node's name. Waits until the manager is ready, and
 /// then adds a worker on the same host unless `--no-worker` is set.
-async fn finish_manager(node: &NodeOptions, app: &mut App<'_>) -> Result<String, CliError> {
-    let manager = wait_ready(Daemon::Manager, node).await?;
+async fn finish_manager(node: &NodeSetupArgs, app: &mut CliInvocation<'_>) -> Result<String, CliError> {
+    let manager = wait_ready(DaemonKind::Manager, node).await?;
     if !manager.role().is_raft_member() {
         let help = format!("run 'bulkhead node promote {}' on a manager", manager.name);
         return Err(CliError::new(
@@ -234,7 +234,7 @@ async fn finish_manager(node: &NodeOptions, app: &mut App<'_>) -> Result<String,
             help,
         ));
     }
-    let mut connection = Daemon::Manager.connect();
+    let mut connection = DaemonKind::Manager.connect();
     let record: Node = connection.get(&text::id(&manager.node_id)).await?;
     if node
         .advertise
@@ -249,17 +249,17 @@ async fn finish_manager(node: &NodeOptions, app: &mut App<'_>) -> Result<String,
     if node.no_worker {
         return Ok(manager.name);
     }
-    if Daemon::Worker.start().await?.phase() == Phase::Uninitialized {
+    if DaemonKind::Worker.start().await?.phase() == Phase::Uninitialized {
         // The worker gets its own single-use token, so that it never sees one that admits a manager.
         let token = join_token::issue_for_node(&mut connection, wire::Role::Worker, &manager.node_id).await?;
         let request = JoinRequest {
             join_token: token.to_string(),
             ..Default::default()
         };
-        enroll(Daemon::Worker, request, app).await?;
+        enroll(DaemonKind::Worker, request, app).await?;
     }
     check_no_other_cluster(Some(&manager.cluster_id)).await?;
-    let worker = wait_ready(Daemon::Worker, node).await?;
+    let worker = wait_ready(DaemonKind::Worker, node).await?;
     let record: Node = connection.get(&text::id(&manager.node_id)).await?;
     if record.companion_id != worker.node_id {
         return Err(already_member(&format!(
@@ -271,7 +271,11 @@ async fn finish_manager(node: &NodeOptions, app: &mut App<'_>) -> Result<String,
 }
 
 /// Joins a daemon to the cluster, and shows only the steps that fail or wait for an operator.
-async fn enroll(daemon: Daemon, request: JoinRequest, app: &mut App<'_>) -> Result<(), CliError> {
+async fn enroll(
+    daemon: DaemonKind,
+    request: JoinRequest,
+    app: &mut CliInvocation<'_>,
+) -> Result<(), CliError> {
     let connection = daemon.connect();
     let (step_sender, mut steps) = tokio::sync::watch::channel(false);
     let mut progress = app.progress();
@@ -308,7 +312,7 @@ async fn enroll(daemon: Daemon, request: JoinRequest, app: &mut App<'_>) -> Resu
     result
 }
 
-async fn wait_ready(daemon: Daemon, node: &NodeOptions) -> Result<LocalStatus, CliError> {
+async fn wait_ready(daemon: DaemonKind, node: &NodeSetupArgs) -> Result<LocalStatus, CliError> {
     let status = daemon.settle().await?;
     if !status.ready {
         return Err(daemon.not_ready(&status.detail));
@@ -324,7 +328,7 @@ async fn wait_ready(daemon: Daemon, node: &NodeOptions) -> Result<LocalStatus, C
 
 /// Fails if a daemon of this host belongs to a cluster other than the expected one.
 async fn check_no_other_cluster(expected: Option<&[u8]>) -> Result<(), CliError> {
-    for daemon in Daemon::ALL {
+    for daemon in DaemonKind::ALL {
         if let Some(status) = daemon.membership().await
             && expected != Some(&status.cluster_id)
         {

@@ -12,10 +12,10 @@ use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, Buf
 use tokio::process::Command;
 use zeroize::Zeroizing;
 
-use super::setup::{NodeOptions, token_hints};
-use crate::app::App;
-use crate::client::connection::{Connection, removal};
-use crate::client::daemon::Daemon;
+use super::setup::{NodeSetupArgs, token_hints};
+use crate::app::CliInvocation;
+use crate::client::connection::{ApiConnection, removal};
+use crate::client::daemon::DaemonKind;
 use crate::commands::cluster::join_token;
 use crate::error::{CliError, CliResultExt as _, Code};
 use crate::output::text;
@@ -35,7 +35,7 @@ const INSTALL: &str = r#"file=$(mktemp) && trap 'rm -f "$file"' EXIT && cat >"$f
 /// Flags of `node add`.
 #[derive(Debug, Args)]
 #[command(after_help = "Example:\n  bulkhead node add root@server2 --package bulkhead_0.1.0_amd64.deb")]
-pub(crate) struct AddOptions {
+pub(crate) struct AddNodeArgs {
     /// SSH destination of the server. A user other than root needs passwordless sudo
     #[arg(value_name = "[USER@]HOST", value_parser = destination)]
     destination: String,
@@ -46,7 +46,7 @@ pub(crate) struct AddOptions {
     #[arg(long, value_name = "FILE")]
     package: Option<PathBuf>,
     #[command(flatten)]
-    node: NodeOptions,
+    node: NodeSetupArgs,
 }
 
 /// Validates an ssh destination. One that starts with a dash would be an option of `ssh`.
@@ -60,8 +60,8 @@ pub(crate) fn destination(text: &str) -> Result<String, String> {
 pub(super) async fn init(
     destination: &str,
     package: Option<&Path>,
-    node: &NodeOptions,
-    app: &mut App<'_>,
+    node: &NodeSetupArgs,
+    app: &mut CliInvocation<'_>,
 ) -> Result<(), CliError> {
     install(destination, package, app).await?;
     // With --quiet, the server prints the cluster's id and creates no manager token.
@@ -78,7 +78,7 @@ pub(super) async fn init(
     if !is_current {
         let context = contexts.create(&name)?;
         let enrolled = async {
-            let socket = Daemon::Manager.socket().display().to_string();
+            let socket = DaemonKind::Manager.socket().display().to_string();
             let create = [
                 "--socket",
                 &socket,
@@ -117,7 +117,7 @@ pub(super) async fn init(
     Ok(())
 }
 
-pub(crate) async fn add(options: AddOptions, app: &mut App<'_>) -> Result<(), CliError> {
+pub(crate) async fn add(options: AddNodeArgs, app: &mut CliInvocation<'_>) -> Result<(), CliError> {
     let mut connection = app.connect()?;
     // Fails before anything is installed if the cluster is unreachable.
     connection.all::<Node>().await?;
@@ -137,11 +137,11 @@ pub(crate) async fn add(options: AddOptions, app: &mut App<'_>) -> Result<(), Cl
 pub(crate) async fn add_manager(
     destination: &str,
     worker: &Node,
-    connection: &mut Connection,
-    app: &mut App<'_>,
+    connection: &mut ApiConnection,
+    app: &mut CliInvocation<'_>,
 ) -> Result<(), CliError> {
     // On any other machine, the token would give this node the manager role without a manager on it.
-    let socket = Daemon::Worker.socket().display().to_string();
+    let socket = DaemonKind::Worker.socket().display().to_string();
     let health = bulkhead_command(&["--socket", &socket, "health", "--format", "json"], None)?;
     let status = run(destination, &health, b"", app).await?;
     let status: serde_json::Value = serde_json::from_str(&status).unwrap_or_default();
@@ -160,9 +160,9 @@ pub(crate) async fn add_manager(
 async fn join(
     destination: &str,
     token_options: &join_token::CreateJoinTokenArgs,
-    node: Option<&NodeOptions>,
-    connection: &mut Connection,
-    app: &mut App<'_>,
+    node: Option<&NodeSetupArgs>,
+    connection: &mut ApiConnection,
+    app: &mut CliInvocation<'_>,
 ) -> Result<(), CliError> {
     for _ in 0..MAX_JOIN_RETRIES {
         let roots = connection.status().await?.roots;
@@ -179,9 +179,9 @@ async fn join(
 async fn join_once(
     destination: &str,
     token_options: &join_token::CreateJoinTokenArgs,
-    node: Option<&NodeOptions>,
-    connection: &mut Connection,
-    app: &mut App<'_>,
+    node: Option<&NodeSetupArgs>,
+    connection: &mut ApiConnection,
+    app: &mut CliInvocation<'_>,
 ) -> Result<(), CliError> {
     let mut issued = join_token::issue(connection, token_options).await?;
     let token = Zeroizing::new(std::mem::take(&mut issued.join_token));
@@ -194,7 +194,11 @@ async fn join_once(
     joined.and(revoked)
 }
 
-async fn install(destination: &str, package: Option<&Path>, app: &mut App<'_>) -> Result<(), CliError> {
+async fn install(
+    destination: &str,
+    package: Option<&Path>,
+    app: &mut CliInvocation<'_>,
+) -> Result<(), CliError> {
     let Some(package) = package else { return Ok(()) };
     let content = std::fs::read(package).or_unreadable(package)?;
     app.info(&format!("Installing {} on {destination}", package.display()));
@@ -202,7 +206,7 @@ async fn install(destination: &str, package: Option<&Path>, app: &mut App<'_>) -
 }
 
 /// Returns the shell command that runs `bulkhead` as root with these arguments and the node's flags.
-fn bulkhead_command(arguments: &[&str], node: Option<&NodeOptions>) -> Result<String, CliError> {
+fn bulkhead_command(arguments: &[&str], node: Option<&NodeSetupArgs>) -> Result<String, CliError> {
     let mut words: Vec<String> = arguments.iter().map(|&word| word.to_owned()).collect();
     if let Some(node) = node {
         words.extend(
@@ -232,7 +236,7 @@ async fn run(
     destination: &str,
     script: &str,
     input: &[u8],
-    app: &mut App<'_>,
+    app: &mut CliInvocation<'_>,
 ) -> Result<Zeroizing<String>, CliError> {
     // The login shell may not be a POSIX shell.
     let remote = quote(["sh", "-c", &format!("{AS_ROOT} {script}")])?;
@@ -305,7 +309,7 @@ mod tests {
 
     #[test]
     fn node_name_cannot_inject_a_shell_command() {
-        let node = NodeOptions {
+        let node = NodeSetupArgs {
             advertise: None,
             name: Some("a'; reboot; $(id)".into()),
             no_worker: true,

@@ -5,7 +5,7 @@ use std::io::Write as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use bulkhead_oci::layout::{Blob, Layout, LayoutImage};
+use bulkhead_oci::layout::{BlobDescriptor, ImageLayout, LayoutImage};
 use bulkhead_proto::object::StateObject as _;
 use bulkhead_proto::wire::{
     BlobHeader, CreateImageRequest, Image, ListItem, PushBlobRequest, push_blob_request::Message,
@@ -20,14 +20,14 @@ use tonic::{Response, Status};
 use super::exchange::{pull, push_to_registry};
 use super::layout_error::to_cli_error;
 use super::pack::{PackOptions, PackedImage, pack};
-use crate::app::App;
+use crate::app::CliInvocation;
 use crate::args::input::{self, chunks};
 use crate::args::parsers::image_name;
-use crate::client::connection::{Control, RequestEffect, RequestTimeouts};
+use crate::client::connection::{Control, RequestSideEffect, RequestTimeouts};
 use crate::error::{CliError, CliResultExt as _, Code};
 use crate::output::new_file::parent_directory;
-use crate::output::{FilterArgs, Progress, lines, text};
-use crate::resource::{self, Printable, RemovalOutput, SelectorArgs};
+use crate::output::{FilterArgs, ProgressDisplay, lines, text};
+use crate::resource::{self, PrintableObject, RemovalOutput, SelectorArgs};
 use crate::view::spec::health_json;
 
 /// Maximum size of a binary to pack; it is held in memory.
@@ -103,7 +103,7 @@ pub(crate) struct PackImageArgs {
     options: PackOptions,
 }
 
-pub(crate) async fn run(command: ImageCommand, app: &mut App<'_>) -> Result<(), CliError> {
+pub(crate) async fn run(command: ImageCommand, app: &mut CliInvocation<'_>) -> Result<(), CliError> {
     match command {
         ImageCommand::Pack(options) => pack_and_store(&options, app).await,
         ImageCommand::Load { path, tag } => {
@@ -117,7 +117,7 @@ pub(crate) async fn run(command: ImageCommand, app: &mut App<'_>) -> Result<(), 
         }
         ImageCommand::Push { image, to } => push_to_registry(app, image, to).await,
         ImageCommand::Check { path, tag } => {
-            let image = Layout::open(&path)
+            let image = ImageLayout::open(&path)
                 .and_then(|layout| layout.verify(tag.as_deref()))
                 .map_err(to_cli_error)?;
             app.show(|| format_check_result(&image), || checked_json(&image))
@@ -135,7 +135,7 @@ pub(crate) async fn run(command: ImageCommand, app: &mut App<'_>) -> Result<(), 
     }
 }
 
-async fn pack_and_store(options: &PackImageArgs, app: &mut App<'_>) -> Result<(), CliError> {
+async fn pack_and_store(options: &PackImageArgs, app: &mut CliInvocation<'_>) -> Result<(), CliError> {
     let binary = input::read_required(&options.program, MAX_BINARY_BYTES)?;
     let name = options.program.file_name().unwrap_or_default();
     let pack_options = PackOptions {
@@ -153,14 +153,18 @@ async fn pack_and_store(options: &PackImageArgs, app: &mut App<'_>) -> Result<()
 }
 
 /// Stores a packed image in the cluster and returns its id.
-pub(crate) async fn store(app: &mut App<'_>, packed: &PackedImage, name: &str) -> Result<Vec<u8>, CliError> {
+pub(crate) async fn store(
+    app: &mut CliInvocation<'_>,
+    packed: &PackedImage,
+    name: &str,
+) -> Result<Vec<u8>, CliError> {
     let file = NamedTempFile::new().and_then(|mut file| file.write_all(&packed.archive).map(|()| file));
     let file = file.or_cli_error(Code::Unwritable, "temporary file", "free disk space in $TMPDIR")?;
     load(file.path(), Some(name), app).await
 }
 
-async fn load(path: &Path, tag: Option<&str>, app: &mut App<'_>) -> Result<Vec<u8>, CliError> {
-    let layout = Layout::open(path).map_err(to_cli_error)?;
+async fn load(path: &Path, tag: Option<&str>, app: &mut CliInvocation<'_>) -> Result<Vec<u8>, CliError> {
+    let layout = ImageLayout::open(path).map_err(to_cli_error)?;
     let image = match layout.find(tag).map_err(to_cli_error) {
         // A layout with one image may be given any name.
         Err(error) if tag.is_some() && error.code() == Code::AmbiguousImage => {
@@ -184,7 +188,7 @@ async fn load(path: &Path, tag: Option<&str>, app: &mut App<'_>) -> Result<Vec<u
     let send = async |control| push(&control, &layout, &image, &progress).await;
     let mut pushes = 0;
     loop {
-        let pushed = connection.call(RequestEffect::Change, RequestTimeouts::BLOBS, &subject, &send);
+        let pushed = connection.call(RequestSideEffect::Change, RequestTimeouts::BLOBS, &subject, &send);
         match layer_check.take() {
             Some(layer_check) => drop(tokio::try_join!(layer_check, pushed)?),
             None => pushed.await?,
@@ -220,7 +224,10 @@ fn name_of(image: &LayoutImage, tag: Option<&str>, path: &Path) -> Result<String
 
 /// Checks that workers can unpack the layers. Runs during the upload, on a detached thread so that a failed
 /// upload does not wait for it.
-async fn check_layers_in_background(layout: Arc<Layout>, image: Arc<LayoutImage>) -> Result<u64, CliError> {
+async fn check_layers_in_background(
+    layout: Arc<ImageLayout>,
+    image: Arc<LayoutImage>,
+) -> Result<u64, CliError> {
     let (sender, layer_check) = oneshot::channel();
     std::thread::spawn(move || sender.send(layout.check_layers(&image)));
     layer_check
@@ -232,9 +239,9 @@ async fn check_layers_in_background(layout: Arc<Layout>, image: Arc<LayoutImage>
 /// Uploads an image's blobs concurrently, because a manager takes longer to hash a blob than to receive it.
 async fn push(
     control: &Control,
-    layout: &Layout,
+    layout: &ImageLayout,
     image: &LayoutImage,
-    progress: &RefCell<Progress<'_>>,
+    progress: &RefCell<ProgressDisplay<'_>>,
 ) -> Result<Response<()>, Status> {
     let layers = image.layers.iter().map(|layer| &layer.blob);
     let blobs = layers.chain([&image.config, &image.manifest]);
@@ -246,9 +253,9 @@ async fn push(
 /// Uploads a blob, unless the managers already have it.
 async fn push_blob(
     mut control: Control,
-    layout: &Layout,
-    blob: &Blob,
-    progress: &RefCell<Progress<'_>>,
+    layout: &ImageLayout,
+    blob: &BlobDescriptor,
+    progress: &RefCell<ProgressDisplay<'_>>,
 ) -> Result<(), Status> {
     let short: String = blob.digest.hex().chars().take(12).collect();
     let size = text::bytes(blob.size);
@@ -273,11 +280,11 @@ async fn push_blob(
     Ok(())
 }
 
-impl Printable for Image {
+impl PrintableObject for Image {
     const HEADERS: &'static [&'static str] = &["ID", "NAME", "DIGEST", "SIZE", "CREATED"];
     const KEYS: &'static [&'static str] = &["id", "name", "digest"];
 
-    fn cells(&self, _: &ListItem, app: &App<'_>) -> Vec<String> {
+    fn cells(&self, _: &ListItem, app: &CliInvocation<'_>) -> Vec<String> {
         let digest = digest(&self.manifest_digest);
         let shown = if app.global.no_trunc { digest.len() } else { 19 };
         vec![
@@ -347,7 +354,7 @@ fn format_check_result(image: &LayoutImage) -> String {
         format!("manifest  {}", image.manifest.digest),
         format!("config    {}", image.config.digest),
     ];
-    for Blob { digest, size } in image.layers.iter().map(|layer| &layer.blob) {
+    for BlobDescriptor { digest, size } in image.layers.iter().map(|layer| &layer.blob) {
         out.push(format!("layer     {digest}  {size} bytes"));
     }
     if let Some(count @ 1..) = image.skipped_entries {

@@ -6,15 +6,15 @@ use bulkhead_proto::wire::{Image, PullImageRequest, PullImageResponse, PulledBlo
 use tonic::{Response, Status, Streaming};
 
 use super::command::{MAX_PUSH_ATTEMPTS, digest};
-use crate::app::App;
-use crate::client::connection::{Connection, Control, RequestEffect, RequestTimeouts};
+use crate::app::CliInvocation;
+use crate::client::connection::{ApiConnection, Control, RequestSideEffect, RequestTimeouts};
 use crate::error::{CliError, Code, from_status};
-use crate::output::{Progress, ProgressKind, text};
+use crate::output::{ProgressDisplay, ProgressKind, text};
 
 /// Requests that a manager pull an image from its registry. Returns the image's id.
 pub(super) async fn pull(
-    progress: &mut Progress<'_>,
-    connection: &mut Connection,
+    progress: &mut ProgressDisplay<'_>,
+    connection: &mut ApiConnection,
     image: &str,
     tag: Option<String>,
 ) -> Result<Vec<u8>, CliError> {
@@ -30,7 +30,7 @@ pub(super) async fn pull(
 
 /// Requests that a manager push an image to a registry.
 pub(super) async fn push_to_registry(
-    app: &mut App<'_>,
+    app: &mut CliInvocation<'_>,
     image: String,
     to: Option<String>,
 ) -> Result<(), CliError> {
@@ -62,14 +62,14 @@ pub(super) async fn push_to_registry(
 
 /// Shows a transfer's progress until it completes, and returns the id from the final response.
 async fn follow_transfer(
-    progress: &mut Progress<'_>,
-    connection: &mut Connection,
+    progress: &mut ProgressDisplay<'_>,
+    connection: &mut ApiConnection,
     subject: &str,
     call: impl AsyncFn(Control) -> Result<Response<Streaming<PullImageResponse>>, Status>,
 ) -> Result<Vec<u8>, CliError> {
     let mut tries = 0;
     loop {
-        let started = connection.call(RequestEffect::Change, RequestTimeouts::BLOBS, subject, &call);
+        let started = connection.call(RequestSideEffect::Change, RequestTimeouts::BLOBS, subject, &call);
         let mut parts = started.await?;
         let broken = loop {
             match parts.message().await {
@@ -98,7 +98,7 @@ async fn follow_transfer(
     }
 }
 
-fn show(progress: &mut Progress<'_>, blob: &PulledBlob) {
+fn show(progress: &mut ProgressDisplay<'_>, blob: &PulledBlob) {
     let short: String = crate::output::text::hex(&blob.digest).chars().take(12).collect();
     let size = text::bytes(blob.size);
     // Round to 10%, so that a log does not get a line for every update.
@@ -113,8 +113,8 @@ fn show(progress: &mut Progress<'_>, blob: &PulledBlob) {
 
 /// Pulls a service's image from its registry if the cluster does not have it.
 pub(crate) async fn pull_if_missing(
-    progress: &mut Progress<'_>,
-    connection: &mut Connection,
+    progress: &mut ProgressDisplay<'_>,
+    connection: &mut ApiConnection,
     name: &str,
 ) -> Result<(), CliError> {
     let found: Result<Image, CliError> = connection.get(name).await;
@@ -137,8 +137,11 @@ pub(crate) async fn pull_if_missing(
 }
 
 /// Like [`pull_if_missing`], without progress output.
-pub(crate) async fn pull_if_missing_quietly(connection: &mut Connection, name: &str) -> Result<(), CliError> {
+pub(crate) async fn pull_if_missing_quietly(
+    connection: &mut ApiConnection,
+    name: &str,
+) -> Result<(), CliError> {
     let mut discarded = std::io::sink();
-    let mut progress = Progress::new(ProgressKind::None, false, &mut discarded);
+    let mut progress = ProgressDisplay::new(ProgressKind::None, false, &mut discarded);
     pull_if_missing(&mut progress, connection, name).await
 }

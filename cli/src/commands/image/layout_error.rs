@@ -61,7 +61,7 @@ pub(super) fn to_cli_error(error: LayoutError) -> CliError {
 
 #[cfg(test)]
 mod tests {
-    use bulkhead_oci::layout::{Layout, LayoutImage};
+    use bulkhead_oci::layout::{ImageLayout, LayoutImage};
     use bulkhead_oci::media_type;
     use bulkhead_proto::{Digest, limits};
 
@@ -84,7 +84,7 @@ mod tests {
         let directory = tempfile::tempdir().expect("a temporary directory");
         let path = directory.path().join("image.tar");
         std::fs::write(&path, archive).expect("the directory is writable");
-        Layout::open(&path)
+        ImageLayout::open(&path)
             .and_then(|layout| layout.verify(wanted))
             .map_err(|error| to_cli_error(error).code())
     }
@@ -98,7 +98,7 @@ mod tests {
         tar::Archive::new(packed().as_slice())
             .unpack(directory.path())
             .expect("the packed archive is valid");
-        let again = Layout::open(directory.path()).and_then(|layout| layout.verify(Some("web:1")));
+        let again = ImageLayout::open(directory.path()).and_then(|layout| layout.verify(Some("web:1")));
         assert_eq!(again.map_err(to_cli_error), Ok(image));
     }
 
@@ -165,7 +165,7 @@ mod tests {
         );
         std::fs::rename(&index, &real).expect("same directory");
         std::os::unix::fs::symlink(&real, &index).expect("same directory");
-        let read = Layout::open(directory.path()).and_then(|layout| layout.verify(None));
+        let read = ImageLayout::open(directory.path()).and_then(|layout| layout.verify(None));
         assert_eq!(
             read.map_err(|error| to_cli_error(error).code()),
             Err(Code::NotOciLayout)
@@ -205,7 +205,7 @@ mod tests {
         }
         top["manifests"] = listed.into();
         std::fs::write(&path, top.to_string()).expect("writable");
-        Layout::open(directory.path())
+        ImageLayout::open(directory.path())
             .and_then(|layout| layout.verify(None))
             .map_err(|error| to_cli_error(error).code())
     }

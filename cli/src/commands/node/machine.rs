@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use bulkhead_proto::wire::{ClusterStatus, Node, NodeStatus};
 use serde_json::Value;
 
-use crate::client::connection::Connection;
+use crate::client::connection::ApiConnection;
 use crate::error::{CliError, Code};
 use crate::output::text;
 
@@ -14,14 +14,14 @@ const MANAGER_FIELDS: [&str; 6] = ["role", "address", "leader", "desired_role", 
 
 /// One host of the cluster. A host that runs both a worker and a manager has a node object for each.
 #[derive(Debug)]
-pub(crate) struct Machine {
+pub(crate) struct ClusterHost {
     /// The node object that holds the machine's name: the worker's, if the machine has a worker.
     pub(crate) node: Node,
     /// The node object of the manager or standby manager, if the machine also runs a worker.
     pub(crate) companion: Option<Node>,
 }
 
-impl Machine {
+impl ClusterHost {
     /// Groups node objects by the machine that they run on.
     pub(crate) fn group(nodes: &[Node]) -> Vec<Self> {
         let by_id: BTreeMap<&[u8], &Node> = nodes.iter().map(|node| (&*node.id, node)).collect();
@@ -37,7 +37,7 @@ impl Machine {
     }
 
     /// Fetches a machine by its name, or by the node ID of its worker or manager.
-    pub(crate) async fn get(connection: &mut Connection, selector: &str) -> Result<Self, CliError> {
+    pub(crate) async fn get(connection: &mut ApiConnection, selector: &str) -> Result<Self, CliError> {
         let node: Node = connection.get(selector).await?;
         if node.companion_id.is_empty() {
             return Ok(Self {

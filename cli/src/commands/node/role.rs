@@ -6,9 +6,9 @@ use std::time::Duration;
 use bulkhead_proto::Code;
 use bulkhead_proto::wire::{Availability, Node, NodeChange, NodeStatus, Role, Volume};
 
-use super::{Machine, report_manager_exposure, send_node_change};
-use crate::app::App;
-use crate::client::connection::Connection;
+use super::{ClusterHost, report_manager_exposure, send_node_change};
+use crate::app::CliInvocation;
+use crate::client::connection::ApiConnection;
 use crate::client::wait::{self, WaitOptions};
 use crate::commands::host::ssh;
 use crate::error::CliError;
@@ -21,7 +21,7 @@ const DEMOTION_TIMEOUT: Duration = Duration::from_secs(120);
 ///
 /// A machine that runs only a worker has no manager daemon, and its worker cannot start one. `ssh_destination` starts it.
 pub(super) async fn promote(
-    app: &mut App<'_>,
+    app: &mut CliInvocation<'_>,
     nodes: Vec<String>,
     ssh_destination: Option<String>,
     waiting: WaitOptions,
@@ -37,7 +37,7 @@ pub(super) async fn promote(
     let mut connection = app.connect()?;
     for selector in nodes {
         if let Some(destination) = &ssh_destination {
-            let machine = Machine::get(&mut connection, &selector).await?;
+            let machine = ClusterHost::get(&mut connection, &selector).await?;
             if machine.manager().role().runs_tasks() {
                 ssh::add_manager(destination, &machine.node, &mut connection, app).await?;
             }
@@ -84,13 +84,13 @@ fn demotion_step(node: &Node, votes: bool) -> Option<&'static str> {
 
 /// Demotes a manager to a standby, which does not vote in Raft.
 pub(super) async fn demote(
-    app: &mut App<'_>,
+    app: &mut CliInvocation<'_>,
     node: String,
     clean: bool,
     waiting: WaitOptions,
 ) -> Result<(), CliError> {
     let mut connection = app.connect()?;
-    let was = Machine::get(&mut connection, &node).await?.manager().clone();
+    let was = ClusterHost::get(&mut connection, &node).await?.manager().clone();
     let id = send_node_change(&mut connection, &node, NodeChange::Demote, (false, clean)).await?;
     app.print(&format!("{id}\n"))?;
     if !was.role().is_raft_member() {
@@ -123,9 +123,9 @@ pub(super) async fn demote(
 ///
 /// Unless `force` is set, the machine's worker must be drained. Otherwise the removal would fail after the demotion.
 pub(super) async fn leave_quorum(
-    app: &mut App<'_>,
-    connection: &mut Connection,
-    machine: &Machine,
+    app: &mut CliInvocation<'_>,
+    connection: &mut ApiConnection,
+    machine: &ClusterHost,
     force: bool,
     clean: bool,
 ) -> Result<bool, CliError> {
@@ -189,8 +189,8 @@ pub(super) async fn leave_quorum(
 
 /// Shows the current step of a node's promotion or demotion until the role change is complete.
 async fn wait_for_role_change(
-    app: &mut App<'_>,
-    connection: &mut Connection,
+    app: &mut CliInvocation<'_>,
+    connection: &mut ApiConnection,
     id: &str,
     step: fn(&Node, bool) -> Option<&'static str>,
 ) -> Result<(), CliError> {

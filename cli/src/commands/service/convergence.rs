@@ -10,12 +10,12 @@ use bulkhead_proto::wire::{
 };
 use tokio::time::Instant;
 
-use super::crash_loop::{self, LastExit, ReplicaOutcome};
-use crate::client::connection::{Connection, Control};
+use super::crash_loop::{self, LastReplicaExit, ReplicaOutcome};
+use crate::client::connection::{ApiConnection, Control};
 use crate::client::wait;
 use crate::commands::explain;
 use crate::error::{CliError, Code, Exit};
-use crate::output::Progress;
+use crate::output::ProgressDisplay;
 use crate::view::task;
 
 /// Interval at which the CLI asks the cluster why a pending service replica has not been scheduled.
@@ -44,7 +44,7 @@ enum ConvergenceState<'a> {
     /// The update failed for this reason and was rolled back.
     RolledBack(String),
     /// A replica keeps exiting.
-    Failing(LastExit<'a>),
+    Failing(LastReplicaExit<'a>),
 }
 
 /// State that is carried between polls of one service.
@@ -184,9 +184,9 @@ fn by_slot(tasks: &[ListItem]) -> BTreeMap<u32, Vec<(&Task, &ListItem)>> {
 
 /// Waits until the services have converged. Fails as soon as one cannot converge without intervention.
 pub(super) async fn wait(
-    connection: &mut Connection,
+    connection: &mut ApiConnection,
     names: &[String],
-    progress: &mut Progress<'_>,
+    progress: &mut ProgressDisplay<'_>,
 ) -> Result<Exit, CliError> {
     let mut watched: Vec<_> = names
         .iter()
@@ -214,8 +214,8 @@ impl ServiceWatcher {
     async fn poll(
         &mut self,
         name: &str,
-        connection: &mut Connection,
-        progress: &mut Progress<'_>,
+        connection: &mut ApiConnection,
+        progress: &mut ProgressDisplay<'_>,
     ) -> Result<bool, CliError> {
         let subject = format!("service {name}");
         let summary = connection.one(Service::ABOUT, name).await?;

@@ -8,9 +8,9 @@ use bulkhead_proto::restart;
 use bulkhead_proto::wire::{ListItem, LogsRequest, ServiceSpec, Task, TaskState};
 use tokio::time::timeout;
 
-use crate::client::connection::{Connection, Control};
+use crate::client::connection::{ApiConnection, Control};
 use crate::error::{CliError, Code};
-use crate::output::{Progress, text};
+use crate::output::{ProgressDisplay, text};
 use crate::view::task;
 
 /// Number of exits after which a replica is considered to be in a crash loop.
@@ -28,12 +28,12 @@ pub(super) enum ReplicaOutcome<'a> {
     /// The replica completed successfully and will not be restarted.
     Done,
     /// The replica does not stay up.
-    Failing(LastExit<'a>),
+    Failing(LastReplicaExit<'a>),
 }
 
 /// The most recent exit of a failing replica.
 #[derive(Debug, PartialEq)]
-pub(super) struct LastExit<'a> {
+pub(super) struct LastReplicaExit<'a> {
     last: &'a ListItem,
     exit_count: usize,
     /// Whether the cluster will restart the replica after this exit.
@@ -86,7 +86,7 @@ pub(super) fn replica_outcome<'a>(
         .iter()
         .filter(|(task, _)| !before.contains(&task.id))
         .count();
-    let end = LastExit {
+    let end = LastReplicaExit {
         last,
         exit_count: times,
         will_restart: goes_on,
@@ -99,13 +99,13 @@ pub(super) fn replica_outcome<'a>(
     }
 }
 
-impl LastExit<'_> {
+impl LastReplicaExit<'_> {
     /// Prints the task's last log lines, and returns the error with which the command fails.
     pub(super) async fn report(
         &self,
-        connection: &mut Connection,
+        connection: &mut ApiConnection,
         service: &str,
-        progress: &mut Progress<'_>,
+        progress: &mut ProgressDisplay<'_>,
     ) -> CliError {
         let title = task::title(self.last);
         let task = self.last.of::<Task>().cloned().unwrap_or_default();
@@ -146,7 +146,7 @@ impl LastExit<'_> {
 }
 
 /// Fetches a task's last log lines, ignoring errors.
-async fn last_lines(connection: &mut Connection, task: &[u8], lines: &mut Vec<String>) {
+async fn last_lines(connection: &mut ApiConnection, task: &[u8], lines: &mut Vec<String>) {
     let request = LogsRequest {
         task: text::id(task),
         tail: Some(LOG_TAIL_LINES),

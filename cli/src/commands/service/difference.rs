@@ -3,13 +3,13 @@
 use bulkhead_proto::wire::{Service, ServiceSpec, ServiceVersion};
 use serde_json::Value;
 
-use crate::app::App;
+use crate::app::CliInvocation;
 use crate::error::{CliError, Code, Exit};
 use crate::view::spec::spec_json;
 
 /// Prints the differences between two specs of a service. The exit code is 11 if there are any.
 pub(super) fn print(
-    app: &mut App<'_>,
+    app: &mut CliInvocation<'_>,
     service: &Service,
     from: Option<u64>,
     to: Option<u64>,

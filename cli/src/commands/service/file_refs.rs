@@ -11,15 +11,15 @@ const OPTIONS_HINT: &str = "expected target=PATH, uid=, gid=, mode= or, for secr
 
 /// The parsed value of a `--secret` or `--config` flag.
 #[derive(Debug, Default)]
-struct FileOptions {
+struct SecretOrConfigFlagValue {
     source: String,
     target: Option<String>,
     owner: Option<FileOwner>,
     tls_port: u32,
 }
 
-fn parse_options(text: &str) -> Result<FileOptions, String> {
-    let mut all = FileOptions::default();
+fn parse_options(text: &str) -> Result<SecretOrConfigFlagValue, String> {
+    let mut all = SecretOrConfigFlagValue::default();
     let default_owner = owned_by_root(0o444);
     let id = |value: &str| {
         value

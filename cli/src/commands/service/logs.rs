@@ -10,11 +10,11 @@ use clap::Args;
 use regex::Regex;
 use serde_json::json;
 
-use crate::app::App;
-use crate::args::quantity::{Since, since};
-use crate::client::connection::{Connection, Control, RequestEffect, RequestTimeouts};
+use crate::app::CliInvocation;
+use crate::args::quantity::{PointInTime, since};
+use crate::client::connection::{ApiConnection, Control, RequestSideEffect, RequestTimeouts};
 use crate::error::{CliError, Exit, from_status};
-use crate::output::{Format, json_line, text};
+use crate::output::{OutputFormat, json_line, text};
 use crate::view::task;
 
 /// Flags of `service logs`.
@@ -49,10 +49,10 @@ struct LogOptions {
     tail: Option<u64>,
     /// Show only lines after this time: a duration like 10m, or a timestamp like 2026-01-31T12:00:00Z
     #[arg(long, value_name = "WHEN", value_parser = since)]
-    since: Option<Since>,
+    since: Option<PointInTime>,
     /// Show only lines before this time
     #[arg(long, value_name = "WHEN", value_parser = since, conflicts_with = "follow")]
-    until: Option<Since>,
+    until: Option<PointInTime>,
     /// Show only lines that match this regular expression
     #[arg(long, value_name = "PATTERN")]
     grep: Option<Regex>,
@@ -61,12 +61,12 @@ struct LogOptions {
     timestamps: bool,
 }
 
-pub(super) async fn run(logs: ServiceLogsArgs, app: &mut App<'_>) -> Result<Exit, CliError> {
+pub(super) async fn run(logs: ServiceLogsArgs, app: &mut CliInvocation<'_>) -> Result<Exit, CliError> {
     follow(logs.service, String::new(), logs.lines, app).await
 }
 
 /// Prints the logs of all services of a stack.
-pub(crate) async fn of_stack(logs: StackLogsArgs, app: &mut App<'_>) -> Result<Exit, CliError> {
+pub(crate) async fn of_stack(logs: StackLogsArgs, app: &mut CliInvocation<'_>) -> Result<Exit, CliError> {
     follow(String::new(), logs.stack, logs.lines, app).await
 }
 
@@ -75,7 +75,7 @@ async fn follow(
     service: String,
     stack: String,
     logs: LogOptions,
-    app: &mut App<'_>,
+    app: &mut CliInvocation<'_>,
 ) -> Result<Exit, CliError> {
     let mut connection = app.connect()?;
     let subject = match &*stack {
@@ -107,7 +107,7 @@ async fn follow(
     loop {
         let logs_of = async |mut control: Control| control.logs(request.clone()).await;
         let mut stream = connection
-            .call(RequestEffect::Read, timeouts, &subject, logs_of)
+            .call(RequestSideEffect::Read, timeouts, &subject, logs_of)
             .await?;
         let broken = loop {
             let response = tokio::select! {
@@ -154,7 +154,7 @@ fn matches_task(wanted: &str, id: &[u8], title: Option<&String>) -> bool {
 
 /// Fetches the display names of the tasks, by ID.
 async fn titles(
-    connection: &mut Connection,
+    connection: &mut ApiConnection,
     of: &LogsRequest,
 ) -> Result<BTreeMap<Vec<u8>, String>, CliError> {
     let tasks = connection.list(super::tasks(&of.service)).await?;
@@ -166,12 +166,12 @@ async fn titles(
 }
 
 fn show(
-    app: &mut App<'_>,
+    app: &mut CliInvocation<'_>,
     response: &LogsResponse,
     titles: &BTreeMap<Vec<u8>, String>,
     timestamps: bool,
 ) -> Result<(), CliError> {
-    let format = app.global.format.unwrap_or(Format::Table);
+    let format = app.global.format.unwrap_or(OutputFormat::Table);
     let resolve = !app.global.no_resolve;
     let mut out = String::new();
     for line in &response.lines {
@@ -185,9 +185,9 @@ fn show(
     app.print(&out)
 }
 
-fn render(line: &LogLine, title: &str, timestamps: bool, format: Format) -> String {
+fn render(line: &LogLine, title: &str, timestamps: bool, format: OutputFormat) -> String {
     let content = String::from_utf8_lossy(&line.text);
-    if format != Format::Table {
+    if format != OutputFormat::Table {
         let stream = if line.stderr { "stderr" } else { "stdout" };
         let value = json!({
             "task": title, "task_id": text::id(&line.task_id), "at": text::time(line.at),
@@ -237,12 +237,14 @@ mod tests {
             text: b"hi \x1b[2J\n".to_vec(),
         };
         assert_eq!(
-            render(&line, "web.1@w1", false, Format::Table),
+            render(&line, "web.1@w1", false, OutputFormat::Table),
             "web.1@w1 | hi \\u{1b}[2J\n"
         );
-        assert!(render(&line, "web.1@w1", true, Format::Table).starts_with("1970-01-01T00:00:01Z web.1@w1"));
+        assert!(
+            render(&line, "web.1@w1", true, OutputFormat::Table).starts_with("1970-01-01T00:00:01Z web.1@w1")
+        );
         let json: serde_json::Value =
-            serde_json::from_str(&render(&line, "web.1@w1", false, Format::Jsonl)).expect("an object");
+            serde_json::from_str(&render(&line, "web.1@w1", false, OutputFormat::Jsonl)).expect("an object");
         assert_eq!(
             (&json["stream"], &json["text"]),
             (&json!("stderr"), &json!("hi \u{1b}[2J"))

@@ -6,7 +6,7 @@ use bulkhead_proto::wire::RebalanceServicesRequest;
 use clap::Args;
 
 use super::{WaitOptions, wait_for};
-use crate::app::App;
+use crate::app::CliInvocation;
 use crate::client::connection::Control;
 use crate::error::{CliError, Exit};
 use crate::output::text;
@@ -24,7 +24,7 @@ pub(crate) struct RebalanceArgs {
     waiting: WaitOptions,
 }
 
-pub(super) async fn run(options: RebalanceArgs, app: &mut App<'_>) -> Result<Exit, CliError> {
+pub(super) async fn run(options: RebalanceArgs, app: &mut CliInvocation<'_>) -> Result<Exit, CliError> {
     let mut connection = app.connect()?;
     let services = if options.services.is_empty() {
         vec![String::new()]

@@ -16,7 +16,7 @@ use super::settings::ServiceSettingsArgs;
 use super::{WaitOptions, file_refs, value};
 use crate::args::field::{self, clap_parser};
 use crate::args::input;
-use crate::args::mount::{self, Mount};
+use crate::args::mount::{self, ServiceMount};
 use crate::args::parsers::name;
 use crate::args::parsers::{image_name, variable};
 use crate::error::{CliError, Code};
@@ -83,7 +83,7 @@ pub(crate) struct CreateServiceArgs {
     /// Service mode: 'replicated' runs --replicas replicas, 'global' one on each node. A job is not restarted
     /// once it has succeeded
     #[arg(long, value_name = "replicated|global|job|global-job", value_parser = mode)]
-    mode: Option<Mode>,
+    mode: Option<ServiceModeChoice>,
     /// Set a label
     #[arg(short, long, value_name = "KEY=VALUE", value_parser = field::label_value)]
     label: Vec<Label>,
@@ -93,18 +93,18 @@ pub(crate) struct CreateServiceArgs {
     /// it does not exist; with {{.Task.Slot}} in its name, each replica gets its own. /srv/media:/media is a
     /// bind mount, which requires an entry in the host's allowlist and a grant ('bulkhead grant --help')
     #[arg(short, long, value_name = "NAME:/PATH", value_parser = clap_parser(mount::volume))]
-    volume: Vec<Mount>,
+    volume: Vec<ServiceMount>,
     /// Add a mount in long syntax: type=volume,source=NAME,target=/path[,readonly],
     /// type=tmpfs,target=/path[,tmpfs-size=64m] or type=bind,source=/path,target=/path[,readonly]
     #[arg(long, value_name = "type=…,target=…", value_parser = clap_parser(mount::mount))]
-    mount: Vec<Mount>,
+    mount: Vec<ServiceMount>,
     /// Add a host device, like /dev/ttyUSB0, or a directory of devices; ':PATH' sets another path in /dev,
     /// ':r' makes it read-only. Like a bind mount, it requires an allowlist entry and a grant
     #[arg(long, value_name = "DEVICE[:PATH][:r]", value_parser = mount::device)]
-    device: Vec<Mount>,
+    device: Vec<ServiceMount>,
     /// Mount a tmpfs: PATH or PATH:size=64m
     #[arg(long, value_name = "PATH", value_parser = clap_parser(mount::tmpfs))]
-    tmpfs: Vec<Mount>,
+    tmpfs: Vec<ServiceMount>,
     #[command(flatten)]
     pub(super) waiting: WaitOptions,
     /// Command to run instead of the image's entrypoint and command. If it starts with an option, like -c
@@ -148,13 +148,13 @@ pub(crate) struct SpecChangeArgs {
     config_rm: Vec<String>,
     /// Add a volume or bind mount, replacing any mount at that path; see --volume of 'service create'
     #[arg(long, value_name = "NAME:/PATH", value_parser = clap_parser(mount::volume))]
-    volume_add: Vec<Mount>,
+    volume_add: Vec<ServiceMount>,
     /// Remove the volume or bind mount at this path; its data is kept
     #[arg(long, value_name = "PATH", visible_alias = "device-rm")]
     volume_rm: Vec<String>,
     /// Add a device; see --device of 'service create'
     #[arg(long, value_name = "DEVICE[:PATH][:r]", value_parser = mount::device)]
-    device_add: Vec<Mount>,
+    device_add: Vec<ServiceMount>,
     /// Add a constraint; see --constraint of 'service create'
     #[arg(long, value_name = "KEY==VALUE", value_parser = clap_parser(field::constraint))]
     constraint_add: Vec<Constraint>,
@@ -163,7 +163,7 @@ pub(crate) struct SpecChangeArgs {
     constraint_rm: Vec<Constraint>,
     /// Add a tmpfs mount, replacing any mount at that path
     #[arg(long, value_name = "PATH", value_parser = clap_parser(mount::tmpfs))]
-    tmpfs_add: Vec<Mount>,
+    tmpfs_add: Vec<ServiceMount>,
     /// Remove the tmpfs mount at this path
     #[arg(long, value_name = "PATH")]
     tmpfs_rm: Vec<String>,
@@ -213,12 +213,12 @@ pub(crate) struct SpecChangeArgs {
 
 /// A service mode: replicated or global, long-running or a job.
 #[derive(Debug, Clone, Copy, Default)]
-struct Mode {
+struct ServiceModeChoice {
     global: bool,
     job: bool,
 }
 
-fn mode(text: &str) -> Result<Mode, String> {
+fn mode(text: &str) -> Result<ServiceModeChoice, String> {
     let (global, job) = match text {
         "replicated" => (false, false),
         "global" => (true, false),
@@ -226,7 +226,7 @@ fn mode(text: &str) -> Result<Mode, String> {
         "global-job" => (true, true),
         _ => return Err("expected replicated, global, job or global-job".into()),
     };
-    Ok(Mode { global, job })
+    Ok(ServiceModeChoice { global, job })
 }
 
 impl CreateServiceArgs {

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use bulkhead_oci::Reference;
+use bulkhead_oci::ImageReference;
 use bulkhead_proto::wire::{
     ChangeResponse, CreateImageRequest, Image, PullImageRequest, PullImageResponse, PushImageRequest,
 };
@@ -72,7 +72,7 @@ pub(super) fn push(control: Control, request: &PushImageRequest) -> Result<Progr
 /// Prepares an image pull or push with the registry that `reference` names, using the credentials that the
 /// cluster stores for that registry.
 fn exchange(control: &Control, reference: &str) -> Result<ImageTransfer, Status> {
-    let reference = reference.parse::<Reference>();
+    let reference = reference.parse::<ImageReference>();
     let reference = reference.map_err(|error| check::invalid("image", &error.to_string()))?;
     let state = control.state();
     Ok(ImageTransfer {

@@ -1,7 +1,7 @@
 //! External registries: connection settings and credentials. The password is stored as a regular secret that
 //! is never sent to a worker.
 
-use bulkhead_oci::Reference;
+use bulkhead_oci::ImageReference;
 use bulkhead_proto::wire::{Cluster, Registry, Secret, SetRegistryRequest};
 use bulkhead_proto::{Code, limits};
 use bulkhead_raft::state::State;
@@ -21,7 +21,7 @@ pub(super) fn remote_from_request(
     password: &[u8],
 ) -> Result<RemoteRegistry, Status> {
     // Validate the name by parsing a sample image reference.
-    let named = format!("{}/x", request.name).parse::<Reference>();
+    let named = format!("{}/x", request.name).parse::<ImageReference>();
     if !named.is_ok_and(|reference| reference.registry == request.name) {
         let why = "a registry must be HOST or HOST:PORT, as at the start of its image names";
         return Err(check::invalid("name", why));

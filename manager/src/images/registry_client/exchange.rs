@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use ::http::{Method, StatusCode};
-use bulkhead_oci::{Reference, media_type};
+use bulkhead_oci::{ImageReference, media_type};
 use bulkhead_platform::sync::lock;
 use bulkhead_proto::wire::{Image, PulledBlob};
 use bulkhead_proto::{Digest, limits};
@@ -57,7 +57,7 @@ impl TransferProgress {
 pub(crate) struct ImageTransfer {
     pub(crate) local: Registry,
     pub(crate) remote: RemoteRegistry,
-    pub(crate) reference: Reference,
+    pub(crate) reference: ImageReference,
     pub(crate) progress: TransferProgress,
 }
 

@@ -10,8 +10,8 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 
 use super::work::{IMAGE, TaskWatch, remove, service};
-use super::{Bench, connections};
-use crate::report::{Row, Unit};
+use super::{BenchmarkRun, connections};
+use crate::report::{BenchmarkResultRow, MeasurementUnit};
 use bulkhead_harness::client::poll_until;
 use bulkhead_harness::nodes;
 
@@ -30,7 +30,7 @@ struct ProbeResult {
     bits: f64,
 }
 
-pub(super) async fn measure(bench: &mut Bench) -> anyhow::Result<Vec<Row>> {
+pub(super) async fn measure(bench: &mut BenchmarkRun) -> anyhow::Result<Vec<BenchmarkResultRow>> {
     let count = bench.times(2_000, 50);
     let cluster = bench.cluster().await?;
     cluster.pack_probe(IMAGE).await?;
@@ -109,26 +109,31 @@ pub(super) async fn measure(bench: &mut Bench) -> anyhow::Result<Vec<Row>> {
 /// The goal that a benchmark result is compared with, as display text and as a number.
 type Goal = (&'static str, f64);
 
-fn to_rows(pace: &ProbeResult, route: &str, goals: Option<[Goal; 3]>, count: usize) -> [Row; 3] {
+fn to_rows(
+    pace: &ProbeResult,
+    route: &str,
+    goals: Option<[Goal; 3]>,
+    count: usize,
+) -> [BenchmarkResultRow; 3] {
     let goal = |at: usize| goals.map(|all| all[at]);
-    let time = |what: &str, (median, p99): (f64, f64), goal: Option<Goal>, n: usize| Row {
+    let time = |what: &str, (median, p99): (f64, f64), goal: Option<Goal>, n: usize| BenchmarkResultRow {
         what: format!("{what}, {route}"),
-        median: Unit::Millis.format(median / 1e3),
-        p99: Unit::Millis.format(p99 / 1e3),
+        median: MeasurementUnit::Millis.format(median / 1e3),
+        p99: MeasurementUnit::Millis.format(p99 / 1e3),
         n: n.to_string(),
         goal: goal.map_or("", |(text, _)| text),
         reached: goal.map(|(_, limit)| median <= limit),
         figures: serde_json::json!({ "micros": [median, p99] }),
-        ..Row::default()
+        ..BenchmarkResultRow::default()
     };
-    let throughput = Row {
+    let throughput = BenchmarkResultRow {
         what: format!("throughput of one connection, {route}"),
         median: format!("{:.1} Gbit/s", pace.bits / 1e9),
         n: "1".to_owned(),
         goal: goal(2).map_or("", |(text, _)| text),
         reached: goal(2).map(|(_, limit)| pace.bits >= limit),
         figures: serde_json::json!({ "bits_per_second": pace.bits }),
-        ..Row::default()
+        ..BenchmarkResultRow::default()
     };
     let new = "a new connection and 64 bytes both ways";
     let open = "64 bytes both ways on an open connection";

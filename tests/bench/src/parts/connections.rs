@@ -8,7 +8,7 @@ use bulkhead_proto::wire::{Kind, RemoveRequest, Upstream};
 
 use super::calls::query_probe;
 use super::work::{TaskWatch, remove, service};
-use crate::report::{Row, Unit};
+use crate::report::{BenchmarkResultRow, MeasurementUnit};
 use crate::system::memory;
 
 /// The number of connections that one task opens, just below the limit of 10,000 per task. Two thirds of them
@@ -28,7 +28,7 @@ pub(super) async fn measure(
     control: &mut Control,
     nodes: &[(String, String)],
     many: usize,
-) -> anyhow::Result<Vec<Row>> {
+) -> anyhow::Result<Vec<BenchmarkResultRow>> {
     let names: Vec<String> = (0..UPSTREAM_COUNT)
         .map(|number| format!("known-{number}"))
         .collect();
@@ -70,25 +70,25 @@ pub(super) async fn measure(
             "requested {count} connections to {name}, but the probe returned {kept:?}"
         );
         let each = (used(proxies)? - before) / count as f64 / proxies as f64;
-        rows.push(Row {
+        rows.push(BenchmarkResultRow {
             what: format!("proxy memory per idle connection, {route}"),
             median: format!("{:.1} KiB", each / 1024.0),
             n: count.to_string(),
             goal: "≤ 16 KiB",
             reached: Some(each <= 16.0 * 1024.0),
             figures: serde_json::json!({ "bytes": each }),
-            ..Row::default()
+            ..BenchmarkResultRow::default()
         });
     }
     let whole = used(1)?;
-    rows.push(Row {
+    rows.push(BenchmarkResultRow {
         what: format!("a proxy with {many} open connections and {UPSTREAM_COUNT} upstreams"),
         n: "1".to_owned(),
-        median: Unit::Mebibytes.format(whole / MIB),
+        median: MeasurementUnit::Mebibytes.format(whole / MIB),
         goal: "≤ 200 MiB",
         reached: Some(whole <= 200.0 * MIB),
         figures: serde_json::json!({ "bytes": whole }),
-        ..Row::default()
+        ..BenchmarkResultRow::default()
     });
     for number in 0..groups.len() {
         remove(control, &format!("knows-{number}")).await?;

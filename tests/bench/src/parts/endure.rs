@@ -14,10 +14,10 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until};
 
 use super::write::{CONNECTIONS, VALUE_BYTES, connect};
-use super::{Bench, write};
+use super::{BenchmarkRun, write};
 use crate::load::{LoadParameters, RequestSender, round};
-use crate::report::{Row, Unit};
-use crate::samples::Summary;
+use crate::report::{BenchmarkResultRow, MeasurementUnit};
+use crate::samples::SampleStatistics;
 use bulkhead_harness::client::{create, new_id, secret};
 use bulkhead_harness::{TestCluster, status};
 
@@ -36,7 +36,7 @@ struct SecretChurnSender {
 }
 
 #[derive(Clone)]
-enum Request {
+enum SecretChurnRequest {
     Create(CreateSecretRequest),
     Remove(RemoveRequest),
 }
@@ -48,30 +48,30 @@ impl SecretChurnSender {
 }
 
 impl RequestSender for SecretChurnSender {
-    type Request = Request;
+    type Request = SecretChurnRequest;
 
-    fn next(&self) -> anyhow::Result<Request> {
+    fn next(&self) -> anyhow::Result<SecretChurnRequest> {
         let mut names = self.names();
         let oldest = (names.len() > SECRETS).then(|| names.pop_front()).flatten();
         Ok(match oldest {
-            Some(selector) => Request::Remove(RemoveRequest {
+            Some(selector) => SecretChurnRequest::Remove(RemoveRequest {
                 request_id: new_id()?,
                 kind: Kind::Secret.into(),
                 selector,
                 ..RemoveRequest::default()
             }),
-            None => Request::Create(secret(vec![0xA5; VALUE_BYTES])?),
+            None => SecretChurnRequest::Create(secret(vec![0xA5; VALUE_BYTES])?),
         })
     }
 
-    async fn send(&mut self, request: Request) -> Result<(), tonic::Status> {
+    async fn send(&mut self, request: SecretChurnRequest) -> Result<(), tonic::Status> {
         match request {
-            Request::Create(secret) => {
+            SecretChurnRequest::Create(secret) => {
                 let name = secret.name.clone();
                 create(&mut self.secrets.0, secret).await?;
                 self.names().push_back(name);
             }
-            Request::Remove(removal) => drop(self.secrets.0.remove_object(removal).await?),
+            SecretChurnRequest::Remove(removal) => drop(self.secrets.0.remove_object(removal).await?),
         }
         Ok(())
     }
@@ -79,7 +79,7 @@ impl RequestSender for SecretChurnSender {
 
 /// The results of one client.
 #[derive(Default)]
-struct ClientResult {
+struct EnduranceClientResult {
     latencies: Vec<Duration>,
     failed: usize,
 }
@@ -91,8 +91,8 @@ async fn run_paced_client(
     period: Duration,
     first: Duration,
     until: Instant,
-) -> anyhow::Result<ClientResult> {
-    let mut part = ClientResult::default();
+) -> anyhow::Result<EnduranceClientResult> {
+    let mut part = EnduranceClientResult::default();
     let mut due = Instant::now() + first;
     while due < until {
         sleep_until(due).await;
@@ -106,7 +106,7 @@ async fn run_paced_client(
     Ok(part)
 }
 
-pub(super) async fn measure(bench: &mut Bench) -> anyhow::Result<Vec<Row>> {
+pub(super) async fn measure(bench: &mut BenchmarkRun) -> anyhow::Result<Vec<BenchmarkResultRow>> {
     let length = Duration::from_secs(bench.times(30 * 60, 30) as u64);
     bench.cluster = None;
     let (cluster, _) = TestCluster::up(&bench.cluster_config(), 3, 0).await?;
@@ -142,7 +142,7 @@ pub(super) async fn measure(bench: &mut Bench) -> anyhow::Result<Vec<Row>> {
             until,
         ));
     }
-    let mut whole = ClientResult::default();
+    let mut whole = EnduranceClientResult::default();
     while let Some(part) = clients.join_next().await {
         let part = part??;
         whole.latencies.extend(part.latencies);
@@ -154,30 +154,30 @@ pub(super) async fn measure(bench: &mut Bench) -> anyhow::Result<Vec<Row>> {
         "a manager exited and was restarted"
     );
     let changes = term(&cluster, cluster.leader().await?).await? - before;
-    let summary = Summary::of_times(&whole.latencies).context("the benchmark measured no writes")?;
+    let summary = SampleStatistics::of_times(&whole.latencies).context("the benchmark measured no writes")?;
     let per_second = whole.latencies.len() as f64 / took.as_secs_f64();
     Ok(vec![
-        Row {
+        BenchmarkResultRow {
             what: format!(
                 "{} min of writes of 1 KiB and removals at {LOAD_PERCENT} % of {}: {}",
                 took.as_secs() / 60,
-                Unit::PerSecond.format(ceiling),
-                Unit::PerSecond.format(per_second)
+                MeasurementUnit::PerSecond.format(ceiling),
+                MeasurementUnit::PerSecond.format(per_second)
             ),
             goal: "no leader change, no failed write",
             reached: Some(changes == 0 && whole.failed == 0),
             against: format!(
                 "{changes} leader changes, {} failed, max {}",
                 whole.failed,
-                Unit::Millis.format(summary.max)
+                MeasurementUnit::Millis.format(summary.max)
             ),
             figures: serde_json::json!({
                 "ceiling_per_second": ceiling, "per_second": per_second, "milliseconds": summary,
                 "seconds": took.as_secs_f64(), "terms": changes, "failed": whole.failed,
             }),
-            ..Row::default()
+            ..BenchmarkResultRow::default()
         }
-        .with_summary(&summary, Unit::Millis),
+        .with_summary(&summary, MeasurementUnit::Millis),
     ])
 }
 

@@ -3,10 +3,10 @@
 use anyhow::Context as _;
 use tokio::time::Instant;
 
-use super::Bench;
+use super::BenchmarkRun;
 use super::work::{IMAGE, TaskWatch, remove, service};
-use crate::report::{Row, Unit};
-use crate::samples::Summary;
+use crate::report::{BenchmarkResultRow, MeasurementUnit};
+use crate::samples::SampleStatistics;
 use bulkhead_harness::TestCluster;
 
 /// The number of simulated workers. Their sessions and reports are real, but their tasks are not.
@@ -14,7 +14,7 @@ const FLEET: usize = 1_000;
 const TASKS_PER_WORKER: usize = 30;
 
 /// Measures the time from service creation until simulated workers report all tasks as running.
-pub(super) async fn measure(bench: &mut Bench) -> anyhow::Result<Vec<Row>> {
+pub(super) async fn measure(bench: &mut BenchmarkRun) -> anyhow::Result<Vec<BenchmarkResultRow>> {
     let (count, runs) = (bench.times(FLEET, 30), bench.times(5, 1));
     bench.cluster = None;
     let (cluster, _) = TestCluster::up(&bench.cluster_config(), 3, 0).await?;
@@ -39,13 +39,14 @@ pub(super) async fn measure(bench: &mut Bench) -> anyhow::Result<Vec<Row>> {
         times.push(start.elapsed().as_secs_f64());
         remove(&mut control, "many").await?;
     }
-    let summary = Summary::of(times).context("the benchmark completed no runs, so there is no result")?;
-    let row = Row {
+    let summary =
+        SampleStatistics::of(times).context("the benchmark completed no runs, so there is no result")?;
+    let row = BenchmarkResultRow {
         what: format!("{tasks} tasks on {count} simulated workers: request → all reported running"),
         goal: "≤ 8 s",
         reached: Some(summary.p50 <= 8.0),
         figures: serde_json::json!({ "seconds": summary }),
-        ..Row::default()
+        ..BenchmarkResultRow::default()
     };
-    Ok(vec![row.with_summary(&summary, Unit::Seconds)])
+    Ok(vec![row.with_summary(&summary, MeasurementUnit::Seconds)])
 }

@@ -10,10 +10,10 @@ use tokio::time::error::Elapsed;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
 use tonic::Status;
 
-use super::Bench;
+use super::BenchmarkRun;
 use crate::outage;
-use crate::report::{Row, Unit};
-use crate::samples::Summary;
+use crate::report::{BenchmarkResultRow, MeasurementUnit};
+use crate::samples::SampleStatistics;
 use bulkhead_harness::TestCluster;
 use bulkhead_harness::client::{Control, create, secret};
 
@@ -27,26 +27,26 @@ const WRITE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Shuts the leader down gracefully, and measures the longest time in which the other managers acknowledge no
 /// write.
-pub(super) async fn measure(bench: &mut Bench) -> anyhow::Result<Vec<Row>> {
+pub(super) async fn measure(bench: &mut BenchmarkRun) -> anyhow::Result<Vec<BenchmarkResultRow>> {
     let count = bench.times(100, 3);
     let cluster = bench.cluster().await?;
     let mut gaps = Vec::new();
     for _ in 0..count {
         gaps.push(hand_over(cluster).await?);
     }
-    let summary =
-        Summary::of_times(&gaps).context("the benchmark completed no runs, so there is no result")?;
+    let summary = SampleStatistics::of_times(&gaps)
+        .context("the benchmark completed no runs, so there is no result")?;
     Ok(vec![
-        Row {
+        BenchmarkResultRow {
             what: format!(
                 "graceful leader shutdown at {RATE} writes/s: longest gap between acknowledged writes"
             ),
             goal: "p99 ≤ 100 ms",
             reached: Some(summary.p99 <= 100.0),
             figures: serde_json::json!({ "milliseconds": summary }),
-            ..Row::default()
+            ..BenchmarkResultRow::default()
         }
-        .with_summary(&summary, Unit::Millis),
+        .with_summary(&summary, MeasurementUnit::Millis),
     ])
 }
 

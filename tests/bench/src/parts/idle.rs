@@ -5,9 +5,9 @@ use std::time::Duration;
 use anyhow::Context as _;
 use tokio::time::sleep;
 
-use super::Bench;
-use crate::report::{Row, Unit};
-use crate::samples::Summary;
+use super::BenchmarkRun;
+use crate::report::{BenchmarkResultRow, MeasurementUnit};
+use crate::samples::SampleStatistics;
 use crate::system::{cpu_of, memory};
 
 const IDLE_TIME: Duration = Duration::from_secs(60);
@@ -27,7 +27,7 @@ struct DaemonKind {
 
 /// Measures each daemon after an idle minute. Uses a new cluster, so that earlier loads do not affect the
 /// result.
-pub(super) async fn measure(bench: &mut Bench) -> anyhow::Result<Vec<Row>> {
+pub(super) async fn measure(bench: &mut BenchmarkRun) -> anyhow::Result<Vec<BenchmarkResultRow>> {
     let rest = if bench.options.quick {
         QUICK_IDLE_TIME
     } else {
@@ -77,12 +77,12 @@ pub(super) async fn measure(bench: &mut Bench) -> anyhow::Result<Vec<Row>> {
             resident.push(memory.resident as f64 / MIB);
             proportional.push(memory.proportional as f64 / MIB);
         }
-        let resident =
-            Summary::of(resident).context("the benchmark collected no samples, so there is no result")?;
-        let proportional =
-            Summary::of(proportional).context("the benchmark collected no samples, so there is no result")?;
+        let resident = SampleStatistics::of(resident)
+            .context("the benchmark collected no samples, so there is no result")?;
+        let proportional = SampleStatistics::of(proportional)
+            .context("the benchmark collected no samples, so there is no result")?;
         rows.push(
-            Row {
+            BenchmarkResultRow {
                 what: format!(
                     "resident memory of an idle {} after {} s",
                     kind.name,
@@ -92,13 +92,13 @@ pub(super) async fn measure(bench: &mut Bench) -> anyhow::Result<Vec<Row>> {
                 swarmkit: kind.swarmkit,
                 goal: kind.goal,
                 reached: kind.bound.map(|bound| resident.max <= bound),
-                against: format!("PSS {}", Unit::Mebibytes.format(proportional.p50)),
+                against: format!("PSS {}", MeasurementUnit::Mebibytes.format(proportional.p50)),
                 figures: serde_json::json!({
                     "rss_mib": resident, "pss_mib": proportional, "cpu_percent_of_a_core": percent,
                 }),
-                ..Row::default()
+                ..BenchmarkResultRow::default()
             }
-            .with_summary(&resident, Unit::Mebibytes),
+            .with_summary(&resident, MeasurementUnit::Mebibytes),
         );
     }
     Ok(rows)

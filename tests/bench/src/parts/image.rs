@@ -12,10 +12,10 @@ use sha2::{Digest as _, Sha256};
 use tokio::process::Command;
 use tokio::time::Instant;
 
-use super::Bench;
+use super::BenchmarkRun;
 use super::work::{TaskWatch, remove, service};
-use crate::report::{Row, Unit};
-use crate::samples::Summary;
+use crate::report::{BenchmarkResultRow, MeasurementUnit};
+use crate::samples::SampleStatistics;
 use crate::system::peak_memory;
 use bulkhead_harness::TestCluster;
 
@@ -25,7 +25,7 @@ const FILE_BYTES: usize = 100 << 10;
 const WORKERS: u8 = 10;
 
 /// Measures the time from archive to running task. Each round uses a new image, so that no layer is cached.
-pub(super) async fn measure(bench: &mut Bench) -> anyhow::Result<Vec<Row>> {
+pub(super) async fn measure(bench: &mut BenchmarkRun) -> anyhow::Result<Vec<BenchmarkResultRow>> {
     bench.end().await;
     let rounds = bench.times(5, 1);
     let (mut ours, mut docker, mut peak) = (Vec::new(), Vec::new(), 0);
@@ -61,35 +61,36 @@ pub(super) async fn measure(bench: &mut Bench) -> anyhow::Result<Vec<Row>> {
     )?;
     let all = run(&cluster, &archive, "bench:all", WORKERS.into()).await?;
 
-    let ours = Summary::of(ours).context("the benchmark completed no rounds, so there is no result")?;
-    let docker = Summary::of(docker);
+    let ours =
+        SampleStatistics::of(ours).context("the benchmark completed no rounds, so there is no result")?;
+    let docker = SampleStatistics::of(docker);
     let against = docker.map_or("docker did not load it".into(), |docker| {
         format!("{:.1} × docker load: {:.2} s", docker.p50 / ours.p50, docker.p50)
     });
-    let one = Row {
+    let one = BenchmarkResultRow {
         what: "image of 200 MiB, 10 layers: archive → loaded, unpacked, running on one worker".into(),
         goal: "≥ 1.5 × docker load",
         reached: docker.map(|docker| docker.p50 >= 1.5 * ours.p50),
         against,
         figures: serde_json::json!({ "seconds": ours, "docker_load_seconds": docker }),
-        ..Row::default()
+        ..BenchmarkResultRow::default()
     };
     let mebibytes = peak as f64 / f64::from(1 << 20);
     Ok(vec![
-        one.with_summary(&ours, Unit::Seconds),
-        Row {
+        one.with_summary(&ours, MeasurementUnit::Seconds),
+        BenchmarkResultRow {
             what: "… peak resident memory of a manager, launcher or worker meanwhile".into(),
-            median: Unit::Mebibytes.format(mebibytes),
+            median: MeasurementUnit::Mebibytes.format(mebibytes),
             n: "1".into(),
             goal: "≤ 64 MiB",
             reached: Some(mebibytes <= 64.0),
-            ..Row::default()
+            ..BenchmarkResultRow::default()
         },
-        Row {
+        BenchmarkResultRow {
             what: format!("… the same on {WORKERS} workers of this machine"),
-            median: Unit::Seconds.format(all.as_secs_f64()),
+            median: MeasurementUnit::Seconds.format(all.as_secs_f64()),
             n: "1".into(),
-            ..Row::default()
+            ..BenchmarkResultRow::default()
         },
     ])
 }

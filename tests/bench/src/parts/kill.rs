@@ -6,10 +6,10 @@ use anyhow::{Context as _, bail};
 use bulkhead_proto::wire::Role;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::Bench;
+use super::BenchmarkRun;
 use crate::outage;
-use crate::report::{Row, Unit};
-use crate::samples::Summary;
+use crate::report::{BenchmarkResultRow, MeasurementUnit};
+use crate::samples::SampleStatistics;
 use bulkhead_harness::TestCluster;
 use bulkhead_harness::client::{create, secret};
 
@@ -21,27 +21,27 @@ const RECOVERY_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Measures the time from `kill -9` of the leader until a new write is acknowledged. The client retries the
 /// write on the other two managers in turn, over established connections.
-pub(super) async fn measure(bench: &mut Bench) -> anyhow::Result<Vec<Row>> {
+pub(super) async fn measure(bench: &mut BenchmarkRun) -> anyhow::Result<Vec<BenchmarkResultRow>> {
     let count = bench.times(50, 3);
     let cluster = bench.cluster().await?;
     let mut times = Vec::new();
     for _ in 0..count {
         times.push(kill_leader(cluster).await?);
     }
-    let summary =
-        Summary::of_times(&times).context("the benchmark completed no runs, so there is no result")?;
+    let summary = SampleStatistics::of_times(&times)
+        .context("the benchmark completed no runs, so there is no result")?;
     let all: Vec<f64> = times.iter().map(|time| time.as_secs_f64() * 1e3).collect();
     Ok(vec![
-        Row {
+        BenchmarkResultRow {
             what: "kill -9 of the leader → next acknowledged write".into(),
             swarmkit: "15.4 s",
             goal: "p50 ≤ 250 ms, p99 ≤ 600 ms",
             reached: Some(summary.p50 <= 250.0 && summary.p99 <= 600.0),
-            against: format!("max {}", Unit::Millis.format(summary.max)),
+            against: format!("max {}", MeasurementUnit::Millis.format(summary.max)),
             figures: serde_json::json!({ "milliseconds": summary, "each": all }),
-            ..Row::default()
+            ..BenchmarkResultRow::default()
         }
-        .with_summary(&summary, Unit::Millis),
+        .with_summary(&summary, MeasurementUnit::Millis),
     ])
 }
 

@@ -17,10 +17,10 @@ use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout};
 use tonic::Streaming;
 
-use super::Bench;
+use super::BenchmarkRun;
 use crate::outage;
-use crate::report::{Row, Unit};
-use crate::samples::Summary;
+use crate::report::{BenchmarkResultRow, MeasurementUnit};
+use crate::samples::SampleStatistics;
 
 /// The number of workers. All connect to the leader, which is the worst case: a real worker picks a random
 /// manager.
@@ -29,7 +29,7 @@ const RECONNECT_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Measures the time from `kill -9` of the leader until every worker has a session with another manager, and
 /// counts the workers marked down.
-pub(super) async fn measure(bench: &mut Bench) -> anyhow::Result<Vec<Row>> {
+pub(super) async fn measure(bench: &mut BenchmarkRun) -> anyhow::Result<Vec<BenchmarkResultRow>> {
     let count = bench.times(FLEET, 30);
     bench.cluster = None;
     let (mut cluster, _) = TestCluster::up(&bench.cluster_config(), 3, 0).await?;
@@ -50,19 +50,19 @@ pub(super) async fn measure(bench: &mut Bench) -> anyhow::Result<Vec<Row>> {
     sleep(Timeouts::SHORTEST.node * 2).await; // by then, any worker that missed its heartbeats is marked down
     drop(all_back);
     let downs = downs.await??;
-    let summary =
-        Summary::of_times(&times).context("the benchmark collected no samples, so there is no result")?;
+    let summary = SampleStatistics::of_times(&times)
+        .context("the benchmark collected no samples, so there is no result")?;
     let figures = serde_json::json!({ "milliseconds": summary, "called_down": downs });
     Ok(vec![
-        Row {
+        BenchmarkResultRow {
             what: format!("kill -9 of the leader with {count} workers connected → new session, {downs} marked down; each"),
             goal: "the last ≤ 5 s, none marked down",
             reached: Some(summary.max <= 5_000.0 && downs == 0),
-            against: format!("max {}", Unit::Millis.format(summary.max)),
+            against: format!("max {}", MeasurementUnit::Millis.format(summary.max)),
             figures,
-            ..Row::default()
+            ..BenchmarkResultRow::default()
         }
-        .with_summary(&summary, Unit::Millis),
+        .with_summary(&summary, MeasurementUnit::Millis),
     ])
 }
 

@@ -10,9 +10,9 @@ use futures::future::try_join_all;
 use tokio::time::{Instant, sleep, timeout};
 use tonic::Code;
 
-use super::Bench;
-use crate::report::{Row, Unit};
-use crate::samples::Summary;
+use super::BenchmarkRun;
+use crate::report::{BenchmarkResultRow, MeasurementUnit};
+use crate::samples::SampleStatistics;
 use bulkhead_harness::client::new_id;
 
 /// Interval between polls of a manager that still serves the node.
@@ -22,7 +22,7 @@ const REVOCATION_TIMEOUT: Duration = Duration::from_secs(10);
 /// Measures how long a node removal takes to become effective, starting when `node rm` returns. The removal
 /// is effective when every manager denies the node's key on an established connection and the node's stream
 /// is closed.
-pub(super) async fn measure(bench: &mut Bench) -> anyhow::Result<Vec<Row>> {
+pub(super) async fn measure(bench: &mut BenchmarkRun) -> anyhow::Result<Vec<BenchmarkResultRow>> {
     let count = bench.times(200, 5);
     let cluster = bench.cluster().await?;
     let addresses: Vec<String> = cluster
@@ -68,18 +68,18 @@ pub(super) async fn measure(bench: &mut Bench) -> anyhow::Result<Vec<Row>> {
             .context("a manager still accepts requests from the removed node")??;
         times.push(start.elapsed());
     }
-    let summary =
-        Summary::of_times(&times).context("the benchmark completed no runs, so there is no result")?;
+    let summary = SampleStatistics::of_times(&times)
+        .context("the benchmark completed no runs, so there is no result")?;
     Ok(vec![
-        Row {
+        BenchmarkResultRow {
             what: "`node rm` → denied by every manager, and its stream closed".into(),
             swarmkit: "up to a certificate's lifetime",
             goal: "p99 ≤ 1 s",
             reached: Some(summary.p99 <= 1_000.0),
             figures: serde_json::json!({ "milliseconds": summary }),
-            ..Row::default()
+            ..BenchmarkResultRow::default()
         }
-        .with_summary(&summary, Unit::Millis),
+        .with_summary(&summary, MeasurementUnit::Millis),
     ])
 }
 

@@ -7,9 +7,9 @@ use futures::future::try_join_all;
 use tokio::time::Instant;
 use tonic::transport::Channel;
 
-use super::Bench;
-use crate::report::{Row, Unit};
-use crate::samples::Summary;
+use super::BenchmarkRun;
+use crate::report::{BenchmarkResultRow, MeasurementUnit};
+use crate::samples::SampleStatistics;
 use bulkhead_harness::TestCluster;
 use bulkhead_simulated_worker::{SimulatedWorker, renew};
 
@@ -18,7 +18,7 @@ const FLEET: usize = 1_000;
 
 /// Measures how long all workers take to renew their certificates concurrently over established connections.
 /// Then measures a root CA rotation while 1% of the workers are down.
-pub(super) async fn measure(bench: &mut Bench) -> anyhow::Result<Vec<Row>> {
+pub(super) async fn measure(bench: &mut BenchmarkRun) -> anyhow::Result<Vec<BenchmarkResultRow>> {
     let count = bench.times(FLEET, 30);
     bench.cluster = None;
     let (cluster, _) = TestCluster::up(&bench.cluster_config(), 3, 0).await?;
@@ -33,7 +33,7 @@ pub(super) async fn measure(bench: &mut Bench) -> anyhow::Result<Vec<Row>> {
     Ok(vec![renewals, rotation])
 }
 
-async fn renewals(fleet: &[SimulatedWorker]) -> anyhow::Result<Row> {
+async fn renewals(fleet: &[SimulatedWorker]) -> anyhow::Result<BenchmarkResultRow> {
     let mut channels: Vec<(&SimulatedWorker, Channel)> = Vec::new();
     for node in fleet {
         let channel = node.channel(node.manager())?;
@@ -49,9 +49,9 @@ async fn renewals(fleet: &[SimulatedWorker]) -> anyhow::Result<Row> {
     let (times, retries): (Vec<Duration>, Vec<usize>) = try_join_all(all).await?.into_iter().unzip();
     let retries: usize = retries.iter().sum();
     let rate = fleet.len() as f64 / start.elapsed().as_secs_f64();
-    let summary =
-        Summary::of_times(&times).context("the benchmark collected no samples, so there is no result")?;
-    Ok(Row {
+    let summary = SampleStatistics::of_times(&times)
+        .context("the benchmark collected no samples, so there is no result")?;
+    Ok(BenchmarkResultRow {
         what: format!(
             "{} workers renew concurrently: certificates/s {rate:.0}, {retries} retries; each",
             fleet.len()
@@ -59,12 +59,15 @@ async fn renewals(fleet: &[SimulatedWorker]) -> anyhow::Result<Row> {
         goal: "≥ 5,000/s",
         reached: Some(rate >= 5_000.0),
         figures: serde_json::json!({ "milliseconds": summary, "per_second": rate, "put_off": retries }),
-        ..Row::default()
+        ..BenchmarkResultRow::default()
     }
-    .with_summary(&summary, Unit::Millis))
+    .with_summary(&summary, MeasurementUnit::Millis))
 }
 
-async fn rotation(cluster: &TestCluster, fleet: &mut [SimulatedWorker]) -> anyhow::Result<Row> {
+async fn rotation(
+    cluster: &TestCluster,
+    fleet: &mut [SimulatedWorker],
+) -> anyhow::Result<BenchmarkResultRow> {
     let dead = (fleet.len() / 100).max(1);
     for node in &mut fleet[..dead] {
         node.crash();
@@ -81,9 +84,9 @@ async fn rotation(cluster: &TestCluster, fleet: &mut [SimulatedWorker]) -> anyho
             "none",
         ])
         .await?;
-    let summary = Summary::of(vec![start.elapsed().as_secs_f64()])
+    let summary = SampleStatistics::of(vec![start.elapsed().as_secs_f64()])
         .context("the benchmark did not measure the root CA rotation")?;
-    Ok(Row {
+    Ok(BenchmarkResultRow {
         what: format!(
             "root rotation, 3 managers and {} simulated workers, {dead} of them dead",
             fleet.len()
@@ -92,7 +95,7 @@ async fn rotation(cluster: &TestCluster, fleet: &mut [SimulatedWorker]) -> anyho
         goal: "≤ 3 s",
         reached: Some(summary.p50 <= 3.0),
         figures: serde_json::json!({ "seconds": summary }),
-        ..Row::default()
+        ..BenchmarkResultRow::default()
     }
-    .with_summary(&summary, Unit::Seconds))
+    .with_summary(&summary, MeasurementUnit::Seconds))
 }

@@ -3,15 +3,15 @@
 use anyhow::Context as _;
 use tokio::time::Instant;
 
-use super::Bench;
-use crate::report::{Row, Unit};
-use crate::samples::Summary;
+use super::BenchmarkRun;
+use crate::report::{BenchmarkResultRow, MeasurementUnit};
+use crate::samples::SampleStatistics;
 use bulkhead_harness::TestCluster;
 
 /// Measures how long the CLI command for a root CA rotation takes. The command polls every 0.2 s until the
 /// previous root CA is removed. This benchmark uses its own cluster, because the rotation would invalidate
 /// the operator certificate that the other benchmarks use.
-pub(super) async fn measure(bench: &mut Bench) -> anyhow::Result<Vec<Row>> {
+pub(super) async fn measure(bench: &mut BenchmarkRun) -> anyhow::Result<Vec<BenchmarkResultRow>> {
     let count = bench.times(10, 2);
     bench.cluster = None;
     let (cluster, _) = TestCluster::up(&bench.cluster_config(), 3, 5).await?;
@@ -23,16 +23,17 @@ pub(super) async fn measure(bench: &mut Bench) -> anyhow::Result<Vec<Row>> {
             .await?;
         times.push(start.elapsed().as_secs_f64());
     }
-    let summary = Summary::of(times).context("the benchmark completed no runs, so there is no result")?;
+    let summary =
+        SampleStatistics::of(times).context("the benchmark completed no runs, so there is no result")?;
     Ok(vec![
-        Row {
+        BenchmarkResultRow {
             what: "root rotation, 3 managers and 5 workers: command → previous root removed".into(),
             swarmkit: "3.06 s",
             goal: "≤ 1.5 s",
             reached: Some(summary.p50 <= 1.5),
             figures: serde_json::json!({ "seconds": summary }),
-            ..Row::default()
+            ..BenchmarkResultRow::default()
         }
-        .with_summary(&summary, Unit::Seconds),
+        .with_summary(&summary, MeasurementUnit::Seconds),
     ])
 }

@@ -6,16 +6,16 @@ use anyhow::Context as _;
 use bulkhead_proto::NodeId;
 use tokio::time::Instant;
 
-use super::Bench;
+use super::BenchmarkRun;
 use super::work::{IMAGE, TaskWatch, remove, service};
-use crate::report::{Row, Unit};
-use crate::samples::Summary;
+use crate::report::{BenchmarkResultRow, MeasurementUnit};
+use crate::samples::SampleStatistics;
 use crate::system::{cpu_of, cpu_of_tree};
 use bulkhead_harness::{TestCluster, nodes};
 
 const TASKS: u32 = 100;
 
-struct RunResult {
+struct TaskBenchmarkResult {
     took: Duration,
     worker_cpu: Duration,
     managers_cpu: Duration,
@@ -23,7 +23,7 @@ struct RunResult {
 
 /// Measures the time to start the tasks on one node, in a cluster with three managers. A warm-up service with
 /// one task unpacks the image first, and a constraint pins the service to that node.
-pub(super) async fn measure(bench: &mut Bench) -> anyhow::Result<Vec<Row>> {
+pub(super) async fn measure(bench: &mut BenchmarkRun) -> anyhow::Result<Vec<BenchmarkResultRow>> {
     let count = bench.times(5, 1);
     let cluster = bench.cluster().await?;
     cluster.pack_probe(IMAGE).await?;
@@ -32,22 +32,22 @@ pub(super) async fn measure(bench: &mut Bench) -> anyhow::Result<Vec<Row>> {
     for _ in 0..count {
         runs.push(run(cluster, TASKS).await?);
     }
-    let took = Summary::of(runs.iter().map(|run| run.took.as_secs_f64()))
+    let took = SampleStatistics::of(runs.iter().map(|run| run.took.as_secs_f64()))
         .context("the benchmark completed no runs, so there is no result")?;
     let per_task = |cpu: Duration| cpu.as_secs_f64() / f64::from(TASKS);
-    let cpu = Summary::of(runs.iter().map(|run| per_task(run.worker_cpu)))
+    let cpu = SampleStatistics::of(runs.iter().map(|run| per_task(run.worker_cpu)))
         .context("the benchmark completed no runs, so there is no result")?;
-    let managers = Summary::of(runs.iter().map(|run| per_task(run.managers_cpu)))
+    let managers = SampleStatistics::of(runs.iter().map(|run| per_task(run.managers_cpu)))
         .context("the benchmark completed no runs, so there is no result")?;
-    let all = Row {
+    let all = BenchmarkResultRow {
         what: format!("{TASKS} tasks on one node: request → all running"),
         swarmkit: "7.3 s",
         goal: "≤ 1 s",
         reached: Some(took.p50 <= 1.0),
         figures: serde_json::json!({ "seconds": took }),
-        ..Row::default()
+        ..BenchmarkResultRow::default()
     };
-    let each = Row {
+    let each = BenchmarkResultRow {
         what: "… CPU time per task: launcher, worker, supervisor, start of the task".into(),
         swarmkit: "0.133 s (machine)",
         goal: "≤ 0.015 s",
@@ -57,12 +57,12 @@ pub(super) async fn measure(bench: &mut Bench) -> anyhow::Result<Vec<Row>> {
         n: format!("{} × {TASKS}", cpu.n),
         against: format!("3 managers: {:.4} s", managers.p50),
         figures: serde_json::json!({ "node_seconds": cpu, "managers_seconds": managers }),
-        ..Row::default()
+        ..BenchmarkResultRow::default()
     };
-    Ok(vec![all.with_summary(&took, Unit::Seconds), each])
+    Ok(vec![all.with_summary(&took, MeasurementUnit::Seconds), each])
 }
 
-async fn run(cluster: &TestCluster, replicas: u32) -> anyhow::Result<RunResult> {
+async fn run(cluster: &TestCluster, replicas: u32) -> anyhow::Result<TaskBenchmarkResult> {
     let leader = cluster.leader().await?;
     let mut control = cluster.operator()?.control(&cluster.managers[leader].address)?;
     let worker = &cluster.workers[0];
@@ -84,7 +84,7 @@ async fn run(cluster: &TestCluster, replicas: u32) -> anyhow::Result<RunResult> 
     control.create_service(request).await?;
     watch.wait_for_running(replicas as usize, |_| true).await?;
     let took = start.elapsed();
-    let run = RunResult {
+    let run = TaskBenchmarkResult {
         took,
         worker_cpu: cpu_of_tree(launcher).saturating_sub(worker_before),
         managers_cpu: cpu_of(&managers).saturating_sub(managers_before),

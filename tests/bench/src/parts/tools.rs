@@ -8,24 +8,24 @@ use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use tokio::process::Command;
 
-use super::Bench;
-use crate::report::{Row, Unit};
+use super::BenchmarkRun;
+use crate::report::{BenchmarkResultRow, MeasurementUnit};
 
 #[derive(Deserialize)]
 struct LogStoreResults {
     n: usize,
-    log_store: Latencies,
-    plain_file: Latencies,
+    log_store: LatencyPercentiles,
+    plain_file: LatencyPercentiles,
 }
 
 #[derive(Deserialize)]
-struct Latencies {
+struct LatencyPercentiles {
     p50_ms: f64,
     p99_ms: f64,
 }
 
 /// Compares the log store with a plain preallocated file on the measured disk.
-pub(super) async fn log_store(bench: &Bench) -> anyhow::Result<Vec<Row>> {
+pub(super) async fn log_store(bench: &BenchmarkRun) -> anyhow::Result<Vec<BenchmarkResultRow>> {
     let directory = bench.directory().to_string_lossy().into_owned();
     let line = [
         "run",
@@ -41,20 +41,20 @@ pub(super) async fn log_store(bench: &Bench) -> anyhow::Result<Vec<Row>> {
     ];
     let (log, figures): (LogStoreResults, _) = cargo(&line).await?;
     let ratio = log.plain_file.p50_ms / log.log_store.p50_ms;
-    Ok(vec![Row {
+    Ok(vec![BenchmarkResultRow {
         what: "log store alone, 64 × 1 KiB per batch, encrypted".into(),
-        median: Unit::Millis.format(log.log_store.p50_ms),
-        p99: Unit::Millis.format(log.log_store.p99_ms),
+        median: MeasurementUnit::Millis.format(log.log_store.p50_ms),
+        p99: MeasurementUnit::Millis.format(log.log_store.p99_ms),
         n: log.n.to_string(),
         goal: "≥ 0.8 of a preallocated file",
         reached: Some(ratio >= 0.8),
         against: format!(
             "{ratio:.2} of {} (p99 {})",
-            Unit::Millis.format(log.plain_file.p50_ms),
-            Unit::Millis.format(log.plain_file.p99_ms)
+            MeasurementUnit::Millis.format(log.plain_file.p50_ms),
+            MeasurementUnit::Millis.format(log.plain_file.p99_ms)
         ),
         figures,
-        ..Row::default()
+        ..BenchmarkResultRow::default()
     }])
 }
 
@@ -68,33 +68,33 @@ struct TaskStartResults {
 }
 
 /// Measures the time from asking the launcher to start a task until the task's process calls `exec`.
-pub(super) async fn task_start() -> anyhow::Result<Vec<Row>> {
+pub(super) async fn task_start() -> anyhow::Result<Vec<BenchmarkResultRow>> {
     anyhow::ensure!(
         nix::unistd::geteuid().is_root(),
         "the sandbox benchmark requires root"
     );
     let line = ["bench", "-q", "-p", "bulkhead-launcher", "--bench", "start"];
     let (start, figures): (TaskStartResults, _) = cargo(&line).await?;
-    let network = Row {
+    let network = BenchmarkResultRow {
         what: "additional time for the service network".into(),
-        median: Unit::Millis.format(start.network_adds_ms),
+        median: MeasurementUnit::Millis.format(start.network_adds_ms),
         n: start.n.to_string(),
         goal: "≤ 0.5 ms",
         reached: Some(start.network_adds_ms <= 0.5),
-        ..Row::default()
+        ..BenchmarkResultRow::default()
     };
-    let start = Row {
+    let start = BenchmarkResultRow {
         what: "one task: request to the launcher → application started".into(),
-        median: Unit::Millis.format(start.p50_ms),
-        p99: Unit::Millis.format(start.p99_ms),
+        median: MeasurementUnit::Millis.format(start.p50_ms),
+        p99: MeasurementUnit::Millis.format(start.p99_ms),
         n: start.n.to_string(),
-        cpu: Unit::Millis.format(start.cpu_ms_per_task),
+        cpu: MeasurementUnit::Millis.format(start.cpu_ms_per_task),
         swarmkit: "",
         goal: "p50 ≤ 5 ms",
         reached: Some(start.p50_ms <= 5.0),
         against: "crun 27.8 ms*, runc 45.3 ms*".into(),
         figures,
-        ..Row::default()
+        ..BenchmarkResultRow::default()
     };
     Ok(vec![start, network])
 }
@@ -117,35 +117,35 @@ struct ClusterSizeResults {
 }
 
 /// Measures the cost of scheduling decisions for small to large clusters.
-pub(super) async fn decide() -> anyhow::Result<Vec<Row>> {
+pub(super) async fn decide() -> anyhow::Result<Vec<BenchmarkResultRow>> {
     let line = ["bench", "-q", "-p", "bulkhead-manager", "--bench", "decide"];
     let (decided, figures): (SchedulerResults, _) = cargo(&line).await?;
-    let mut rows: Vec<Row> = decided
+    let mut rows: Vec<BenchmarkResultRow> = decided
         .sizes
         .iter()
-        .map(|size| Row {
+        .map(|size| BenchmarkResultRow {
             what: format!("scheduling 20,000 tasks: {} nodes", size.nodes),
-            median: Unit::PerSecond.format(size.placements_per_s),
+            median: MeasurementUnit::PerSecond.format(size.placements_per_s),
             n: "1".into(),
             goal: "≥ 200,000/s",
             reached: Some(size.placements_per_s >= 200_000.0),
-            ..Row::default()
+            ..BenchmarkResultRow::default()
         })
         .collect();
     let largest = decided
         .sizes
         .last()
         .context("the scheduler benchmark returned no result for any cluster size")?;
-    let row = |what: &str, millis: f64, goal: &'static str, most: f64| Row {
+    let row = |what: &str, millis: f64, goal: &'static str, most: f64| BenchmarkResultRow {
         what: format!("… at {} nodes: {what}", largest.nodes),
-        median: Unit::Millis.format(millis),
+        median: MeasurementUnit::Millis.format(millis),
         n: "1".into(),
         goal,
         reached: Some(millis <= most),
-        ..Row::default()
+        ..BenchmarkResultRow::default()
     };
-    let one_more = Row {
-        p99: Unit::Millis.format(largest.one_more_p99_ms),
+    let one_more = BenchmarkResultRow {
+        p99: MeasurementUnit::Millis.format(largest.one_more_p99_ms),
         n: "200".into(),
         reached: Some(largest.one_more_p99_ms <= 1.0),
         ..row("one more task", largest.one_more_p50_ms, "p99 ≤ 1 ms", 1.0)
@@ -170,7 +170,7 @@ pub(super) async fn decide() -> anyhow::Result<Vec<Row>> {
             "≤ 500 ms",
             500.0,
         ),
-        Row {
+        BenchmarkResultRow {
             figures,
             ..row(
                 "10,000 unschedulable tasks, with reasons",

@@ -2,14 +2,14 @@
 
 use anyhow::Context as _;
 
-use super::Bench;
-use crate::report::{Row, Unit};
-use crate::samples::Summary;
+use super::BenchmarkRun;
+use crate::report::{BenchmarkResultRow, MeasurementUnit};
+use crate::samples::SampleStatistics;
 use bulkhead_harness::TestCluster;
 
 /// Measures cluster startup. All daemons start concurrently, and join as soon as the first manager issues join
 /// tokens.
-pub(super) async fn measure(bench: &mut Bench) -> anyhow::Result<Vec<Row>> {
+pub(super) async fn measure(bench: &mut BenchmarkRun) -> anyhow::Result<Vec<BenchmarkResultRow>> {
     let mut times = Vec::new();
     for _ in 0..bench.times(10, 2) {
         bench.cluster = None;
@@ -17,15 +17,16 @@ pub(super) async fn measure(bench: &mut Bench) -> anyhow::Result<Vec<Row>> {
         bench.cluster = Some(cluster);
         times.push(took.as_secs_f64());
     }
-    let summary = Summary::of(times).context("the benchmark completed no runs, so there is no result")?;
+    let summary =
+        SampleStatistics::of(times).context("the benchmark completed no runs, so there is no result")?;
     Ok(vec![
-        Row {
+        BenchmarkResultRow {
             what: "cluster of 3 managers and 2 workers: first daemon started → all ready".into(),
             goal: "≤ 5 s",
             reached: Some(summary.p50 <= 5.0),
             figures: serde_json::json!({ "seconds": summary }),
-            ..Row::default()
+            ..BenchmarkResultRow::default()
         }
-        .with_summary(&summary, Unit::Seconds),
+        .with_summary(&summary, MeasurementUnit::Seconds),
     ])
 }

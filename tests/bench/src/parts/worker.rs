@@ -7,11 +7,11 @@ use anyhow::Context as _;
 use bulkhead_proto::wire::{Role, Task};
 use tokio::time::{Instant, sleep};
 
-use super::Bench;
+use super::BenchmarkRun;
 use super::work::{IMAGE, TaskWatch, is_running, remove, service, tasks};
 use crate::outage;
-use crate::report::{Row, Unit};
-use crate::samples::Summary;
+use crate::report::{BenchmarkResultRow, MeasurementUnit};
+use crate::samples::SampleStatistics;
 use bulkhead_harness::TestCluster;
 use bulkhead_harness::client::poll_until;
 
@@ -22,7 +22,7 @@ const LEADER_SETTLE_TIME: Duration = Duration::from_secs(5);
 
 /// Kills a node's launcher, worker, supervisors and tasks simultaneously, and measures the time until the
 /// tasks run elsewhere.
-pub(super) async fn measure(bench: &mut Bench) -> anyhow::Result<Vec<Row>> {
+pub(super) async fn measure(bench: &mut BenchmarkRun) -> anyhow::Result<Vec<BenchmarkResultRow>> {
     let count = bench.times(10, 2);
     let cluster = bench.cluster().await?;
     cluster.pack_probe(IMAGE).await?;
@@ -32,28 +32,29 @@ pub(super) async fn measure(bench: &mut Bench) -> anyhow::Result<Vec<Row>> {
         times.push(lost.as_secs_f64());
         starts.push(started);
     }
-    let summary = Summary::of(times).context("the benchmark completed no runs, so there is no result")?;
-    let started =
-        Summary::of_times(&starts).context("the benchmark completed no runs, so there is no result")?;
+    let summary =
+        SampleStatistics::of(times).context("the benchmark completed no runs, so there is no result")?;
+    let started = SampleStatistics::of_times(&starts)
+        .context("the benchmark completed no runs, so there is no result")?;
     Ok(vec![
-        Row {
+        BenchmarkResultRow {
             what: "a worker's start, launcher included → session with a manager".into(),
             swarmkit: "105 ms",
             goal: "≤ 100 ms",
             reached: Some(started.p50 <= 100.0),
             figures: serde_json::json!({ "milliseconds": started }),
-            ..Row::default()
+            ..BenchmarkResultRow::default()
         }
-        .with_summary(&started, Unit::Millis),
-        Row {
+        .with_summary(&started, MeasurementUnit::Millis),
+        BenchmarkResultRow {
             what: "worker lost (kill -9 of all its processes) → its tasks run elsewhere".into(),
             swarmkit: "18.2 s",
             goal: "≤ 4 s",
             reached: Some(summary.p50 <= 4.0),
             figures: serde_json::json!({ "seconds": summary }),
-            ..Row::default()
+            ..BenchmarkResultRow::default()
         }
-        .with_summary(&summary, Unit::Seconds),
+        .with_summary(&summary, MeasurementUnit::Seconds),
     ])
 }
 

@@ -7,12 +7,12 @@ use anyhow::Context as _;
 use bulkhead_proto::wire::CreateSecretRequest;
 use serde::Serialize;
 
-use super::Bench;
-use crate::etcd::{self, Etcd};
+use super::BenchmarkRun;
+use crate::etcd::{self, EtcdCluster};
 use crate::floor::{concurrent_flushes, tls_round_trips};
 use crate::load::{LoadParameters, RequestSender, round};
-use crate::report::{Row, Unit};
-use crate::samples::Summary;
+use crate::report::{BenchmarkResultRow, MeasurementUnit};
+use crate::samples::SampleStatistics;
 use crate::system::{BackgroundLoad, cpu_of};
 use bulkhead_harness::client::{Control, create, secret};
 use bulkhead_harness::{TestCluster, status};
@@ -39,7 +39,7 @@ impl RequestSender for SecretWriter {
 
 /// The accumulated results of all benchmark rounds at one load level, for either Bulkhead or etcd.
 #[derive(Debug, Default)]
-struct Measurements {
+struct WriteMeasurements {
     rates: Vec<f64>,
     latencies: Vec<Duration>,
     servers_cpu: Duration,
@@ -50,14 +50,14 @@ struct Measurements {
 
 #[derive(Debug, Serialize)]
 struct WriteStatistics {
-    per_second: Summary,
-    latency_ms: Summary,
+    per_second: SampleStatistics,
+    latency_ms: SampleStatistics,
     servers_cpu_ms_per_write: f64,
     client_cpu_ms_per_write: f64,
     retries: usize,
 }
 
-impl Measurements {
+impl WriteMeasurements {
     async fn round<S: RequestSender>(
         &mut self,
         connections: &[S],
@@ -80,9 +80,10 @@ impl Measurements {
     fn figures(&self) -> anyhow::Result<WriteStatistics> {
         let count = self.latencies.len() as f64;
         Ok(WriteStatistics {
-            per_second: Summary::of(self.rates.iter().copied())
+            per_second: SampleStatistics::of(self.rates.iter().copied())
                 .context("the write benchmark completed no rounds")?,
-            latency_ms: Summary::of_times(&self.latencies).context("the benchmark measured no writes")?,
+            latency_ms: SampleStatistics::of_times(&self.latencies)
+                .context("the benchmark measured no writes")?,
             servers_cpu_ms_per_write: self.servers_cpu.as_secs_f64() * 1e3 / count,
             client_cpu_ms_per_write: self.client_cpu.as_secs_f64() * 1e3 / count,
             retries: self.retries,
@@ -93,12 +94,12 @@ impl Measurements {
 impl WriteStatistics {
     fn rate(&self) -> String {
         let rate = &self.per_second;
-        let latency = Unit::Millis.format(self.latency_ms.p50);
+        let latency = MeasurementUnit::Millis.format(self.latency_ms.p50);
         format!(
             "{} ({}–{}), {latency}",
-            Unit::PerSecond.format(rate.p50),
-            Unit::PerSecond.format(rate.min),
-            Unit::PerSecond.format(rate.max)
+            MeasurementUnit::PerSecond.format(rate.p50),
+            MeasurementUnit::PerSecond.format(rate.min),
+            MeasurementUnit::PerSecond.format(rate.max)
         )
     }
 
@@ -116,15 +117,15 @@ impl WriteStatistics {
 
 /// The etcd cluster to compare with, or the reason why it is unavailable.
 struct EtcdBaseline {
-    etcd: Result<(Etcd, Vec<etcd::Client>), String>,
+    etcd: Result<(EtcdCluster, Vec<etcd::EtcdClient>), String>,
 }
 
 impl EtcdBaseline {
-    async fn start(bench: &Bench) -> Self {
+    async fn start(bench: &BenchmarkRun) -> Self {
         let started = async {
             let binary = etcd::find(bench.options.etcd.as_deref())?;
             let subnet = next_subnet(&bench.options.subnet)?;
-            let etcd = Etcd::start(&binary, &bench.options.directory, &subnet).await?;
+            let etcd = EtcdCluster::start(&binary, &bench.options.directory, &subnet).await?;
             let clients = etcd.connect_to_leader(CONNECTIONS, &[0xA5; VALUE_BYTES]).await?;
             Ok::<_, anyhow::Error>((etcd, clients))
         };
@@ -138,7 +139,7 @@ impl EtcdBaseline {
     }
 }
 
-pub(super) async fn measure(bench: &mut Bench) -> anyhow::Result<Vec<Row>> {
+pub(super) async fn measure(bench: &mut BenchmarkRun) -> anyhow::Result<Vec<BenchmarkResultRow>> {
     let (rounds, warm_up) = (bench.times(5, 1), bench.times(8_000, 500));
     let share = bench.times(1, 10);
     let peer = EtcdBaseline::start(bench).await;
@@ -170,8 +171,8 @@ pub(super) async fn measure(bench: &mut Bench) -> anyhow::Result<Vec<Row>> {
     if let Ok((_, clients)) = &peer.etcd {
         round(clients, warm).await?;
     }
-    let mut ours: [Measurements; 4] = Default::default();
-    let mut theirs: [Measurements; 4] = Default::default();
+    let mut ours: [WriteMeasurements; 4] = Default::default();
+    let mut theirs: [WriteMeasurements; 4] = Default::default();
     let (mut trips, mut flushes) = (Vec::new(), Vec::new());
     for _ in 0..rounds {
         for (at, load) in loads.into_iter().enumerate() {
@@ -220,12 +221,12 @@ pub(super) async fn connect(cluster: &TestCluster, leader: usize) -> anyhow::Res
 
 fn throughput(
     load: LoadParameters,
-    ours: &Measurements,
-    theirs: &Measurements,
+    ours: &WriteMeasurements,
+    theirs: &WriteMeasurements,
     peer: &EtcdBaseline,
-) -> anyhow::Result<Row> {
+) -> anyhow::Result<BenchmarkResultRow> {
     let figures = ours.figures()?;
-    let mut row = Row {
+    let mut row = BenchmarkResultRow {
         what: format!(
             "durable replicated write, 3 managers, 1 KiB, {} {} over {} connections",
             load.clients,
@@ -233,14 +234,14 @@ fn throughput(
             load.connections
         ),
         median: figures.rate(),
-        p99: Unit::Millis.format(figures.latency_ms.p99),
+        p99: MeasurementUnit::Millis.format(figures.latency_ms.p99),
         n: format!("{} × {}", figures.per_second.n, load.requests),
         cpu: figures.cpu(),
         swarmkit: if load.clients == 16 { "301/s" } else { "" },
         goal: "≥ 2 × etcd",
-        others_percent: Summary::of(ours.others.iter().chain(&theirs.others).copied())
+        others_percent: SampleStatistics::of(ours.others.iter().chain(&theirs.others).copied())
             .map(|summary| summary.p50),
-        ..Row::default()
+        ..BenchmarkResultRow::default()
     };
     match &peer.etcd {
         Ok(_) => {
@@ -250,7 +251,7 @@ fn throughput(
                 "{}: {}, p99 {}; {}",
                 peer.version(),
                 other.rate(),
-                Unit::Millis.format(other.latency_ms.p99),
+                MeasurementUnit::Millis.format(other.latency_ms.p99),
                 other.cpu()
             );
             row.reached = Some(ratio >= 2.0);
@@ -267,22 +268,23 @@ fn throughput(
 }
 
 fn one_client(
-    ours: &Measurements,
-    theirs: &Measurements,
+    ours: &WriteMeasurements,
+    theirs: &WriteMeasurements,
     peer: &EtcdBaseline,
     (trips, flushes): (&[Duration], &[Duration]),
-) -> anyhow::Result<[Row; 2]> {
+) -> anyhow::Result<[BenchmarkResultRow; 2]> {
     let figures = ours.figures()?;
-    let others = Summary::of(ours.others.iter().chain(&theirs.others).copied()).map(|summary| summary.p50);
-    let mut row = Row {
+    let others =
+        SampleStatistics::of(ours.others.iter().chain(&theirs.others).copied()).map(|summary| summary.p50);
+    let mut row = BenchmarkResultRow {
         what: "… one client: a write's latency".into(),
         cpu: figures.cpu(),
         swarmkit: "3.7 ms",
         goal: "p50 ≤ 0.75 × etcd",
         others_percent: others,
-        ..Row::default()
+        ..BenchmarkResultRow::default()
     }
-    .with_summary(&figures.latency_ms, Unit::Millis);
+    .with_summary(&figures.latency_ms, MeasurementUnit::Millis);
     match &peer.etcd {
         Ok(_) => {
             let other = theirs.figures()?;
@@ -290,8 +292,8 @@ fn one_client(
             row.etcd = format!(
                 "{}: {}, p99 {}; {}",
                 peer.version(),
-                Unit::Millis.format(other.latency_ms.p50),
-                Unit::Millis.format(other.latency_ms.p99),
+                MeasurementUnit::Millis.format(other.latency_ms.p50),
+                MeasurementUnit::Millis.format(other.latency_ms.p99),
                 other.cpu()
             );
             row.reached = Some(ratio <= 0.75);
@@ -303,29 +305,29 @@ fn one_client(
             row.figures = serde_json::json!({ "bulkhead": &figures });
         }
     }
-    let trip = Summary::of_times(trips).context("the benchmark measured no TLS round trips")?;
-    let flush = Summary::of_times(flushes).context("the benchmark measured no disk flushes")?;
+    let trip = SampleStatistics::of_times(trips).context("the benchmark measured no TLS round trips")?;
+    let flush = SampleStatistics::of_times(flushes).context("the benchmark measured no disk flushes")?;
     let floor = 2.0 * trip.p50 + flush.p50;
-    let bound = Row {
+    let bound = BenchmarkResultRow {
         what: "… as a multiple of 2 loopback TLS round trips and one fdatasync of three writers".into(),
         median: format!(
             "{:.1} × {}",
             figures.latency_ms.p50 / floor,
-            Unit::Millis.format(floor)
+            MeasurementUnit::Millis.format(floor)
         ),
         n: format!("{}, {}", trip.n, flush.n),
         against: format!(
             "round trip {}, fdatasync {} (p99 {})",
-            Unit::Millis.format(trip.p50),
-            Unit::Millis.format(flush.p50),
-            Unit::Millis.format(flush.p99)
+            MeasurementUnit::Millis.format(trip.p50),
+            MeasurementUnit::Millis.format(flush.p50),
+            MeasurementUnit::Millis.format(flush.p99)
         ),
         goal: "reported",
         others_percent: others,
         figures: serde_json::json!({
             "multiple": figures.latency_ms.p50 / floor, "round_trip_ms": trip, "fdatasync_ms": flush,
         }),
-        ..Row::default()
+        ..BenchmarkResultRow::default()
     };
     Ok([row, bound])
 }

@@ -20,7 +20,7 @@ mod network;
 mod spec;
 mod status;
 
-pub use bulkhead_layer::Compression;
+pub use bulkhead_layer::LayerCompression;
 pub use error::{LauncherError, LauncherErrorCode};
 pub use exec::{CopyOperation, ExecEvent, ExecSpec, WindowSize};
 pub use host::{AllowedPath, HostInfo, Resource};

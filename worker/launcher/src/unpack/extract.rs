@@ -10,7 +10,7 @@ use crate::id_range::MAX_ID;
 use crate::safe_fs::tree;
 use crate::safe_fs::{change_owner, create_file};
 use crate::sandbox::namespaces::NOBODY;
-use bulkhead_layer::{EntryKind, ExistingEntry, ExtractStep, Layer, LayerError, LayerSummary, split};
+use bulkhead_layer::{EntryKind, ExistingEntry, ExtractStep, LayerError, LayerReader, LayerSummary, split};
 use rustix::fs::{
     AtFlags, FileType, Mode, OFlags, ResolveFlags, fchmod, linkat, mkdirat, mknodat, openat2, symlinkat,
     unlinkat,
@@ -31,7 +31,7 @@ const BUFFER_BYTES: usize = 256 << 10;
 
 /// Extracts a whole layer.
 pub fn extract(
-    mut layer: Layer<'_>,
+    mut layer: LayerReader<'_>,
     root: BorrowedFd<'_>,
     mask: BorrowedFd<'_>,
 ) -> Result<LayerSummary, LayerError> {
@@ -59,7 +59,7 @@ fn create_entry(
     step: &ExtractStep,
     root: BorrowedFd<'_>,
     directory: &OwnedFd,
-    layer: &mut Layer<'_>,
+    layer: &mut LayerReader<'_>,
     buffer: &mut [u8],
 ) -> io::Result<()> {
     let (_, name) = split(&step.path);

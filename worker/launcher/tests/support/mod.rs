@@ -11,8 +11,8 @@ pub mod rootless;
 use bulkhead_launcher_protocol::connection::Connection;
 use bulkhead_launcher_protocol::log_file::{LogRecordKind, TaskLogDecoder};
 use bulkhead_launcher_protocol::message::{
-    Compression, DiffId, Event, ExitRecord, HostInfo, LauncherError, LauncherMessage, LayerRecord, Limits,
-    Reply, Request, RequestEnvelope, SecretFile, TaskId, TaskSignal, TaskSpec, TaskState, TaskStatus,
+    DiffId, Event, ExitRecord, HostInfo, LauncherError, LauncherMessage, LayerCompression, LayerRecord,
+    Limits, Reply, Request, RequestEnvelope, SecretFile, TaskId, TaskSignal, TaskSpec, TaskState, TaskStatus,
     UnpackLayer,
 };
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
@@ -303,7 +303,7 @@ impl Node {
         &mut self,
         blob: &[u8],
         diff_id: DiffId,
-        compression: Compression,
+        compression: LayerCompression,
     ) -> Result<LayerRecord, LauncherError> {
         let mut file = tempfile::tempfile().unwrap();
         file.write_all(blob).unwrap();
@@ -322,7 +322,7 @@ impl Node {
 
     pub fn unpack(&mut self, layer: Layer) -> Result<LayerRecord, LauncherError> {
         let tar = layer.bytes();
-        self.unpack_as(&tar, diff_id(&tar), Compression::None)
+        self.unpack_as(&tar, diff_id(&tar), LayerCompression::None)
     }
 
     /// Unpacks `layers` and returns a spec that runs the probe from them.

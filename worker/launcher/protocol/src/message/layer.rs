@@ -1,6 +1,6 @@
 //! The messages about image layers.
 
-use super::{Compression, DiffId};
+use super::{DiffId, LayerCompression};
 use serde::{Deserialize, Serialize};
 
 /// A layer to unpack.
@@ -10,7 +10,7 @@ pub struct UnpackLayer {
     /// The expected digest of the uncompressed archive.
     pub diff_id: DiffId,
     /// The compression of the blob.
-    pub compression: Compression,
+    pub compression: LayerCompression,
     /// The blob's size in bytes. The launcher rejects the request if the attached file has a different size.
     pub size: u64,
 }
