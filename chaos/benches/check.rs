@@ -10,8 +10,8 @@ const OPERATIONS: u64 = 1_000_000;
 /// Number of concurrent operations.
 const CLIENTS: u64 = 8;
 
-/// Returns the history of a register that executes operations sequentially, while their calls and responses
-/// overlap.
+/// Returns a linearizable history of operations on one register. The operations take effect one at a time,
+/// but their call-to-response intervals overlap.
 fn history() -> Vec<ClientOperation> {
     let (mut value, mut index) = (None, 0);
     let operation = |number: u64| {

@@ -37,8 +37,8 @@ pub enum OperationOutcome {
     Done,
     /// The comparison failed: the object had a different value.
     Stale,
-    /// The client does not know the outcome. The operation was either never applied, or applied once at any
-    /// time after the client sent it.
+    /// The client does not know the outcome of the operation. Either the operation never took effect, or it
+    /// took effect once, at some time after the client sent it.
     Unknown,
 }
 
@@ -69,7 +69,8 @@ const BUDGET_PER_OPERATION: usize = 100;
 #[derive(Debug, Default)]
 pub(crate) struct OperationHistories(BTreeMap<usize, Vec<Option<ClientOperation>>>);
 
-/// The combined result of the two linearizability checks (search and log order) for all objects.
+/// The combined result, for all objects, of two linearizability checks. One check searches for a valid order
+/// of the operations, and the other uses their order in the Raft log.
 #[derive(Debug, Default)]
 pub(crate) struct LinearizabilitySummary {
     /// The number of operations for which the linearizability search found a valid order.
@@ -133,7 +134,8 @@ impl OperationHistories {
         );
     }
 
-    /// Checks that each object's history is linearizable, both by searching for an order and by using log indexes.
+    /// Checks in two ways that each object's history is linearizable: by searching for a valid order of the
+    /// operations, and by replaying them in Raft log order.
     pub(crate) fn check(&self) -> LinearizabilitySummary {
         let mut summary = LinearizabilitySummary::default();
         for (object, history) in &self.0 {

@@ -21,8 +21,8 @@ use crate::sim::rng::SimRng;
 
 /// The image of the services that clients create.
 pub(crate) const IMAGE: &str = "bulkhead-chaos:probe";
-/// The number of objects that all clients compete to update. Each of these registers is a service with no
-/// replicas, and a label of the service holds its value.
+/// The number of objects that all clients compete to update. Each object acts as a register: it is a service
+/// with no replicas, and one of its labels holds the register's value.
 pub(crate) const REGISTERS: usize = 4;
 const LABEL: &str = "value";
 /// Timeout for one RPC; much longer than a manager takes to respond, even when there is no leader.

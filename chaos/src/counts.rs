@@ -76,7 +76,8 @@ pub(crate) enum RunEventCounter {
     ConvergenceChecks,
 }
 
-/// The minimum frequency that an event must have for sufficient coverage, as `(events, runs)`.
+/// The minimum frequency of an event for sufficient test coverage, as `(events, runs)`. The event must occur
+/// at least `events` times per `runs` simulations.
 type MinRate = (u64, u64);
 const NONE: MinRate = (0, 1);
 
@@ -203,8 +204,8 @@ impl RunEventCounts {
         Self(these.iter().map(|counter| (*counter, self[*counter])).collect())
     }
 
-    /// Returns how often each kind of event must occur in `runs` simulations at `level`, together with how
-    /// often it did occur.
+    /// Returns the required and the actual number of occurrences of each kind of event, for `runs`
+    /// simulations of the type `level`.
     pub(crate) fn coverage(&self, level: SimulationLevel, runs: u64) -> Vec<EventCoverage> {
         let rows = SIMULATED.iter().map(|(counter, label, core, wire)| {
             let (share, of) = match level {

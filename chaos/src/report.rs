@@ -77,8 +77,8 @@ pub(crate) struct RuleResult {
 }
 
 impl RuleResult {
-    /// Creates the result for an invariant. Any `evidence` means that the invariant was violated. Without
-    /// evidence, `exercised` tells whether the run tested the invariant at all.
+    /// Creates the report entry for one invariant. If `evidence` is not empty, the invariant was violated.
+    /// Otherwise, `exercised` tells whether the invariant held or was never tested.
     pub(crate) fn new(rule: InvariantRule, exercised: bool, evidence: Vec<String>) -> Self {
         Self {
             rule,

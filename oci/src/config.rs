@@ -48,8 +48,8 @@ impl RootFs {
     /// The only type of root file system that the specification defines.
     pub const LAYERS: &str = "layers";
 
-    /// Parses the diff ids. Returns an empty list if any is invalid, because they are matched to layers by
-    /// position.
+    /// Parses the diff ids, which are the digests of the image's uncompressed layers. Returns an empty list
+    /// if any of them is invalid, because skipping one would pair the rest with the wrong layers.
     pub fn parse_diff_ids(&self) -> Vec<Digest> {
         let digests: Result<_, _> = self.diff_ids.iter().map(|id| id.parse()).collect();
         digests.unwrap_or_default()

@@ -10,7 +10,8 @@ pub struct Descriptor {
     /// The media type of the blob, or an empty string if the document omits it.
     #[serde(default)]
     pub media_type: String,
-    /// The digest as text, so that an unsupported algorithm is an error only if the blob is needed.
+    /// The blob's digest, as unparsed text. It is parsed only when the blob is needed, so that an unsupported
+    /// algorithm in an unused descriptor causes no error.
     pub digest: String,
     /// The size in bytes.
     pub size: u64,

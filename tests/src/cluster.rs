@@ -62,7 +62,8 @@ impl TestCluster {
         Self::empty().with(managers, workers)
     }
 
-    /// Like [`TestCluster::up`], but as a non-root user with the usual range of subordinate user IDs.
+    /// Starts a test cluster like [`TestCluster::up`], but runs it as a non-root user that has the usual
+    /// range of subordinate user IDs.
     pub fn up_rootless(managers: u8, workers: u8) -> Self {
         let mut cluster = Self::empty();
         cluster.rootless = true;

@@ -18,8 +18,8 @@ use crate::wait::within;
 const SLOT_TIMEOUT: Duration = Duration::from_secs(600);
 /// The limit on concurrent clusters, regardless of the number of CPUs.
 const MAX_CLUSTERS: usize = 8;
-/// The second octet of the first loopback network that tests use. Test slot N uses the networks from 127.(140
-/// + N).0 upward.
+/// The second octet of the first loopback network that tests use. Concurrent tests are numbered, and test
+/// number N uses the networks from 127.(140 + N).0 upward.
 const FIRST_NETWORK: u8 = 140;
 
 /// A reservation of a directory and a loopback network for one test. No other test uses them at the same
@@ -28,14 +28,15 @@ const FIRST_NETWORK: u8 = 140;
 pub struct TestSlot {
     directory: TempDir,
     network: String,
-    /// An abstract socket that acts as the slot's lock. The kernel releases it however this process exits.
+    /// An abstract Unix socket that acts as a lock on the test's directory and network. The kernel releases
+    /// the lock when this process exits, even after a crash.
     _lock: UnixListener,
 }
 
 impl TestSlot {
-    /// Waits until a test slot is free, and reserves it. There are two slots per CPU, because a test cluster
-    /// spends more than half of its time waiting for timeouts and startups. More concurrent clusters would
-    /// only slow each other down.
+    /// Waits until a test slot (a directory and a loopback network for one test) is free, and reserves it.
+    /// There are two slots per CPU, because a test cluster spends more than half of its time waiting for
+    /// timeouts and startups. More concurrent clusters would only slow each other down.
     pub fn acquire() -> Self {
         let slots = (2 * available_parallelism().map_or(2, usize::from)).min(MAX_CLUSTERS);
         let (number, turn) = within(SLOT_TIMEOUT, "a free test slot", || {

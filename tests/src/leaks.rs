@@ -61,7 +61,8 @@ fn collect(group: &Path, found: &mut BTreeSet<i32>) {
     }
 }
 
-/// Returns the cgroups of a process that a launcher or `bulkhead dev` created, from every cgroup hierarchy.
+/// Returns the cgroups that contain the process `pid` and were created by a launcher or by `bulkhead dev`.
+/// Covers every cgroup hierarchy.
 fn groups_of(pid: i32) -> Vec<PathBuf> {
     let text = fs::read_to_string(format!("/proc/{pid}/cgroup")).unwrap_or_default();
     let of_line = |line: &str| {
@@ -79,8 +80,8 @@ fn groups_of(pid: i32) -> Vec<PathBuf> {
     text.lines().filter_map(of_line).collect()
 }
 
-/// Returns the processes that have the directory in their arguments or have a file open in it, as task
-/// supervisors do.
+/// Returns the processes that use the directory `needle`: those that have it in their arguments, and those
+/// that have a file open in it, such as task supervisors.
 fn processes_of(needle: &str) -> Vec<String> {
     let own = std::process::id().to_string();
     let named = |process: &Path| {

@@ -33,7 +33,8 @@ pub struct OperatorCredentials {
     identity: Identity,
     /// The key file, or `None` for an in-memory identity.
     file: Option<PathBuf>,
-    /// The path of the original key file, if it belongs to another user and `file` is only a copy.
+    /// The path of the operator's original key file. Set only if that file belongs to another user, in which
+    /// case `file` is a copy of it.
     original: Option<PathBuf>,
     /// Serializes credential refreshes, because a newer key supersedes an older one.
     refresh_lock: Arc<Mutex<()>>,
@@ -97,8 +98,8 @@ impl OperatorCredentials {
     }
 
     /// Updates the operator's credentials after a root CA rotation, as the CLI does before each command.
-    /// Adopts the cluster's trust bundle and renews the certificate under the root CA that now signs. The
-    /// credentials change only once per rotation, and only new connections use the new ones.
+    /// Adopts the cluster's trust bundle, and gets a new certificate from the current root CA. This happens
+    /// once per rotation. Existing connections keep the old credentials.
     ///
     /// # Errors
     /// Fails if no certificate can be issued now, or the key file cannot be written.

@@ -213,8 +213,8 @@ mod tests {
     use super::*;
     use crate::testing::ShellProcess;
 
-    /// Bash reads the time through one of the three patched vDSO functions, depending on its version. `date`
-    /// uses the first of them.
+    /// Checks that the wall clock of another process can be skewed and restored. The test reads the time with
+    /// Bash and with `date`. Depending on its version, Bash may use any of the three patched vDSO functions.
     #[test]
     fn wall_clock_of_another_process_is_skewed_and_restored() {
         let mut shell = ShellProcess::spawn("printf '%(%s)T\\n' -1");

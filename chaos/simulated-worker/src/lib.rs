@@ -61,9 +61,9 @@ struct WorkerSessionState {
     is_connected: bool,
 }
 
-/// Joins one simulated worker to the cluster for each name. The join token must have enough uses. Each worker
-/// gets one of the manager address lists in `lists`, round-robin, and joins through the first manager in it.
-/// If its session fails, the worker tries the next manager in its list.
+/// Joins one simulated worker to the cluster for each name. The join token must allow that many joins.
+/// `lists` holds lists of manager addresses, which are assigned to the workers round-robin. A worker joins
+/// through the first manager in its list, and tries the next one if its session fails.
 ///
 /// # Errors
 /// Returns the first join error. Workers that had already joined are dropped.

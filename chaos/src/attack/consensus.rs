@@ -53,8 +53,8 @@ pub(super) async fn last_term(fixture: &mut AttackFixture, identity_source: Iden
     Ok(AttackOutcome::from_responses(responses))
 }
 
-/// Runs an attack that lies to each Raft member about how far that member's log had advanced (its watermark).
-/// A member that believed this would conclude that its store was restored from an old copy.
+/// Runs an attack that tells each Raft member that its log was once longer than it is now. A member that
+/// believed this would conclude that its store was restored from an old copy.
 pub(super) async fn forged_watermarks(
     fixture: &mut AttackFixture,
     identity_source: IdentitySource,
@@ -126,8 +126,9 @@ async fn others(fixture: &mut AttackFixture, attacker: &RogueMember) -> anyhow::
     Ok(members)
 }
 
-/// Checks that a manager accepts the attacker's Raft client when it uses a current manager's key. This shows
-/// that the attack was rejected because of its key, and not because the client is broken.
+/// Checks that a manager accepts the attacker's Raft client when it uses a current manager's key. This
+/// control case shows that an attack was rejected because of the key that it used, and not because the client
+/// is broken.
 async fn check_control_case(fixture: &mut AttackFixture) -> anyhow::Result<()> {
     let listed = current_manager(fixture)?;
     let others = others(fixture, &listed).await?;
@@ -175,7 +176,8 @@ pub(super) async fn seize_leadership(
     Ok(AttackOutcome::Blocked(AttackRejection::Ignored))
 }
 
-/// Returns the highest term among the members that respond, or the last rejection if none does.
+/// Returns the highest Raft term that any member reports to the attacker. If every member rejects the
+/// attacker's request, returns the last rejection.
 async fn newest_term(attacker: &RogueMember, members: &[MemberStatus]) -> Result<u64, AttackRejection> {
     let mut newest: Result<u64, AttackRejection> = Err(AttackRejection::TimedOut);
     for member in members {

@@ -37,8 +37,8 @@ pub(super) async fn wrong_clock(fixture: &mut AttackFixture) -> AttackResult {
     seize_leadership(fixture, last_key).await
 }
 
-/// Removes a node while the leader's clock is ahead. That leader sees every certificate as expired and may
-/// lose its followers before the removal commits, so the removal is retried.
+/// Removes a node while the leader's clock is set far ahead. The removal is retried if it fails, because the
+/// leader considers every certificate expired and may lose its followers before the removal commits.
 async fn remove_while_ahead(fixture: &AttackFixture, node: NodeId) -> anyhow::Result<()> {
     let request = RemoveRequest {
         request_id: new_id()?,

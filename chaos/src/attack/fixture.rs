@@ -177,8 +177,8 @@ impl AttackFixture {
         self.vault.clone().context("the service has no task")
     }
 
-    /// Returns the damage that an attack did to the cluster, or `None` if every manager is running and
-    /// accepts a write.
+    /// Checks the cluster's health after an attack. Returns a description of the damage, or `None` if every
+    /// manager is running and accepts a write.
     pub(super) async fn check_damage(&mut self) -> anyhow::Result<Option<String>> {
         for at in 0..self.managers.count() {
             let mut control = self.control(at)?;
@@ -242,8 +242,8 @@ async fn rotate(managers: &mut ManagerClients, request: RotateRootRequest) -> an
     .await
 }
 
-/// Returns whether a new root CA signs certificates and no other root CA is left. Also refreshes the operator's
-/// credentials.
+/// Returns whether the root CA rotation is complete: the new root CA signs certificates and is the only
+/// trusted one. Also refreshes the operator's credentials.
 async fn is_rotation_done(
     managers: &mut ManagerClients,
     before: &[u8],

@@ -41,9 +41,9 @@ fn parse_error_code(printed: &str) -> AttackRejection {
     code().map_or(AttackRejection::Closed, AttackRejection::Code)
 }
 
-/// Checks that the launcher never leaves a new worker directory world-writable, as it briefly would if it
-/// created the directory first and restricted it afterward. The test puts the directory below a parent that
-/// the worker's user cannot enter. Startup then cannot finish, so a temporary mode would remain visible.
+/// Checks that the launcher does not create a worker directory as world-writable and restrict it only
+/// afterward. To make such a temporary mode observable, the test blocks the startup halfway: it puts the
+/// directory below a parent that the worker's user cannot enter.
 pub(super) async fn world_writable_directory(fixture: &mut AttackFixture) -> AttackResult {
     let closed = fixture.cluster.path().join("closed");
     std::fs::DirBuilder::new().mode(0o700).create(&closed)?;

@@ -19,7 +19,8 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The Unicode right-to-left override, which reverses the text that follows it on a terminal.
 const BIDI_OVERRIDE: char = '\u{202e}';
 
-/// Joins a node whose description contains a bidirectional override, to spoof the operator's terminal output.
+/// Runs an attack that joins a node whose description contains a Unicode bidirectional override character, in
+/// order to spoof the output in the operator's terminal.
 pub(super) async fn bidi_override(fixture: &mut AttackFixture) -> AttackResult {
     let text = format!("worker{BIDI_OVERRIDE}1-reganam");
     let description = NodeDescription {

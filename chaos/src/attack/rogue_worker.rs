@@ -24,7 +24,8 @@ use super::client::{StolenIdentity, connect};
 use super::denial::AttackRejection;
 use super::fixture::{AttackFixture, STEP_TIMEOUT, now_ms};
 
-/// Timeout for the next session message; much longer than the interval between a manager's heartbeats.
+/// Timeout for receiving the next message of a worker's session with a manager. It is much longer than the
+/// interval between the manager's heartbeats.
 const RECEIVE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A worker's session with one manager.

@@ -177,7 +177,8 @@ pub(super) async fn workload_key_in_mesh(fixture: &mut AttackFixture) -> AttackR
     connect_as(fixture, &mut session, (own_task.id, true)).await
 }
 
-/// Obtains a certificate for a new key and uses it to connect to a port of another worker's task.
+/// Generates a key, obtains a certificate for it as the attacker's worker, and uses that certificate to
+/// connect to a port of another worker's task.
 async fn connect_as(
     fixture: &mut AttackFixture,
     session: &mut RogueWorkerSession,
@@ -220,10 +221,12 @@ async fn connect_as(
     })
 }
 
-/// Sends status reports as fast as possible. The disk writes that this causes on a manager must be bounded.
+/// Runs an attack in which a worker sends task status reports as fast as possible. The manager must limit the
+/// rate of the resulting disk writes.
 pub(super) async fn flood_of_reports(fixture: &mut AttackFixture) -> AttackResult {
-    /// The initial period of the flood, in which the manager may accept a burst of status reports. An honest
-    /// worker sends such a burst when hundreds of tasks start.
+    /// The length of the first phase of the attack that floods a manager with status reports. In this phase,
+    /// the manager may accept a burst of reports. An honest worker sends such a burst when hundreds of tasks
+    /// start.
     const BURST: Duration = Duration::from_secs(25);
     /// The period in which the manager's disk writes are measured. It starts after the initial burst of
     /// status reports.

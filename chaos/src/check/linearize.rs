@@ -83,8 +83,9 @@ pub fn check(operations: &[ClientOperation], budget: usize) -> LinearizabilityVe
     LinearizabilityVerdict::Linearizable
 }
 
-/// Returns the search states in which operation `number` has taken effect before its response. The operation
-/// is no longer pending in those states. Returns `None` if the search reaches its work limit.
+/// Advances the linearizability search to the response of operation `number`. Returns all search states in
+/// which that operation has taken effect and is no longer pending. Returns `None` if the search reaches its
+/// work limit.
 fn linearize_operation(
     operations: &[ClientOperation],
     pending: &[usize],

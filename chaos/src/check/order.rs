@@ -17,7 +17,7 @@ pub enum NotLinearizableError {
 
 /// Checks that the operations on one object are linearizable in the order of their Raft log indexes. The
 /// object does not exist initially. An operation without a log index, such as one with an unknown outcome, is
-/// assumed to have taken effect where its value is first seen.
+/// assumed to have taken effect just before another operation first observes the value that it wrote.
 ///
 /// # Errors
 /// Returns a [`NotLinearizableError`] for the first violation.

@@ -296,8 +296,9 @@ proptest! {
         prop_assert_ne!(found, LinearizabilityVerdict::Unknown);
     }
 
-    /// Compares the two checkers on register histories that are too long for brute force. Some responses in
-    /// them are altered, and some are unknown.
+    /// Compares this crate's linearizability search with the reference checker, on register histories that
+    /// are too long for brute force. Some responses in the histories are altered, and some outcomes are
+    /// unknown.
     #[test]
     fn linearizability_search_agrees_with_reference_checker(
         steps in prop::collection::vec((0..3_u8, 0..40_u64, 0..40_u64, 0..12_u8), 0..24),
@@ -328,8 +329,8 @@ proptest! {
         prop_assert_eq!(found == LinearizabilityVerdict::Linearizable, reference_check(&history), "{:?}", found);
     }
 
-    /// Both checkers accept the history of a sequential register with overlapping calls, and both reject it
-    /// if one response is altered.
+    /// Checks both linearizability checkers on a valid register history with overlapping calls. Both must
+    /// accept the history, and both must reject it after one response is altered.
     #[test]
     fn valid_history_is_linearizable_and_altered_history_is_not(
         steps in prop::collection::vec((any::<bool>(), 0..4_u64, 0..4_u64), 2..60),

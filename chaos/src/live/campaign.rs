@@ -239,8 +239,8 @@ async fn ensure_faults_allowed(managers: &mut ManagerClients) -> anyhow::Result<
     bail!("no manager responded: {}", last.unwrap_or_default())
 }
 
-/// Waits for the cluster to recover after all faults are reverted, and records a violation for each missed
-/// deadline.
+/// Waits for the cluster to recover after all faults are reverted, and records a violation for each recovery
+/// condition that is not met in time.
 async fn settle(
     driver: &mut LiveFaultInjector<'_>,
     scenario: &Scenario,

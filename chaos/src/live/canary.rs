@@ -21,7 +21,8 @@ pub(super) struct CanarySecret {
     /// The request that creates the secret.
     pub(super) request: CreateSecretRequest,
     pub(super) needles: SecretPatterns,
-    /// Whether the service runs only on the first worker. If so, no other worker may hold the secret.
+    /// Whether the service that receives this test secret runs only on the first worker. If so, no other
+    /// worker may hold the secret.
     pinned: bool,
 }
 

@@ -175,7 +175,8 @@ impl LiveCluster {
         matches!(self.backend, ClusterBackend::Compose(_))
     }
 
-    /// Returns the harness's address on the nodes' network, if any. For containers, this is their gateway.
+    /// Returns the IP address of this test process on the nodes' network, if it has one. If the nodes are
+    /// containers, this is the address of their gateway.
     pub(super) fn own_address(&self) -> Option<Ipv4Addr> {
         match &self.backend {
             ClusterBackend::Namespaces(_) => Some(OWN_ADDRESS),
@@ -204,9 +205,9 @@ impl LiveCluster {
         tool::output(&self.cli_command, arguments).await
     }
 
-    /// Returns the undo log entry that reverts `action` on a node. The caller records it before it applies
-    /// the action. Entries for individual processes are not included. If the daemons are child processes of
-    /// the test tool, no entry is needed, because they exit with the tool.
+    /// Returns the undo log entry that reverts the fault `action` on a node. The caller must record the entry
+    /// before it injects the fault. Changes to individual processes are recorded separately. Daemons that are
+    /// child processes of this tool need no entry, because they exit with the tool.
     pub(super) fn undo(&self, action: FaultAction, at: usize) -> anyhow::Result<Option<UndoAction>> {
         let name = &self.nodes[at].name;
         Ok(match (&self.backend, action) {
@@ -254,7 +255,8 @@ impl LiveCluster {
         }
     }
 
-    /// Starts a killed or stopped node, unless the undo log already restarted it. A container may get a new address.
+    /// Starts a node that a fault killed or stopped. Does nothing if running the fault's undo log entry has
+    /// already restarted the node. A node in a container may get a new IP address.
     pub(super) async fn start(&mut self, at: usize) -> anyhow::Result<()> {
         match &mut self.backend {
             ClusterBackend::Namespaces(test_cluster) => {
@@ -282,7 +284,8 @@ impl LiveCluster {
         }
     }
 
-    /// Reconnects a node to the network, unless the undo log already did so. A container may get a new address.
+    /// Reconnects a node that a fault disconnected from the network. Does nothing if running the fault's undo
+    /// log entry has already reconnected the node. A node in a container may get a new IP address.
     pub(super) async fn reconnect(&mut self, at: usize) -> anyhow::Result<()> {
         match &mut self.backend {
             ClusterBackend::Compose(compose) => self.nodes[at].address = compose.refresh(at).await?,
@@ -363,8 +366,8 @@ impl LiveCluster {
         }
     }
 
-    /// Returns the exit status of a node's daemon if it has exited on its own since the last call. The driver
-    /// restarts it shortly afterward, as a service manager would.
+    /// Returns the exit status of a node's daemon if it has exited on its own since the last call. The fault
+    /// injection run restarts the daemon shortly afterward, as a service manager would.
     pub(super) fn poll_exit(&mut self, at: usize) -> anyhow::Result<Option<String>> {
         match &mut self.backend {
             ClusterBackend::Namespaces(test_cluster) => Ok(test_cluster

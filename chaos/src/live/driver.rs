@@ -30,7 +30,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 const RESTART_DELAY: Duration = Duration::from_secs(1);
 /// Interval between resource usage samples.
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(2);
-/// A failed revert is retried at this interval. At the end of a run, retries stop after [`HEAL_TIMEOUT`].
+/// The interval between attempts to revert an injected fault, if reverting it fails. At the end of a run, the
+/// attempts stop after [`HEAL_TIMEOUT`].
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 const HEAL_TIMEOUT: Duration = Duration::from_secs(60);
 /// The time for which the CPU starvation fault keeps a process stopped in each cycle.
@@ -139,7 +140,8 @@ impl<'a> LiveFaultInjector<'a> {
         Ok(())
     }
 
-    /// Polls the daemons: restarts those that exited, refreshes skewed clocks and samples resource usage.
+    /// Does the periodic work of a fault injection run. Restarts daemons that have exited, reapplies clock
+    /// skew faults, and samples resource usage.
     pub(super) async fn poll(&mut self) -> anyhow::Result<()> {
         let now = Instant::now();
         if now < self.next_poll {
@@ -491,7 +493,8 @@ impl<'a> LiveFaultInjector<'a> {
         anyhow::bail!("no manager accepted the request: {last}")
     }
 
-    /// Skews the clocks of the target nodes' processes, including those started since the last call.
+    /// Applies a clock skew fault to all processes of the target nodes, including processes that started
+    /// after the previous call.
     fn set_clocks(&mut self, active: &mut ActiveFault) -> anyhow::Result<()> {
         let FaultAction::SkewClock(offset) = active.fault.action else {
             return Ok(());
@@ -593,8 +596,8 @@ impl<'a> LiveFaultInjector<'a> {
         Ok(())
     }
 
-    /// Reverts a fully or partly injected fault: stops its tasks, removes its rules, runs its journal entries
-    /// and restarts its nodes.
+    /// Reverts a fully or partly injected fault. Stops the fault's background tasks, removes its firewall
+    /// rules, runs its undo log entries, and restarts the nodes that it stopped.
     async fn revert(&mut self, mut active: ActiveFault) -> anyhow::Result<()> {
         active.tasks.shutdown().await; // no process gets SIGSTOP after this
         if active.fault.is_network_fault() {

@@ -43,8 +43,9 @@ pub(super) enum FaultAction {
     Impair(TrafficImpairment),
     /// Fills the node's disk.
     FillDisk,
-    /// Skews the node's wall clock. The function returns the offset in seconds. Its arguments are whether the
-    /// node is a manager, and a counter that increases with each poll.
+    /// Skews the node's wall clock by the number of seconds that the contained function returns. The
+    /// function's first argument tells whether the node is a manager. Its second argument is a counter that
+    /// increases each time the skew is reapplied.
     SkewClock(fn(bool, u64) -> i32),
     /// Exhausts the node's file descriptors.
     ExhaustDescriptors,

@@ -38,8 +38,8 @@ pub(super) enum UndoAction {
     },
     /// Removes the harness's nftables rules from a container.
     Rules { container: String },
-    /// Restores a process to its state before a fault. The start time ensures that the PID still belongs to
-    /// the same process.
+    /// Restores a process to the state that it had before a fault. `started` is the process's start time,
+    /// which guards against PID reuse.
     Process {
         pid: u32,
         started: u64,
@@ -232,8 +232,8 @@ impl FaultUndoJournal {
         Ok(())
     }
 
-    /// Reverts all remaining changes, newest first, and removes the journal. A failed revert stays in the
-    /// journal and does not prevent the others.
+    /// Reverts all remaining changes in the undo log, newest first, and removes the log. If a change cannot
+    /// be reverted, its entry is kept and the other changes are still reverted.
     pub(super) fn end(mut self) -> anyhow::Result<()> {
         let mut first = Ok(());
         for number in (0..self.open.len()).rev() {

@@ -16,8 +16,8 @@ use crate::counts::{RunEventCounter, RunEventCounts};
 use crate::history::ClientHistoryData;
 use crate::rules::{InvariantRule, InvariantViolation};
 
-/// The time after a fault on a node during which a task on that node is still allowed to stop. In this time
-/// the node may be marked down, rejoin, and learn that the task was replaced.
+/// The time after a fault on a node during which that node's tasks may stop without violating an invariant.
+/// The time allows for the node to be marked down, to rejoin, and to learn that its tasks were replaced.
 const GRACE_US: u64 = 45_000_000;
 /// The time after a disk-full fault ends during which the manager is still allowed to exit because of the
 /// full disk.
@@ -98,7 +98,8 @@ impl LiveRunResult {
         self.untested.extend(rules.iter().filter(|_| condition));
     }
 
-    /// Checks the observations, the client history and the final list of secrets against the invariants.
+    /// Checks the invariants at the end of a fault injection run. The inputs are the cluster states observed
+    /// during the run, the history of client operations, and the secrets that exist at the end.
     pub(super) fn check_invariants(
         &mut self,
         history: &ClientHistoryData,

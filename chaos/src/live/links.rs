@@ -71,8 +71,8 @@ impl FaultTopology {
         ((self.managers - 1) / 2).max(1)
     }
 
-    /// Returns whether a node is on the minority side of a network split. That side has the fault's target,
-    /// the next managers by index, and every second worker.
+    /// Returns whether a node is on the minority side of a network partition. That side consists of the
+    /// fault's target, the managers that follow the target in index order, and every second worker.
     fn is_in_minority(&self, node: usize) -> bool {
         if node < self.managers {
             (node + self.managers - self.target % self.managers) % self.managers < self.minority_size()

@@ -16,8 +16,8 @@ use crate::counts::RunEventCounter;
 /// The delay between one client's requests.
 const REQUEST_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Sends HTTP requests to a service until the future is dropped. Like a load balancer, it sends them in turn
-/// to the nodes on which the service last ran.
+/// Sends HTTP requests to a service until the future is dropped. The requests go round-robin to the nodes on
+/// which the service was last seen running.
 pub(super) async fn send_requests(service: Service, port: u16, record: Arc<LiveRunRecorder>) {
     for turn in 0.. {
         let at_us = record.now_us();

@@ -33,8 +33,8 @@ const ROOTS: [Color; 4] = [[90, 140, 60], [60, 90, 190], [190, 120, 40], [130, 6
 const MAX_PRINTED_VIOLATIONS: usize = 10;
 /// The number of samples per node in the report.
 const MAX_SAMPLES: usize = 200;
-/// The percentage at the start of a run that the memory growth estimate ignores, because processes are still
-/// growing to their normal size.
+/// The length of the warm-up period, as a percentage of the run. The estimate of memory growth ignores this
+/// period, because processes are still growing to their normal size.
 const WARM_UP_PERCENT: usize = 40;
 
 /// The counters that this report includes.

@@ -228,8 +228,8 @@ pub(super) async fn secrets(cluster: &LiveCluster) -> anyhow::Result<BTreeSet<St
     }
 }
 
-/// Removes the run's objects from an existing cluster. Services go first, because their tasks use the other
-/// objects until they stop.
+/// Removes the objects that a fault injection run created in an existing cluster. Services are removed first,
+/// because their tasks use the other objects until the tasks stop.
 pub(super) async fn remove_created(cluster: &LiveCluster, mut created: CreatedObjects) -> anyhow::Result<()> {
     let mut control = cluster.control()?;
     created.sort_by_key(|(kind, _)| *kind != Kind::Service);

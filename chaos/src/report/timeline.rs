@@ -78,8 +78,8 @@ impl TimelineRow {
         }
     }
 
-    /// Continues the current bar of this timeline row in another color. Does nothing if no bar is in
-    /// progress, so that a dead process that loses leadership is not shown as running.
+    /// Changes the color of this timeline row's current bar from the time `at_us` on. Does nothing if no bar
+    /// is in progress. Otherwise, a dead process would appear to be running when it loses Raft leadership.
     pub(crate) fn recolor(&mut self, at_us: u64, color: Color) {
         if self.bars.last().is_some_and(|bar| bar.to_us == OPEN) {
             self.begin(at_us, color);

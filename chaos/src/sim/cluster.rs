@@ -257,7 +257,8 @@ impl SimRaftCluster {
         tokio::spawn(self.clone().observe(process));
     }
 
-    /// Checks a Raft replica against the invariants, and stops the simulated process if the replica stops on its own.
+    /// Monitors a simulated Raft replica and checks it against the invariants. If the replica shuts down by
+    /// itself, also stops its simulated process.
     async fn observe(self: Arc<Self>, process: Arc<SimProcess>) {
         let id = process.incarnation.member;
         let replica = &process.replica;
@@ -295,8 +296,8 @@ impl SimRaftCluster {
         self.stop(id, StopMode::Killed).await;
     }
 
-    /// Stops a machine's simulated process if it is running. A power loss affects the disk even if the
-    /// process has already stopped.
+    /// Stops a machine's simulated process if it is running. If `how` is a power loss, the machine's disk is
+    /// affected even if the process has already stopped.
     pub(super) async fn stop(&self, id: u64, how: StopMode) {
         let machine = self.machines()[&id].clone();
         self.machines().entry(id).or_default().process = None;

@@ -300,8 +300,8 @@ impl SimFault {
             .expect("every fault is in KINDS")
     }
 
-    /// Returns the network topology that this fault creates, if it is a partition. The fault's target takes
-    /// the first position in the topology.
+    /// Returns the network topology that this fault creates, or `None` if the fault is not a partition. The
+    /// fault's target is the first member in the topology.
     pub(crate) fn shape(self) -> Option<PartitionTopology> {
         match self {
             SimFault::Bridge => Some(PartitionTopology::Bridge),
@@ -326,8 +326,8 @@ pub(crate) enum StopMode {
 
 /// The base of the RNG stream numbers of faults. Fault N uses stream `FAULT_RNG_BASE + N`.
 const FAULT_RNG_BASE: u64 = 100_000;
-/// The first number of the RNG streams that decide whether a Raft member starts to send forged messages.
-/// These streams are separate, so that the decision does not change the other faults of a seed.
+/// The base ID of the random number streams that decide whether a simulated Raft member starts to send forged
+/// messages. Separate streams ensure that this decision does not change which other faults a seed produces.
 const HOSTILE_RNG_BASE: u64 = 400_000;
 /// The percentage of faults in Raft-only simulations that make a member send forged messages.
 const HOSTILE_PERCENT: usize = 6;

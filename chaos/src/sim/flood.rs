@@ -50,8 +50,8 @@ pub(crate) struct FloodResult {
 }
 
 /// Puts three managers under sustained write load. The managers take a snapshot every `snapshot_every`
-/// entries. The load stops when `enough`, called with the elapsed time and the number of snapshots, returns
-/// true.
+/// entries. `enough` is called with the elapsed time and the number of snapshots, and stops the load by
+/// returning true.
 ///
 /// # Panics
 /// Panics if the runtime cannot start its threads.

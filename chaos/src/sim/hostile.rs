@@ -78,8 +78,8 @@ impl HostileMember {
         }
     }
 
-    /// Forges a Raft request. The request usually carries this member's own vote and claims the Raft role
-    /// that the RPC method expects.
+    /// Forges a Raft request from the simulated malicious member to the member `to`. The request usually
+    /// carries the malicious member's own vote, and claims the Raft role that the RPC method expects.
     fn request(&self, to: u64) -> (Method, Vec<u8>) {
         let methods = [
             Method::RaftVote,
@@ -123,7 +123,8 @@ impl HostileMember {
         }
     }
 
-    /// Sends requests to the other members while this member's process runs, until the task is aborted.
+    /// Sends forged Raft requests to the other members whenever the malicious member's process is running.
+    /// Continues until this async task is aborted.
     pub(super) async fn run(self, cluster: Arc<SimRaftCluster>) {
         loop {
             sleep(self.rng.micros(1_000, 40_000)).await;
@@ -161,7 +162,8 @@ impl HostileMember {
         }
     }
 
-    /// Occasionally replaces the replica's response with a forged rejection or a nonexistent entry.
+    /// Occasionally replaces a Raft replica's honest response with a forged one. The forged response either
+    /// rejects the request or refers to a log entry that does not exist.
     pub(super) fn tamper_with_response(&self, method: Method, honest: RaftMessage) -> RaftMessage {
         let payload = match method {
             Method::RaftVote | Method::RaftPreVote if self.rng.percent(50) => {

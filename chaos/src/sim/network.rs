@@ -64,7 +64,8 @@ impl NetworkLinkFaults {
     }
 }
 
-/// A peer check that accepts every caller as the member that it claims to be, because this network has no certificates.
+/// A Raft peer authenticator that accepts every caller as the member that it claims to be, because the
+/// simulated network has no certificates.
 pub(super) struct AcceptAnyPeer;
 
 impl MemberAuthenticator for AcceptAnyPeer {

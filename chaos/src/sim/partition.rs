@@ -18,7 +18,8 @@ const WARM_UP_TIME: Duration = Duration::from_secs(1);
 const PARTITION_DURATION: Duration = Duration::from_secs(10);
 /// The delay between writes, which limits the precision of the measurement.
 const WRITE_INTERVAL: Duration = Duration::from_millis(20);
-/// A write must be acknowledged within this time, which allows for ten of the slowest elections.
+/// Maximum time from a network partition until the cluster acknowledges a write again. It is long enough for
+/// ten elections at the longest election timeout.
 pub(crate) const MAX_RECOVERY_TIME: Duration = Duration::from_secs(2);
 /// The maximum acceptable number of leader changes after a partition. One change elects a reachable leader. A
 /// second is allowed in case two elections start simultaneously.

@@ -326,7 +326,8 @@ impl SimRecorder {
         }
     }
 
-    /// Records a successful conditional write on this object version, and checks that it is the only one.
+    /// Records a successful compare-and-swap on one version of an object, and checks that no other
+    /// compare-and-swap succeeded on the same version.
     pub(super) fn record_swap(&self, object: usize, version: u64) {
         self.count(RunEventCounter::ConditionalWrites);
         let first = self.inner().swaps.insert((object, version));

@@ -8,7 +8,8 @@ use super::rng::SimRng;
 pub(crate) enum PartitionTopology {
     /// Two separate sides, with one member in the middle connected to both.
     Bridge,
-    /// Each member is connected only to its two neighbors. With five members, each sees a different majority.
+    /// A ring, in which each member is connected only to its two neighbors. In a cluster of five, each member
+    /// can then reach a different majority.
     Ring,
     /// A ring with one link removed, so the members at the ends have one neighbor.
     Chain,

@@ -97,9 +97,9 @@ fn cluster_recovers_quickly_from_every_partition_shape() {
     }
 }
 
-/// Reproduces the conditions of openraft#2116: sustained writes and frequent snapshots while the state
-/// machine lags behind the log. With the same ratio of retained entries as in production, a log purge never
-/// removes an entry that is not applied yet.
+/// Reproduces the conditions of the bug openraft#2116: sustained writes and frequent snapshots while the
+/// state machine lags behind the log. Checks that purging the log never removes an entry that has not been
+/// applied. The test retains the same proportion of log entries as production does.
 #[test]
 fn raft_log_purge_under_load_never_removes_unapplied_entries() {
     for seed in 0..2 {

@@ -111,16 +111,17 @@ impl ListeningSocket for SimListener {
 }
 
 thread_local! {
-    /// The simulated time after the last step of the `turmoil` network simulator. The clock uses it when no
-    /// simulated host is running: between steps, and while a host is stopped.
+    /// The simulated time at the end of the last step of the `turmoil` network simulator. The simulated clock
+    /// reports this time while no simulated host is running, which is the case between steps and while a host
+    /// is stopped.
     pub(crate) static STEPPED: Cell<Duration> = const { Cell::new(Duration::ZERO) };
 }
 
 /// The clock that all simulated machines share. There is no clock skew between them.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum SimClock {
-    /// A clock that reports Tokio's time since this instant. When Tokio's clock is paused, time advances only
-    /// while every task is waiting.
+    /// A clock that reports the time elapsed on Tokio's clock since the contained `Instant`. When Tokio's
+    /// clock is paused, time advances only while every task is waiting.
     Tokio(Instant),
     /// The time of the turmoil simulation in this thread.
     Turmoil,

@@ -38,7 +38,8 @@ pub(super) fn check(older: &State, state: &State, record: &SimRecorder) {
     }
 }
 
-/// Returns whether a node got a new certificate that chains to no root CA in either the old or the new state.
+/// Compares two cluster states, and returns whether a node got a new certificate from a root CA that neither
+/// state trusts.
 fn has_cert_from_retired_root((older, old): (&State, Option<&Node>), (state, node): (&State, &Node)) -> bool {
     let Some(newest) = node.keys.last() else {
         return false;

@@ -41,7 +41,8 @@ const VALUE: &[u8] = b"what no file may hold";
 const MEMORY: u64 = 4 << 30;
 /// The operator whose certificate is revoked during the run.
 const GUEST: &str = "guest";
-/// Maximum time a partitioned manager may still accept a revoked key, plus a margin for requests in flight.
+/// Maximum time for which a manager that is cut off from the cluster may still accept a revoked key. It
+/// includes a margin for requests in flight.
 const REVOCATION_GRACE: Duration =
     Timeouts::freshness(Timeouts::SHORTEST.election).saturating_add(Duration::from_millis(100));
 /// The time allowed for the cluster to start, without faults.
@@ -419,7 +420,8 @@ async fn revoke(context: Rc<SimOperatorContext>, mut client: ControlApiClient) {
     context.revoked.set(Some(Instant::now()));
 }
 
-/// Repeatedly sends requests as the operator [`GUEST`], and checks that they are denied after the revocation.
+/// Repeatedly sends requests as the operator [`GUEST`], whose key is revoked during the simulation. Checks
+/// that the requests are denied after the revocation.
 async fn probe_as_guest(context: Rc<SimOperatorContext>, mut client: ControlApiClient) {
     let mut denied = false;
     loop {
@@ -463,8 +465,8 @@ async fn check_write_recovery(context: &SimOperatorContext, client: &mut Control
     }
 }
 
-/// Checks that the running tasks reach the desired state, every task has its secret, all nodes have rejoined and one
-/// root CA is left.
+/// Checks that the simulated cluster has converged. The running tasks must match the desired state, every
+/// task must have its secret, all nodes must have rejoined, and only one root CA may remain.
 async fn check_convergence(context: &SimOperatorContext, client: &mut ControlApiClient) {
     let mut last = Err((InvariantRule::WritesResume, "no manager responds".to_owned()));
     let settled = timeout(CONVERGENCE_TIMEOUT, async {

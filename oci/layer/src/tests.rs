@@ -29,8 +29,9 @@ fn archive(entries: &[&str]) -> Vec<u8> {
     archive.into_inner().expect("writing to memory succeeds")
 }
 
-/// Renders the steps for `entries`, one word each. Implied directories are in parentheses, and `!` marks a
-/// replacement.
+/// Returns a summary of the extraction steps for a layer with the tar entries `entries`, with one word per
+/// step. Implicitly created parent directories are in parentheses, and `!` marks an entry that replaces an
+/// earlier one.
 fn steps(entries: &[&str]) -> Result<String, String> {
     let archive = archive(entries);
     let limits = LayerLimits::default();

@@ -98,7 +98,8 @@ impl LayerFileTree {
         Ok(Some((implied, path, before, kind)))
     }
 
-    /// Resolves the target of a hard link. A symlink as the target is linked itself, not followed.
+    /// Resolves the target of a hard link. If the target is a symlink, the hard link refers to the symlink
+    /// itself.
     fn resolve_hard_link(&self, target: &[u8]) -> Result<(Vec<u8>, FileTreeNode), LayerError> {
         let (parent, name) = split(target);
         let (directory, siblings) = self.resolve_directory(parent).ok_or(NO_TARGET)?;

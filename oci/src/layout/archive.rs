@@ -186,7 +186,8 @@ struct DockerSaveImage {
     layers: Vec<String>,
 }
 
-/// Adds the OCI layout's files to a `docker save` archive. Layers and configs are the same in both formats.
+/// Converts a `docker save` archive to an OCI image layout by adding the files that the layout requires.
+/// Layers and configs need no conversion.
 fn convert(files: &mut ArchiveEntries) -> io::Result<()> {
     let saved = files.clone();
     let part = |path: &str| match saved.get(path) {

@@ -12,7 +12,8 @@ use crate::Platform;
 #[derive(Debug, thiserror::Error)]
 #[error("{location}: {kind}")]
 pub struct LayoutError {
-    /// The path of the layout, followed by the layer if the error concerns the content of a layer.
+    /// The location of the error: the path of the OCI image layout, followed by the layer's identifier if the
+    /// error is in a layer's content.
     pub location: String,
     /// The reason for the error.
     pub kind: LayoutErrorKind,

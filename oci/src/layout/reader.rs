@@ -128,8 +128,8 @@ impl ImageLayout {
         Ok(skipped_entries)
     }
 
-    /// Finds the image called `wanted`, or the only one, and checks that its layers exist and have the right
-    /// size.
+    /// Finds the image named `wanted` in the OCI layout, or the layout's only image if no name is given.
+    /// Checks that the image's layers exist and have the declared sizes.
     pub fn find(&self, wanted: Option<&str>) -> Result<LayoutImage, LayoutError> {
         let marker = self.read_file(MARKER_FILE, MAX_DOCUMENT_BYTES)?;
         let marker: serde_json::Value = self.parse_json(MARKER_FILE, &marker)?;
@@ -254,8 +254,8 @@ impl ImageLayout {
             .map_err(|cause| self.read_error(path, cause))
     }
 
-    /// Opens a regular file of the layout. Paths come from digests and constants, never from text in the
-    /// layout.
+    /// Opens a regular file in the OCI layout. Callers build `path` only from digests and constants, never
+    /// from untrusted text in the layout.
     fn open_file(&self, path: &str) -> Result<ArchiveEntry, LayoutError> {
         let missing = |cause: io::Error| self.invalid_layout(format!("'{path}': {cause}"));
         let root = match &self.content {

@@ -131,7 +131,8 @@ pub(crate) fn find(named: Option<&Path>) -> anyhow::Result<PathBuf> {
 }
 
 impl EtcdCluster {
-    /// Starts the members on the first three addresses of `subnet`, with their data in `parent_dir`.
+    /// Starts a three-member etcd cluster on the first three addresses of `subnet`. The members store their
+    /// data in `parent_dir`.
     pub(crate) async fn start(binary: &Path, parent_dir: &Path, subnet: &str) -> anyhow::Result<Self> {
         let directory = tempfile::Builder::new()
             .prefix("bulkhead-bench-etcd.")

@@ -32,8 +32,8 @@ pub(crate) struct BenchmarkResultRow {
 }
 
 impl BenchmarkResultRow {
-    /// Creates the row of a failed benchmark. The full error goes into the JSON, because a cell fits only a
-    /// few words.
+    /// Creates the report table's row for a failed benchmark. The full error appears only in the JSON report,
+    /// because a table cell fits only a few words.
     pub(crate) fn failed(what: impl Into<String>, why: &str) -> Self {
         Self {
             what: what.into(),

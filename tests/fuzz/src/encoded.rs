@@ -61,8 +61,8 @@ pub(crate) fn certificates() -> Vec<Vec<u8>> {
     vec![issued(&authority(), &Key::generate().expect("a key"))]
 }
 
-/// Parses a trust bundle. The first two bytes give the length of the first root, and the bytes after that root
-/// are the second root.
+/// Parses fuzzer input as a trust bundle with two root certificates. The first two bytes give the length of
+/// the first certificate, and the bytes after that certificate are the second one.
 pub(crate) fn bundle(bytes: &[u8]) {
     let Some((length, rest)) = bytes.split_first_chunk() else {
         return;
@@ -151,8 +151,8 @@ pub(crate) fn request(bytes: &[u8]) {
     read(rest);
 }
 
-/// Checks that a decoded message re-encodes to stable bytes. The messages themselves are not compared,
-/// because NaN differs from itself.
+/// Decodes fuzzer input as a protobuf message, and checks that repeated encoding and decoding yields the same
+/// bytes. The check compares bytes rather than messages, because a NaN field is not equal to itself.
 fn read<M: Message + Default>(bytes: &[u8]) {
     if let Ok(message) = M::decode(bytes) {
         let written = message.encode_to_vec();

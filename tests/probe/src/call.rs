@@ -36,7 +36,8 @@ fn call_by_name(method: &str, target: &str) -> std::io::Result<String> {
     send_request(stream, method, path)
 }
 
-/// Sends `WORD` as a UDP datagram for the target `NAME:PORT/WORD`. Returns the response or the error.
+/// Parses `target` as `NAME:PORT/WORD`, and sends `WORD` to `NAME:PORT` as a UDP datagram. Returns the
+/// response or the error.
 pub fn send_datagram(target: &str) -> String {
     let (authority, word) = target.split_once('/').unwrap_or((target, ""));
     let (name, port) = authority.rsplit_once(':').unwrap_or((authority, ""));

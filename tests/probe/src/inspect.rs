@@ -81,8 +81,8 @@ pub fn inspect(descriptors: &[i32]) -> String {
     ])
 }
 
-/// The paths that the probe tries to write to. It creates a file in each directory, and opens each file for
-/// writing.
+/// The paths that the test workload tries to write to inside its sandbox. If a path is a directory, the
+/// workload creates a file in it. Otherwise it opens the path for writing.
 const WRITE_PATHS: [&str; 17] = [
     "/",
     "/etc",

@@ -15,8 +15,8 @@ const IDLE_PORT: u16 = 11;
 /// The duration of the throughput test.
 const THROUGHPUT_DURATION: Duration = Duration::from_secs(2);
 
-/// Serves echo on port 7 (RFC 862), discard with a final byte count on port 9 (RFC 863), and idle connections
-/// on port 11.
+/// Runs three TCP servers for benchmarks. Port 7 echoes its input (RFC 862). Port 9 discards its input (RFC
+/// 863) and finally replies with the byte count. Port 11 keeps connections open and idle.
 pub fn run_server() {
     serve(listen());
 }

@@ -19,8 +19,8 @@ volumes: {db-data: {}}
 const REVERSE_PROXY: &str = include_str!("../../../examples/reverse-proxy/docker-compose.yml");
 const MONITORING: &str = include_str!("../../../examples/monitoring/docker-compose.yml");
 
-/// A stack file override that gives the example's web sites a password. The example's reverse proxy must not
-/// be able to see it.
+/// A stack file override that sets a password for the web sites of an example stack. The reverse proxy in
+/// that stack must not be able to read the password.
 const SITE_PASSWORDS: &str = r#"
 services:
   shop: {environment: ["PASSWORD=canary-7a11"]}

@@ -130,8 +130,8 @@ pub(crate) fn managers(cluster: &TestCluster) -> Vec<String> {
     nodes.filter(|node| node.starts_with("manager")).collect()
 }
 
-/// The test holds the root CA rotation in each phase by preventing one worker from writing its key file.
-/// Meanwhile, OpenSSL checks the other nodes' certificates.
+/// Checks the nodes' certificates with OpenSSL in each phase of a root CA rotation. The test pauses the
+/// rotation in each phase by preventing one worker from writing its key file.
 #[test]
 fn openssl_verifies_each_rotation_phase() {
     if !may_run() {

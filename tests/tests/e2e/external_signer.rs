@@ -193,8 +193,8 @@ fn external_ca_signs_certificates_and_the_cluster_tolerates_its_outage() {
     drop(cluster);
 }
 
-/// The external signer signs only worker certificates, so the root CA rotation can never complete. The test
-/// cancels the rotation in the phase that issues new certificates.
+/// Checks that a stuck root CA rotation can be canceled. The rotation cannot complete, because the external
+/// signer signs only worker certificates. The test cancels it in the phase that issues new certificates.
 #[test]
 fn ca_rotation_stuck_on_external_signer_can_be_canceled() {
     if !may_run() {

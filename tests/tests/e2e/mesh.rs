@@ -104,8 +104,9 @@ fn connections_between_services_require_permission_from_the_destination() {
     assert_eq!(cluster.pids("far"), before);
 }
 
-/// The test calls the service `api` from two client services: `near` runs on the same node as `api`, and
-/// `far` runs on another node.
+/// Checks that each request is authorized by the policy of the destination service. The test calls the
+/// service `api` from two client services: `near` runs on the same node as `api`, and `far` runs on another
+/// node.
 #[test]
 fn each_request_is_authorized_by_upstream_policy() {
     if !may_run() {
@@ -296,8 +297,8 @@ fn published_port_responds_on_every_worker() {
     }
 }
 
-/// Checks that every node terminates TLS with the site's certificate for an ordinary client, and that the
-/// application receives plaintext.
+/// Checks that a client outside the cluster can connect to a published port on every node with TLS. The proxy
+/// must present the web site's certificate, and the application must receive plaintext.
 fn proxy_terminates_tls(cluster: &TestCluster) {
     let path = |name: &str| cluster.directory().join(name).display().to_string();
     let (certificate, key, site) = (path("site.crt"), path("site.key"), path("site.pem"));

@@ -75,8 +75,8 @@ fn restarted_manager_rejects_a_peer_that_was_removed_while_it_was_offline() {
     assert_eq!(control, Some("processed"));
 }
 
-/// Sends a Raft message with these keys, and returns whether it was processed. Returns `None` if the manager
-/// is not listening yet.
+/// Sends a Raft message to the manager at `address`, authenticated with `keys`. Returns whether the manager
+/// processed the message, or `None` if the manager is not listening yet.
 async fn send_raft_message(address: &str, keys: &KeyFile, to: &KeyFile) -> Option<&'static str> {
     let member = |keys: &KeyFile| keys.manager.as_ref().expect("a manager").clone();
     let identity = Identity::new(keys.credentials.clone()).expect("the key matches the certificate");

@@ -12,11 +12,11 @@ use crate::report::{BenchmarkResultRow, MeasurementUnit};
 use crate::system::memory;
 
 /// The number of connections that one task opens, just below the limit of 10,000 per task. Two thirds of them
-/// go to another node. A connection within one node uses two of the proxy's file descriptors, and some
-/// machines allow only 20,000.
+/// go to another node, to save file descriptors: a connection within one node uses two descriptors of that
+/// node's proxy, and some machines allow only 20,000 per process.
 pub(super) const CONNECTION_COUNT: usize = 9_900;
-/// The total number of upstreams that the services on the measured node declare. Each service declares as
-/// many as a service spec allows.
+/// The total number of upstreams (services to connect to) that the services on the measured node declare.
+/// Each service declares as many as a service spec allows.
 const UPSTREAM_COUNT: usize = 1_000;
 
 const MIB: f64 = (1 << 20) as f64;

@@ -9,7 +9,7 @@ use crate::report::{BenchmarkResultRow, MeasurementUnit};
 use crate::samples::SampleStatistics;
 use bulkhead_harness::TestCluster;
 
-/// The number of simulated workers. Their sessions and reports are real, but their tasks are not.
+/// The number of simulated workers. They open real sessions and send real status reports, but run no tasks.
 const FLEET: usize = 1_000;
 const TASKS_PER_WORKER: usize = 30;
 

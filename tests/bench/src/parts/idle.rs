@@ -25,8 +25,8 @@ struct DaemonKind {
     bound: Option<f64>,
 }
 
-/// Measures each daemon after an idle minute. Uses a new cluster, so that earlier loads do not affect the
-/// result.
+/// Measures each daemon's resource usage after the cluster has been idle for a minute. Uses a new cluster, so
+/// that earlier benchmarks do not affect the result.
 pub(super) async fn measure(bench: &mut BenchmarkRun) -> anyhow::Result<Vec<BenchmarkResultRow>> {
     let rest = if bench.options.quick {
         QUICK_IDLE_TIME

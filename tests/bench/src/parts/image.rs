@@ -24,7 +24,8 @@ const FILES: usize = 200;
 const FILE_BYTES: usize = 100 << 10;
 const WORKERS: u8 = 10;
 
-/// Measures the time from archive to running task. Each round uses a new image, so that no layer is cached.
+/// Measures the time from loading an image archive until a task runs that image. Each round uses a new image,
+/// so that no layer is cached.
 pub(super) async fn measure(bench: &mut BenchmarkRun) -> anyhow::Result<Vec<BenchmarkResultRow>> {
     bench.end().await;
     let rounds = bench.times(5, 1);
@@ -129,8 +130,8 @@ async fn docker_load(archive: &Path, name: &str) -> Option<Duration> {
     loaded.then_some(took)
 }
 
-/// Writes an archive in the format of `docker save`. The files depend on the seed and are nearly
-/// incompressible.
+/// Writes an image archive in the format of `docker save`. The image's files contain pseudorandom data that
+/// is generated from the seed and is nearly incompressible.
 fn write(path: &Path, name: &str, probe: &Path, seed: u64) -> anyhow::Result<()> {
     let mut archive = tar::Builder::new(File::create(path)?);
     let (mut layers, mut digests) = (Vec::new(), Vec::new());

@@ -22,8 +22,8 @@ use crate::outage;
 use crate::report::{BenchmarkResultRow, MeasurementUnit};
 use crate::samples::SampleStatistics;
 
-/// The number of workers. All connect to the leader, which is the worst case: a real worker picks a random
-/// manager.
+/// The number of simulated workers in the reconnection benchmark. All of them connect to the leader, which is
+/// the worst case when the leader is killed. A real worker picks a random manager.
 const FLEET: usize = 1_000;
 const RECONNECT_TIMEOUT: Duration = Duration::from_secs(120);
 

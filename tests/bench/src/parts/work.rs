@@ -102,8 +102,8 @@ impl TaskWatch {
         Ok(Self(stream))
     }
 
-    /// Waits until the watch has reported `count` different running tasks. Only tasks for which `counts`
-    /// returns true are counted.
+    /// Waits until a watch stream has reported `count` distinct running tasks. Ignores tasks for which the
+    /// predicate `counts` returns false.
     pub(super) async fn wait_for_running(
         &mut self,
         count: usize,
