@@ -157,7 +157,8 @@ fn read_length(bytes: &[u8]) -> usize {
 #[derive(Debug)]
 struct BackupPreamble {
     header: BackupHeader,
-    /// Number of bytes at the start of the backup file that the first encrypted message authenticates.
+    /// Length in bytes of the backup file's unencrypted start, which is authenticated along with the first
+    /// encrypted message.
     authenticated_len: usize,
     /// Total length in bytes.
     bytes: usize,

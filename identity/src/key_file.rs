@@ -75,8 +75,9 @@ pub struct ManagerKeyFileState {
     pub data_key: LockedMemory<[u8; 32]>,
     /// The previous data key, kept while data encrypted with it is still on disk.
     pub previous_data_key: Option<LockedMemory<[u8; 32]>>,
-    /// The X25519 key that decrypts this manager's copies of the cluster's encryption keys. The Raft store's rollback
-    /// detection key is derived from this key, so this key must not change while the store keeps its id.
+    /// The X25519 private key that decrypts this manager's copies of the cluster's encryption keys. The key
+    /// that detects rollbacks of the Raft store is derived from it. It may therefore change only when the
+    /// Raft store gets a new id.
     pub envelope_key: LockedMemory<[u8; 32]>,
     /// The listen address, `host:port`.
     pub listen: String,
@@ -223,8 +224,8 @@ impl KeyFile {
         key_file(node, certificate?, &secrets, lock).map_err(corrupt)
     }
 
-    /// Atomically replaces the file, with mode 0600. If the new file is locked and the old one was in
-    /// plaintext, the old contents are overwritten, as far as the file system writes in place.
+    /// Atomically replaces the key file, with mode 0600. If an encrypted key file replaces a plaintext one,
+    /// the plaintext is also overwritten. That erases it only on file systems that write in place.
     ///
     /// # Errors
     /// [`StoreError`], in which case the old file remains. A failure to overwrite the old contents is only
@@ -407,8 +408,8 @@ fn manager_part(
     })
 }
 
-/// Creates a directory that is private to this user, or checks an existing one. Another user who owns it or
-/// can write to it could replace its files.
+/// Creates a directory that only this user can access. If the directory exists, checks that no other user
+/// owns it or can write to it, because that user could replace its files.
 ///
 /// # Errors
 /// Returns `PermissionDenied` if another user owns the directory or can write to it, or any other I/O error.

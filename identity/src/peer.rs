@@ -35,9 +35,9 @@ pub enum Peer {
 pub struct ConnectInfo {
     /// The peer's identity.
     pub peer: Peer,
-    /// The keys that the peer proved, newest first: its certificate's key, then the predecessors that signed it as
-    /// their successor. An older key helps a node that does not know the newest yet, but only while that key is itself
-    /// trusted.
+    /// The peer's keys, newest first. The first is the key of its certificate. Each further key is an earlier
+    /// key of the peer that signed its successor. A node that does not know the newest key yet can recognize
+    /// the peer by an earlier key that the node still trusts.
     pub keys: Arc<[KeyId]>,
     /// The source address; `None` on the local socket.
     pub address: Option<SocketAddr>,

@@ -27,11 +27,12 @@ pub use server::{Incoming, TlsConnection, incoming};
 
 /// The application protocol of ordinary connections (RFC 7301): HTTP/2.
 pub const ALPN_H2: &[u8] = b"h2";
-/// HTTP/2 for clients that may know only an old root CA: joining and re-enrolling nodes. After a rotation, the
-/// cross-certificate from the previous root is presented only here, not on ordinary connections.
+/// The ALPN protocol name for HTTP/2 connections from joining and re-enrolling nodes, which may trust only an
+/// old root CA. After a root CA rotation, a manager presents the cross-certificate from the previous root CA
+/// only on these connections.
 pub const ALPN_ENROLL: &[u8] = b"bulkhead-enroll";
-/// Like [`ALPN_ENROLL`], for clients that pin manager keys. Managers also present their key rollover notes, in which
-/// each old key signs its successor.
+/// The ALPN protocol name for clients that pin the managers' keys. It works like [`ALPN_ENROLL`], but a
+/// manager also presents the certificates in which each of its old keys signs the next key.
 pub const ALPN_PINNED: &[u8] = b"bulkhead-pinned";
 
 /// Returns the key and the certificates to present for `protocol`.

@@ -230,7 +230,8 @@ fn cross_template(root: &[u8], next: &[u8], now_ms: i64) -> Result<CertificateTe
     CertificateTemplate::cross(&Root::from_der(root)?, &Root::from_der(next)?, backdated(now_ms))
 }
 
-/// Like [`Ca::issue`], but only with a root CA key stored in the cluster. For a manager that is not running yet.
+/// Signs a certificate like [`Ca::issue`], but cannot use an external signer. A manager that is not running
+/// yet uses this with a root CA key that is stored in the cluster state.
 pub(crate) fn issue_locally(
     ring: &KeyRing,
     cluster: &Cluster,

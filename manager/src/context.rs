@@ -65,8 +65,8 @@ impl Context {
         random(&*self.entropy).ok().map(RequestId::from_bytes)
     }
 
-    /// Commits the step that `decide` plans from the latest state, and plans again after a conflict. Returns
-    /// the commit index, or `None` if there was nothing to commit.
+    /// Calls `decide` to compute changes from the latest cluster state, and commits them. Starts over after a
+    /// conflict. Returns the Raft log index of the commit, or `None` if there was nothing to commit.
     pub(crate) async fn change(
         &self,
         actor: &str,

@@ -244,8 +244,8 @@ impl ManagerDaemon {
         .boxed()
     }
 
-    /// Restarts as an existing member, and becomes a voter again if needed. If the store is lost, rejoins as
-    /// a new member.
+    /// Restarts this manager as the Raft member that it was before, and makes it a voter again if needed. If
+    /// its Raft store is lost, the manager rejoins as a new member.
     async fn resume_member(self: &Arc<Self>, keys: KeyFile) -> Result<Arc<Member>, DaemonError> {
         let lock = keys.lock.clone();
         let member = match self.start(keys).await {
@@ -279,7 +279,8 @@ impl ManagerDaemon {
         Ok(member)
     }
 
-    /// Waits for a reason to stop the running manager, stops it, and performs the action that the reason calls for.
+    /// Waits until the running manager has to stop, stops it, and then takes the follow-up action for that
+    /// stop reason.
     async fn supervise(
         self: Arc<Self>,
         member: Arc<Member>,

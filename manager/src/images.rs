@@ -37,7 +37,8 @@ const TRANSFER_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// A source of channels to the other managers.
 pub trait Peers: Send + Sync {
-    /// Returns all other managers, reachable or not, because the majority is counted over all of them.
+    /// Returns all other managers, including unreachable ones, because a blob must be replicated to a
+    /// majority of all managers.
     fn others(&self) -> Vec<(MemberId, Channel)>;
 }
 

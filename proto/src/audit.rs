@@ -111,9 +111,9 @@ impl FromStr for AuditChainHead {
     }
 }
 
-/// Returns the SHA-256 of the domain, the previous hash and all fields. Integers are encoded as 8
-/// little-endian bytes, and strings and byte strings are prefixed with their length, so the encoding is
-/// unambiguous.
+/// Returns the SHA-256 hash of an audit record. The input is a fixed prefix, the previous record's hash and
+/// all fields of the record. Integers are encoded as 8 little-endian bytes. Strings and byte strings are
+/// prefixed with their length, so the encoding is unambiguous.
 fn hash(before: &[u8; 32], record: &AuditRecord) -> [u8; 32] {
     // Exhaustive destructuring: a new field does not compile until it is hashed here.
     let AuditRecord {

@@ -53,8 +53,9 @@ impl ConstraintOperator {
         ConstraintOperator::Exists,
     ];
 
-    /// Returns the comparison operator's text and its protobuf encoding. An older version reads an unknown
-    /// operator as `==`, which cannot place a task on a node that the constraint excludes.
+    /// Returns the comparison operator's text and its protobuf encoding. Older Bulkhead versions read an
+    /// unknown operator as `==`. That fallback is safe, because it never places a task on a node that the
+    /// constraint excludes.
     fn encoding(self) -> (&'static str, wire::Relation, bool) {
         match self {
             ConstraintOperator::Equal => ("==", wire::Relation::Unspecified, true),
@@ -78,7 +79,8 @@ pub struct Constraint {
     pub value: String,
 }
 
-/// Whether the task receives secrets, in which case self-reported node attributes are not trusted.
+/// Whether a task receives secrets. If it does, its placement constraints do not trust the attributes that
+/// nodes report about themselves.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum SecretExposure {
     /// The service has no secrets.

@@ -11,7 +11,8 @@ use std::str::FromStr;
 use crate::text::quoted;
 use crate::wire;
 
-/// The virtual network of tasks and services. It is the same in every task and is not routable from outside.
+/// The IPv4 range of the virtual network through which tasks reach services. Every task sees the same range,
+/// and it is not routable from outside the cluster.
 pub const SERVICE_NETWORK: Host = Host::Network(Ipv4Addr::new(10, 64, 0, 0), 12);
 
 /// Cloud metadata endpoints that are not link-local: Azure, Alibaba, Oracle, Amazon, Google.

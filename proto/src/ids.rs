@@ -16,7 +16,8 @@ use crate::wire;
 pub const ID_BYTES: usize = 16;
 /// Length of an object id's text form.
 pub const ID_CHARS: usize = 26;
-/// The length of the short ids in tables, and the minimum length of an id prefix for kinds that have names.
+/// Number of characters of an id that tables show. It is also the shortest id prefix that can select an
+/// object of a kind that has names.
 pub const SHORT_ID_CHARS: usize = 12;
 
 static BASE32_LOWER: LazyLock<Encoding> = LazyLock::new(|| {
@@ -194,8 +195,8 @@ impl TryFrom<&[u8]> for KeyId {
     }
 }
 
-/// A content digest as OCI writes it: `sha256:<64 hex>` (image-spec, descriptor.md, "Digests"). SHA-256 only: a
-/// second algorithm would give one content two names.
+/// An OCI content digest: `sha256:<64 hex>` (image-spec, descriptor.md, "Digests"). Only SHA-256 is
+/// supported, so that the same content cannot have two different digests.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Digest([u8; 32]);
 

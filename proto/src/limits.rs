@@ -79,8 +79,8 @@ pub const MAX_SPEC_BYTES: usize = 64 << 10;
 pub const MAX_SPEC_VERSIONS: usize = 8;
 /// Maximum size of an image manifest or config (the distribution specification allows up to 4 MiB).
 pub const MAX_MANIFEST_BYTES: usize = 1 << 20;
-/// Maximum nesting of image indexes. An index may list another (image-spec, image-index.md); multi-platform
-/// images have one.
+/// Maximum nesting depth of OCI image indexes. An index may list another index (image-spec, image-index.md).
+/// An ordinary multi-platform image has a depth of one.
 pub const MAX_INDEX_DEPTH: usize = 2;
 /// Maximum number of layers of an image.
 pub const MAX_IMAGE_LAYERS: usize = 128;
@@ -102,9 +102,9 @@ pub const MAX_AUDIT_TEXT_CHARS: usize = 255;
 /// Repeated accesses of one node to one secret within this window produce a single audit record. A longer
 /// window reduces the records of a crash-looping service, and hides more detail.
 pub const AUDIT_ACCESS_WINDOW: Duration = Duration::from_secs(3_600);
-/// Maximum number of secret accesses per transaction that are audited individually, and of further secrets
-/// that are audited with only a node count. A higher limit lets large placements push other records out of
-/// the log sooner.
+/// Maximum number of secret accesses that get their own audit record in one transaction. Beyond that, up to
+/// the same number of secrets each get one summary record with a node count. With a higher limit, scheduling
+/// many tasks would evict older audit records sooner.
 pub const MAX_AUDITED_ACCESSES: usize = 256;
 
 /// Validity of a node's certificate.
@@ -121,19 +121,19 @@ pub const CERTIFICATE_VALIDITY_RANGE: RangeInclusive<Duration> =
 /// Period during which a node may still re-enroll after its certificate expired or its root CA was retired. The node
 /// must use the key that the cluster state lists for it.
 pub const REENROLL_GRACE: Duration = Duration::from_secs(30 * 86_400);
-/// Number of root rotations that a node may miss and still re-enroll with its committed key. Each adds a
-/// cross-certificate of about 500 bytes to the chain that managers present to such nodes; a chain may have
-/// six certificates in total.
+/// Number of root CA rotations that an offline node may miss and still get a new certificate with its
+/// registered key. Each rotation adds a cross-certificate of about 500 bytes to the chain that managers
+/// present to such a node. A chain may have at most six certificates.
 pub const MAX_PREVIOUS_ROOTS: usize = 4;
 /// Maximum number of a node's previous public keys that the cluster remembers. With the default certificate
 /// validity, two of them still have unexpired certificates.
 pub const MAX_SUPERSEDED_KEYS: usize = 8;
-/// A connection opened with a superseded key this long after its successor was first seen comes from a clone.
-/// Dialing takes at most 15 s, and the clocks of serving managers differ by at most 60 s. A shorter period
-/// could flag a node as its own clone, and a longer one admits a clone for longer.
+/// How long a node's old key may still open connections after its new key was first used. A later connection
+/// with the old key is treated as coming from a clone of the node. The period covers 15 s for connecting and
+/// 60 s of clock difference between managers. A shorter period could mistake the node itself for a clone.
 pub const SUPERSEDED_GRACE: Duration = Duration::from_secs(90);
-/// Period after a restore or recovery during which a registered worker may re-enroll with a key that the
-/// state does not know.
+/// Period after a cluster restore or recovery during which a registered worker may get a new certificate with
+/// a key that is missing from the restored cluster state.
 pub const RECOVERY_GRACE: Duration = Duration::from_secs(86_400);
 /// Maximum size of a backup. It exceeds any state that a manager can hold.
 pub const MAX_BACKUP_BYTES: u64 = 2 << 30;
@@ -186,8 +186,8 @@ pub const JOIN_TOKEN_RETENTION: Duration = Duration::from_secs(86_400);
 pub const JOIN_TOKEN_USES: u32 = 1;
 /// Maximum number of uses of a join token.
 pub const JOIN_TOKEN_USES_MAX: u32 = 1_000;
-/// Maximum number of pending joins, and of remembered rejected keys, per join token. Each adds about 1 KiB to
-/// the token.
+/// Maximum number of joins that await approval for one join token. The same limit applies to the rejected
+/// keys that are stored for the token. Each entry adds about 1 KiB to the stored token object.
 pub const MAX_PENDING_JOINS: usize = 64;
 
 /// How long a manager keeps its streaming RPCs open after it can no longer confirm that its Raft replica is
@@ -198,23 +198,23 @@ pub const WORKER_HEARTBEAT_INTERVAL: Duration = Duration::from_millis(500);
 /// Extra time before a worker is marked down, granted after a leader change or after the manager that relayed
 /// its heartbeats fails.
 pub const LIVENESS_EXTENSION: Duration = Duration::from_secs(2);
-/// Time that a worker gets to reconnect after a period in which no manager could serve it. The worker tries
-/// each manager in turn and waits at most [`MAX_WORKER_RETRY_DELAY`] between rounds; an unreachable manager
-/// costs up to 5 s per attempt. A worker whose certificate expired or is from a previous root re-enrolls
-/// after 5 s. It retries after 5 s if no manager could decide, and after 20 s if one denied the request.
+/// Time that a worker gets to reconnect after all managers were unavailable. It covers the worker's retries.
+/// The worker tries each manager in turn, for up to 5 s each, and waits at most [`MAX_WORKER_RETRY_DELAY`]
+/// between rounds. If its certificate has expired or is from a previous root CA, it requests a new one after
+/// 5 s. It repeats that request after 5 s if no manager could answer, or after 20 s if a manager denied it.
 pub const WORKER_RECONNECT_GRACE: Duration = Duration::from_secs(30);
 /// Maximum delay between two rounds of a worker's connection attempts.
 pub const MAX_WORKER_RETRY_DELAY: Duration = Duration::from_secs(5);
 /// Maximum difference between a manager's clock and the median clock. A manager that exceeds it does not act
 /// as the leader.
 pub const MAX_CLOCK_SKEW: Duration = Duration::from_secs(30);
-/// The change in a node's clock offset at which the cluster state is updated. A smaller value makes a
-/// drifting clock cause more writes.
+/// Minimum change in a node's measured clock offset that causes the stored offset to be updated. With a
+/// smaller value, a drifting clock would cause more Raft writes.
 pub const CLOCK_UPDATE_THRESHOLD: Duration = Duration::from_secs(1);
 /// Timeout of a TLS handshake.
 pub const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Maximum number of concurrent handshakes per listener. This and the following limits are lower if few file
-/// descriptors are available.
+/// Maximum number of concurrent TLS handshakes per listener. All connection limits are lowered if the process
+/// has few file descriptors.
 pub const MAX_CONCURRENT_HANDSHAKES: usize = 256;
 /// Maximum number of connections to a manager from clients without a certificate or with an unregistered key.
 /// Each costs about 50 KiB. A lower limit makes it easier for an attacker to evict a joining node.
@@ -254,8 +254,7 @@ pub const STOP_GRACE: Duration = Duration::from_secs(10);
 pub const TRAFFIC_DRAIN_DELAY: Duration = Duration::from_millis(250);
 /// Time that a service replica must stay up before a rolling update continues.
 pub const UPDATE_MONITOR: Duration = Duration::from_secs(5);
-/// Maximum time that a service's first tasks wait for their dependencies, and the interval at which those are
-/// polled.
+/// Maximum time that a new service waits for the services that it depends on before its first tasks start.
 pub const DEPENDENCY_TIMEOUT: Duration = Duration::from_secs(600);
 pub const DEPENDENCY_POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Maximum time that a task keeps running while its replacement starts on another node. It applies to
@@ -265,7 +264,8 @@ pub const MOVE_TIMEOUT: Duration = Duration::from_secs(600);
 pub const UPDATE_PARALLELISM: u32 = 1;
 /// Number of terminated tasks that are kept per slot.
 pub const TASK_HISTORY: usize = 5;
-/// Maximum number of replicas per service whose last task and log are kept after a scale-down removed them.
+/// Maximum number of a service's scaled-down replicas whose last task is kept, so that its log stays
+/// readable.
 pub const MAX_RETAINED_SLOTS: usize = 16;
 /// How long `service create` waits before it fails if no node meets the task's requirements.
 pub const UNPLACEABLE_TIMEOUT: Duration = Duration::from_secs(10);

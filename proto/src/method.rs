@@ -7,8 +7,8 @@ use std::fmt;
 /// The authenticated class of a caller, determined before the request is read.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub enum Caller {
-    /// A client without a certificate. A join token is part of the request, so a joining node is anonymous
-    /// too.
+    /// A client without a certificate. This includes a joining node, which sends its join token in the
+    /// request instead.
     Anonymous,
     /// A registered worker.
     Worker,
@@ -61,9 +61,10 @@ impl CallerClassSet {
 /// The check of the caller's key that a method requires in addition to the role.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum CallerKeyCheck {
-    /// The key must belong to the member that each message names. The Raft service checks this for every
-    /// message, even if the replica is stale or the certificate has expired, because otherwise no leader
-    /// could be elected again.
+    /// The caller's key must belong to the Raft member that each message names as its sender. The Raft
+    /// service checks this itself for every message. It accepts messages even if its replica is out of date
+    /// or the caller's certificate has expired, because otherwise the managers could never elect a leader
+    /// again.
     Member,
     /// The caller's key must be listed for its node and role in the cluster state. Only a manager whose Raft replica is
     /// up to date may decide this.
@@ -91,8 +92,8 @@ impl Method {
         self.row().1
     }
 
-    /// Returns whether the response reflects everything committed before the call, on any manager. Such a
-    /// read needs a round trip to a quorum and fails without one.
+    /// Returns whether the method is a linearizable read: on any manager, its response reflects everything
+    /// committed before the call. Such a read fails if the cluster has no Raft quorum.
     pub const fn is_linearizable_read(self) -> bool {
         matches!(
             self,

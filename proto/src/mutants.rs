@@ -23,9 +23,9 @@ pub enum BugSubsystem {
 
 macro_rules! bugs {
     ($($part:ident { $($(#[$doc:meta])* $bug:ident,)* })*) => {
-        /// A bug that can be injected for mutation testing. Each one either occurred in another replicated
-        /// store or would result from one missing line here. A reference such as etcd#14370 names a published
-        /// bug with the same cause and effect.
+        /// A bug that can be injected for mutation testing. Each bug has either occurred in another
+        /// replicated store, or would result from omitting one line of Bulkhead's code. A reference such as
+        /// etcd#14370 names a published bug with the same cause and effect.
         #[derive(Clone, Copy, Debug, PartialEq, Eq)]
         #[repr(u8)]
         pub enum Bug {
@@ -67,8 +67,8 @@ bugs! {
         SkipsSavingSnapshot,
         /// Injected bug: the Raft snapshot is not loaded at startup.
         SkipsLoadingSnapshot,
-        /// The leader serves a read at its own commit index, without confirming with a quorum: as etcd#741,
-        /// which Jepsen reported.
+        /// Injected bug: the Raft leader serves a read without confirming its leadership with a quorum, as in
+        /// etcd#741, which Jepsen reported.
         ReadsWithoutQuorum,
         /// Injected bug: a read uses an outdated Raft read index.
         UsesStaleReadIndex,
@@ -84,8 +84,9 @@ bugs! {
         ReportsSuccessAsRejected,
         /// A write with an unknown outcome is reported as successful.
         ReportsUnknownAsSuccess,
-        /// A machine that lost its disk rejoins as the same member with an empty log: as rethinkdb#5289. In
-        /// store-only simulations, the simulation assigns the ids instead of the state machine.
+        /// Injected bug: a manager that lost its disk rejoins Raft with its old member id and an empty log,
+        /// as in rethinkdb#5289. Simulations of only the Raft store inject this bug themselves, because they
+        /// assign the member ids.
         ReusesMemberId,
         /// Injected bug: the first Raft log entry after a restart is not applied.
         SkipsFirstAfterStart,
@@ -97,8 +98,8 @@ bugs! {
         KeepsTruncatedInCache,
         /// A snapshot records the membership of the previous snapshot.
         SavesOldMembers,
-        /// A snapshot claims a higher index than it contains, so entries are skipped after a restart: as
-        /// etcd#13766.
+        /// Injected bug: a Raft snapshot is labeled with a later log index than its contents, so entries are
+        /// skipped after a restart, as in etcd#13766.
         SavesOldState,
         /// After a restart, the whole log is treated as committed: as goraft#69.
         TreatsLogAsCommitted,
@@ -110,8 +111,8 @@ bugs! {
         ReadsAtFollower,
         /// A read does not wait for the read index to be applied.
         ReadsBeforeApplied,
-        /// A leader serves before it has applied the entries that previous leaders acknowledged: as
-        /// redisraft#316.
+        /// Injected bug: a new Raft leader serves requests before it has applied the entries that previous
+        /// leaders acknowledged, as in redisraft#316.
         LeadsBeforeApplied,
         /// A rejected write is reported as successful.
         ReportsRejectedAsSuccess,
@@ -129,7 +130,8 @@ bugs! {
         TreatsTornWriteAsCorruption,
         /// A watcher that fell too far behind is not notified: as etcd#17529.
         WatchLosesEvent,
-        /// A watch that starts just before the retained history misses the first change: as etcd#18089.
+        /// Injected bug: a watch that starts just before the oldest retained event misses the first change,
+        /// as in etcd#18089.
         WatchSkipsFirst,
         /// After a snapshot from the leader, a watch continues without the changes in between.
         WatchSkipsSnapshot,
@@ -141,8 +143,8 @@ bugs! {
         AcceptsAnyTerm,
         /// An append response is accepted without validation.
         AcceptsAnyAppendResponse,
-        /// Injected bug: a Raft member believes the leader that a response names, even for a term that had no
-        /// election.
+        /// Injected bug: a Raft member accepts whichever leader a response names, even for a term in which no
+        /// election took place.
         AcceptsAnyLeader,
     }
     Rotation {
@@ -185,7 +187,8 @@ bugs! {
         SkipsReportRateLimit,
     }
     Traffic {
-        /// A task accepts any client with a task certificate, regardless of its service's allowed clients.
+        /// Injected bug: a task accepts connections from any client that has a task certificate, even if its
+        /// service does not allow that client.
         SkipsInboundPolicy,
         /// A Workload API certificate is accepted as the task's own certificate.
         AcceptsWorkloadCertificateAsTask,
@@ -194,7 +197,8 @@ bugs! {
     }
 }
 
-/// The environment variable that enables a mutant by name at startup. It has no effect without the feature.
+/// The environment variable that names the bug to inject at startup. It has no effect in builds without the
+/// Cargo feature for mutation testing.
 pub const VARIABLE: &str = "BULKHEAD_MUTANT";
 
 #[cfg(feature = "mutants")]

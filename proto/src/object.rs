@@ -388,8 +388,9 @@ impl wire::ListItem {
 }
 
 impl wire::Node {
-    /// Returns whether the machine's name resolves to this record. If a machine has two records, the worker's holds the
-    /// name, together with the labels, the availability and the tasks.
+    /// Returns whether looking up the machine's name finds this node object. A machine that runs two daemons
+    /// has two node objects. The worker's object then holds the name, the labels, the availability and the
+    /// tasks.
     pub fn holds_name(&self) -> bool {
         self.companion_id.is_empty() || self.role().runs_tasks()
     }
@@ -532,8 +533,8 @@ fn service_references(service: &wire::Service) -> Vec<Reference<'_>> {
     held.chain(networks).collect()
 }
 
-/// Returns a task's references. Once the task has terminated, its node and volumes may be removed; the record
-/// still shows where it ran.
+/// Returns the objects that a task refers to. A terminated task does not prevent the removal of its node and
+/// volumes, although the task object still shows where it ran.
 fn task_references(task: &wire::Task) -> Vec<Reference<'_>> {
     let state = task.status.as_ref().map_or(0, |status| status.state);
     let while_live = |reference| Reference {

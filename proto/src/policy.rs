@@ -15,8 +15,8 @@ use crate::wire::{self, AccessPolicy, ServiceSpec};
 /// The client name that stands for external clients of a published port in a traffic policy. No real service
 /// can have this name.
 pub const EXTERNAL_CLIENT: &str = "@outside";
-/// The method of permissions that cover all traffic on a port, in any protocol. Their resource has the form
-/// `tcp/5432` or `udp/53`.
+/// The value that a traffic permission has in place of an HTTP method if it allows all traffic on a port, in
+/// any protocol. The resource of such a permission has the form `tcp/5432` or `udp/53`.
 pub const CONNECT: &str = "CONNECT";
 /// Maximum size of a compiled regular expression.
 const MAX_COMPILED_REGEX_BYTES: usize = 64 << 10;
@@ -119,8 +119,8 @@ impl InboundPolicy {
         self.evaluate(caller, port, self.callers.contains(caller))
     }
 
-    /// Returns the access of external clients to a published port: unrestricted, unless a permission names
-    /// them.
+    /// Returns what clients outside the cluster may send to a published port. Their access is unrestricted,
+    /// unless the policy has a permission for external clients.
     pub fn external_access(&self, port: &str) -> PortAccess {
         self.evaluate(EXTERNAL_CLIENT, port, true)
     }
@@ -453,8 +453,8 @@ pub fn pattern(shape: &str) -> String {
 mod tests {
     use super::*;
 
-    /// Returns the policy from the talk that inspired this project, plus a port permission and one for
-    /// external clients.
+    /// Returns an example traffic policy, taken from the talk that inspired this project. Two permissions are
+    /// added: one for a whole port, and one for clients outside the cluster.
     fn example_policy(callers: &[&str], audit: bool) -> InboundPolicy {
         let permission = |method: &str, resource: &str, allow: &[&str]| wire::Permission {
             method: method.into(),

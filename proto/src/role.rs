@@ -30,7 +30,8 @@ impl Role {
         }
     }
 
-    /// Returns whether a node with this role sends heartbeats to a dispatcher, from which the leader derives its status.
+    /// Returns whether a node with this role sends heartbeats to a manager. The leader uses the heartbeats to
+    /// determine whether the node is up.
     pub const fn sends_heartbeats(self) -> bool {
         match self {
             Self::Worker | Self::Standby => true,

@@ -108,8 +108,8 @@ pub fn validate_name(text: &str) -> Result<(), NameError> {
     }
 }
 
-/// Validates a service or network name: either a plain name ([`validate_name`]) or `STACK_NAME`, with the
-/// name from the stack file.
+/// Validates a service or network name. The name is either a plain name ([`validate_name`]), or a stack's
+/// name and a name from its stack file, joined by an underscore.
 ///
 /// # Errors
 /// [`NameError::Characters`].
@@ -129,8 +129,8 @@ pub fn validate_member_name(text: &str) -> Result<(), NameError> {
     }
 }
 
-/// Validates the name of a new object that is used as a file or directory name, not a host name. Container
-/// engines allow the same names.
+/// Validates the name of a new object whose name becomes a file or directory name rather than a host name.
+/// Container engines allow the same names.
 ///
 /// # Errors
 /// [`NameError`].

@@ -11,8 +11,8 @@ use crate::wire::Object;
 pub struct StateDigest([u8; 32]);
 
 impl StateDigest {
-    /// Adds an object, or removes it if it was added before. The XOR of the hashes does not depend on the
-    /// order.
+    /// Adds an object to the digest, or removes it if it was added before. The digest is the XOR of the
+    /// objects' hashes, so the order of the calls does not matter.
     pub fn toggle(&mut self, object: &Object) {
         self.mix(&Self::hash(object));
     }

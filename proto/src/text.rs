@@ -20,8 +20,8 @@ pub fn printable_lines(text: &str) -> String {
     lines.join("\n")
 }
 
-/// Escapes a JSON document without changing its meaning. Hidden characters occur only in strings, where JSON
-/// escapes are used.
+/// Escapes the control and invisible characters in a JSON document. They can occur only inside strings, so
+/// replacing them with JSON escapes keeps the document's meaning.
 pub fn printable_json(document: &str) -> String {
     let escape = |shown: &mut String, c: char| {
         let mut units = [0; 2];
@@ -56,8 +56,8 @@ pub fn is_printable(text: &str) -> bool {
     !text.contains('\t') && printable(text) == text
 }
 
-/// Returns whether `text` contains only ASCII letters, digits and characters from `signs`. An empty text
-/// does.
+/// Returns whether `text` contains only ASCII letters, digits and characters from `signs`. Returns `true` for
+/// empty text.
 pub fn is_alphanumeric_or(text: &str, signs: &str) -> bool {
     text.chars()
         .all(|c| c.is_ascii_alphanumeric() || signs.contains(c))
@@ -81,9 +81,9 @@ fn is_hidden(c: char) -> bool {
             | '\u{13430}'..='\u{1345f}' | '\u{1bca0}'..='\u{1bca3}' | '\u{1d173}'..='\u{1d17a}' | '\u{e0000}'..='\u{e0fff}')
 }
 
-/// Returns whether a hidden character is meaningful in its context. Persian, Indic scripts and emoji
-/// sequences use joiners, and variation selectors choose emoji presentation. Next to other letters, these
-/// characters only hide text.
+/// Returns whether the invisible character `c` has a legitimate use between its neighbors. Persian, Indic
+/// scripts and emoji sequences need joiners, and emoji need variation selectors. Next to other characters,
+/// joiners and selectors can only hide text.
 fn is_meaningful_in_context(before: Option<char>, c: char, after: Option<char>) -> bool {
     let takes_joiners = |c: char| c >= '\u{590}' && !matches!(c, '\u{1e00}'..='\u{1fff}');
     let shown = |c: char| !is_hidden(c) && takes_joiners(c);

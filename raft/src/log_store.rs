@@ -129,9 +129,10 @@ impl OpenStoreError {
     }
 }
 
-/// A failed write. It is unknown whether the data reached the disk, so the Raft store accepts nothing more.
-/// Acknowledged data is intact after a restart. This is wrapped in an [`io::Error`] of the same kind, so that callers
-/// can distinguish a full disk from a broken one.
+/// The error for a failed write to the Raft log. The data may or may not have reached the disk, so the store
+/// rejects all further writes. Data that was acknowledged earlier is intact after a restart. The error is
+/// wrapped in an [`io::Error`] of the original kind, so that callers can distinguish a full disk from a
+/// broken one.
 #[derive(Debug, Clone, thiserror::Error)]
 #[error("the log could not be written to {}: nothing more is accepted until a restart", file.display())]
 struct WriteError {

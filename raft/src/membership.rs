@@ -32,7 +32,8 @@ pub struct Members {
     pub last_log: Option<u64>,
     /// The leader, if known.
     pub leader: Option<u64>,
-    /// Whether the configuration is joint, because a change is in progress or was interrupted by a crash.
+    /// Whether Raft is in a joint consensus configuration, because a membership change is in progress or was
+    /// interrupted by a crash.
     pub joint: bool,
     /// Members that responded within two election timeouts, including this one. Empty except on the leader.
     pub alive: BTreeSet<u64>,

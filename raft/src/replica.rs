@@ -331,9 +331,9 @@ impl Replica {
         }
     }
 
-    /// Waits up to `limit` for all in-flight proposals to complete, and returns whether they did. Call it after
-    /// transferring leadership and before stopping: while the Raft replica still receives from its peers, it learns the
-    /// outcome of each proposal.
+    /// Waits up to `limit` for all in-flight Raft proposals to complete, and returns whether they did. Call
+    /// this after transferring leadership and before stopping the replica. The replica learns each proposal's
+    /// outcome only while it still receives messages from its peers.
     pub async fn drain_proposals(&self, limit: Duration) -> bool {
         let all = async {
             while self.0.proposals.available_permits() < MAX_PENDING_PROPOSALS {

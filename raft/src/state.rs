@@ -59,8 +59,8 @@ struct HashedObject {
     hash: [u8; 32],
 }
 
-/// Compares by pointer. Every change allocates a new object, so diffing two states costs time proportional to
-/// the changes.
+/// Compares objects by pointer. This works because every change allocates a new object. It makes the cost of
+/// diffing two states proportional to the number of changes.
 impl PartialEq for HashedObject {
     fn eq(&self, other: &Self) -> bool {
         Arc::ptr_eq(&self.object, &other.object)

@@ -69,8 +69,8 @@ pub(crate) struct SnapshotStore {
     /// Whether a snapshot has to be triggered because of the bytes applied since the last one. openraft only
     /// counts entries.
     pub(crate) overdue: AtomicBool,
-    /// The index up to which the Raft log should be purged, regardless of how many entries would remain. It
-    /// is 0 if no such purge is due.
+    /// The index up to which the Raft log should be purged now, even if fewer entries than usual would
+    /// remain. It is 0 if no such purge is due.
     pub(crate) purge_up_to: AtomicU64,
 }
 
@@ -143,9 +143,9 @@ struct LogGrowth {
 }
 
 impl LogGrowth {
-    /// Returns whether a snapshot is due, which is when the log has grown by the size of the last one. This
-    /// limits write amplification to about two for any state size, and keeps the log no larger than the
-    /// state.
+    /// Returns whether a Raft snapshot is due, which is when the log has grown by the size of the last
+    /// snapshot. This limits write amplification to a factor of about two, and keeps the log no larger than
+    /// the state.
     fn is_snapshot_due(self, last_snapshot: u64) -> bool {
         self.bytes >= last_snapshot || self.entries >= MAX_ENTRIES_BETWEEN_SNAPSHOTS
     }
@@ -348,7 +348,8 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
 /// applied in the meantime.
 #[derive(Debug)]
 pub struct StateSnapshotBuilder {
-    /// Whether the entries since the previous snapshot are so large that the earlier ones should be purged.
+    /// Whether to purge the Raft log up to the previous snapshot, because the entries written since that
+    /// snapshot take up a lot of space.
     purge_earlier_entries: bool,
     meta: SnapshotMeta,
     state: State,

@@ -79,7 +79,8 @@ pub enum FlushMode {
     Thread,
     /// Flushes before `append` returns, for simple simulations.
     Inline,
-    /// Flushes in a task of the current runtime after a delay, for simulations that explore orderings.
+    /// Flushes the Raft log in an async task, after a delay. Simulations use this to test different orders of
+    /// flushes and other events.
     Delayed(Arc<Delay>),
 }
 

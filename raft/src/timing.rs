@@ -13,16 +13,16 @@ pub struct RaftTiming {
     pub election_ms: Range<u64>,
     /// Interval between the leader's heartbeats.
     pub heartbeat: Duration,
-    /// Number of entries after which a snapshot is considered. It is only taken if the log has grown enough
-    /// to justify its size.
+    /// Number of new Raft log entries after which the replica checks whether to take a snapshot. It takes one
+    /// only if the log has grown enough relative to the snapshot's size.
     pub snapshot_every: u64,
-    /// Size of entries, in bytes, after which a snapshot is also considered, so that a few large entries
-    /// cannot fill the disk. The log then keeps the entries after the previous snapshot. Older entries were
-    /// applied long ago, so a purge cannot overtake an apply.
+    /// Total size in bytes of new Raft log entries after which the replica checks whether to take a snapshot.
+    /// This keeps a few large entries from filling the disk. After such a snapshot, the log is purged only up
+    /// to the previous snapshot, so no entry is purged before it is applied.
     pub snapshot_bytes: u64,
-    /// Number of entries retained below a snapshot. openraft panics if a purge overtakes an apply that is
-    /// already queued (openraft#2116). The queue never holds this many entries, so purges stay behind it.
-    /// This also lets a follower catch up from the log after a short outage.
+    /// Number of Raft log entries to keep before a snapshot's index. They let a follower catch up from the
+    /// log after a short outage. They also avoid a panic in openraft when it purges an entry that is still
+    /// queued to be applied (openraft#2116), because that queue is always shorter.
     pub retained_entries: u64,
     /// Time limit for sending and installing a snapshot.
     pub snapshot_timeout: Duration,

@@ -54,7 +54,8 @@ impl fmt::Display for Command {
     }
 }
 
-/// The outcome of applying an entry. For an entry without a transaction, this is its index and no rejection.
+/// The outcome of applying a Raft log entry. An entry that holds no transaction always succeeds, and its
+/// outcome contains only its log index.
 #[derive(Clone, Debug, PartialEq)]
 pub struct ApplyResponse(pub Outcome);
 

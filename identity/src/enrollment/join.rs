@@ -37,7 +37,8 @@ pub use self::attempts::JoinAttempts;
 
 /// Maximum number of manager addresses in one join.
 pub const MAX_JOIN_ADDRESSES: usize = 16;
-/// Timeout of the enrollment RPC. It includes committing the token's use, and possibly an election.
+/// Timeout of the RPC with which a node joins the cluster. It allows time to commit the use of the join
+/// token, and for a leader election.
 const ENROLL_TIMEOUT: Duration = Duration::from_secs(15);
 /// Interval at which a joining node asks whether an operator has approved its join.
 const APPROVAL_POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -144,8 +145,8 @@ impl JoinError {
     }
 }
 
-/// Joins a cluster and reports the start and end of each step. Writes to disk only the state needed to wait
-/// for approval.
+/// Joins this node to a cluster, and reports progress at the start and end of each step. Writes nothing to
+/// disk, except what is needed to resume waiting for an operator's approval after a restart.
 ///
 /// After a successful join, call [`JoinAttempts::forget`] once the credentials are on disk. Until then, a
 /// retry counts as the same node.
@@ -223,8 +224,8 @@ impl JoinClient<'_> {
         self.enroll_at(last, steps).await
     }
 
-    /// Polls until an operator approves or rejects the join, or the token expires. Unavailable managers are
-    /// retried, because the pending join is committed.
+    /// Polls the managers until an operator approves or rejects this node's join, or the join token expires.
+    /// Polling continues while managers are unavailable, because the cluster state keeps the pending join.
     async fn wait_for_approval(
         &self,
         first: &EnrollResponse,
@@ -305,7 +306,8 @@ impl JoinClient<'_> {
         }
     }
 
-    /// Validates a response. The certificate must be for our key, our role and the token's cluster.
+    /// Validates a manager's response to a join request. The certificate must be for this node's key and
+    /// role, and for the cluster of the join token.
     ///
     /// The roots need not include the one that the token names, because a rotation can end during the request.
     /// They came from a manager that was authenticated with that root.

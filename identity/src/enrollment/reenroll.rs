@@ -161,9 +161,10 @@ impl RenewError {
     }
 }
 
-/// Re-enrolls this node at the manager at `host:port`. Stores nothing, so the caller must install the new
-/// credentials immediately. A manager that re-enrolls names its peer in `expect`; the peer's certificate may
-/// then have expired too.
+/// Re-enrolls this node: gets a new certificate from the manager at `host:port` by proving possession of the
+/// node's current key. Stores nothing, so the caller must install the new credentials immediately. If this
+/// node is a manager, `expect` names the manager to contact, and an expired certificate of that manager is
+/// accepted.
 ///
 /// # Errors
 /// [`RenewError`].

@@ -9,8 +9,8 @@ use crate::enrollment::reenroll::RenewError;
 use crate::{Bundle, Certificate, Credentials, CredentialsError, Key};
 use bulkhead_platform::environment::{Entropy, random};
 
-/// A certificate renewal for a new key, retried until it succeeds. All attempts use the same key, so if a response is
-/// lost and the node has not changed since, the retry returns the same certificate.
+/// A request to renew a node's certificate with a new key. Every retry uses the same new key. A retry after a
+/// lost response therefore gets the same certificate, unless the node object has changed in the meantime.
 #[derive(Debug)]
 pub struct CertificateRenewal {
     key: Key,

@@ -19,8 +19,8 @@ use crate::{Credentials, PinnedKeys, tls};
 
 /// Timeout of the query to one manager.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(3);
-/// How long a node waits for the remaining managers after enough managers have returned their list of
-/// managers. A late response can still contradict the earlier ones.
+/// How long manager discovery waits for slow managers once a quorum has responded. It waits because a late
+/// response can contradict the earlier ones.
 const STRAGGLER_TIMEOUT: Duration = Duration::from_millis(300);
 /// Maximum number of managers that a node queries, or accepts from one response. It exceeds the number of
 /// Raft voters in any cluster.
@@ -63,7 +63,8 @@ pub struct ManagerList {
     pub responder: NodeId,
     /// The managers listed in the response.
     pub managers: Vec<ManagerAddress>,
-    /// Whether the manager is in contact with a quorum. Otherwise the list is its last known state.
+    /// Whether the responding manager is in contact with a Raft quorum. If it is not, its list of managers
+    /// may be out of date.
     pub fresh: bool,
 }
 
@@ -89,7 +90,8 @@ pub enum DiscoveryError {
     Disputed,
 }
 
-/// Returns the managers that the node `own` trusts, given the responses of its `known` managers.
+/// Decides which managers the node `own` trusts, based on the lists of managers that it received from the
+/// managers in `known`.
 ///
 /// A new manager is trusted once a quorum of other managers lists it, and more list it than omit it. A known
 /// manager stays trusted until the same holds for omitting it. The same rules apply to each key of a manager.
@@ -190,9 +192,9 @@ fn is_same(one: &ManagerAddress, other: &ManagerAddress) -> bool {
     (one.member_id, &one.node_id) == (other.member_id, &other.node_id)
 }
 
-/// Queries all `managers` except this node concurrently. Managers that fail or deny the request are left out.
-/// Once a quorum has responded, the rest get only a short time. `known` determines the key that each must
-/// prove.
+/// Asks all `managers` except this node for their list of managers, concurrently. A manager that fails or
+/// denies the request is left out of the result. Once a quorum has responded, the others are awaited only
+/// briefly. Each manager must authenticate with a key that is pinned in `known`.
 pub async fn query_managers(
     current: &Credentials,
     managers: &[ManagerAddress],
@@ -300,7 +302,8 @@ mod tests {
         }
     }
 
-    /// Returns the (manager, key) pairs that a node which knew `known` trusts after these responses.
+    /// Returns the (manager, key) pairs that a node trusts after it receives `answers`. `known` holds the
+    /// pairs that it trusted before.
     fn trusted(known: &[(u8, u8)], answers: &[ManagerList]) -> Result<Vec<(u8, u8)>, DiscoveryError> {
         let own = NodeId::from_bytes([OWN; 16]);
         let responses = DiscoveryResponses {

@@ -33,8 +33,8 @@ pub enum ExpectedServer {
     AnyManager,
     /// The server must be a manager whose public key this node has pinned.
     Pinned(PinnedKeys),
-    /// Exactly this pinned manager, for connections between managers. Its certificate may have expired
-    /// recently ([`Bundle::verify_member`]).
+    /// The server must be this manager, and must have one of the pinned keys. Managers use this to connect to
+    /// each other. A recently expired certificate is accepted ([`Bundle::verify_member`]).
     Manager(NodeId, PinnedKeys),
 }
 

@@ -32,8 +32,8 @@ pub(super) struct ConnectionLimits {
 }
 
 impl ConnectionLimits {
-    /// Divides the process's file descriptors among the kinds of connection. Even with few descriptors, registered
-    /// nodes get at least half.
+    /// Computes the connection limits by dividing the process's file descriptors among TLS handshakes,
+    /// unauthenticated clients and registered nodes. Registered nodes always get at least half.
     pub(super) fn of(descriptors: usize) -> Self {
         let callers = descriptors.saturating_sub(RESERVED_DESCRIPTORS).max(8);
         let handshakes = MAX_CONCURRENT_HANDSHAKES.min(callers / 4);
@@ -49,8 +49,8 @@ impl ConnectionLimits {
 /// The client that a connection counts against when connection limits are enforced.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum ConnectionOwner {
-    /// An IPv4 address or an IPv6 /64, since a single client controls all 2^64 addresses of the latter (RFC
-    /// 6177).
+    /// A client that is identified by its IPv4 address or its IPv6 /64 prefix. The prefix is used because one
+    /// client usually controls a whole /64 (RFC 6177).
     Address(IpAddr),
     Node(NodeId),
 }
@@ -86,7 +86,8 @@ impl TrackedConnection {
         }
     }
 
-    /// Returns whether the connection is still open. Its stream holds the other reference to the handle.
+    /// Returns whether the connection is still open, which is the case while its stream holds a reference to
+    /// the shared handle.
     fn is_open(&self) -> bool {
         Arc::strong_count(&self.handle) > 1 && !self.handle.is_closed()
     }

@@ -17,8 +17,9 @@ pub struct Credentials {
     pub key: Key,
     /// The certificate for the private key.
     pub certificate: Certificate,
-    /// The cross-certificates that link the certificate to older root CAs, in DER. For a manager, its key rollover
-    /// notes follow ([`Credentials::with_rollover_from`]).
+    /// The cross-certificates (DER) that link this node's certificate to older root CAs. For a manager, the
+    /// list ends with the certificates in which each of its old keys signs the next key
+    /// ([`Credentials::with_rollover_from`]).
     pub chain: Vec<Vec<u8>>,
     /// The root CAs of the cluster.
     pub bundle: Bundle,
@@ -38,8 +39,9 @@ impl Credentials {
             .chain(self.chain.iter().filter(is_presented).map(Vec::as_slice))
     }
 
-    /// Adds a note, signed with the key of `previous`, that names this key as its successor, for peers that pinned the
-    /// old key. Only managers need such notes, because no other node accepts connections.
+    /// Adds a key rollover note to these credentials: a certificate in which the key of `previous` signs the
+    /// new key. Peers that pinned the old key can then accept the new one. Only managers need this, because
+    /// no other node accepts connections.
     ///
     /// # Errors
     /// Fails if signing fails.

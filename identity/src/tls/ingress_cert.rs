@@ -58,10 +58,10 @@ impl IngressCertificate {
         self.pem == pem
     }
 
-    /// Returns the TLS 1.3 configuration for a client that offers these ALPN protocols (RFC 7301). The
-    /// application receives the client's bytes unchanged, so the client's first choice is selected, unless it
-    /// offers HTTP/1.1, which every HTTP server supports. A client without HTTP/1.1, such as a gRPC client,
-    /// is assumed to connect to an application that speaks its protocol.
+    /// Returns the TLS 1.3 server configuration for a client that offers these ALPN protocols (RFC 7301).
+    /// Selects HTTP/1.1 if it is offered, because every HTTP server supports it. Otherwise selects the
+    /// client's first choice, for example HTTP/2 for gRPC. The proxy does not translate protocols, so the
+    /// application must support that choice.
     pub fn config<'a>(&self, offered: impl Iterator<Item = &'a [u8]>) -> Arc<ServerConfig> {
         let mut offered = offered.map(<[u8]>::to_vec).peekable();
         let Some(first) = offered.peek().cloned() else {

@@ -16,8 +16,9 @@ pub struct PinnedKeys(Arc<PinCheck>);
 type PinCheck = dyn Fn(NodeId, &[KeyId]) -> bool + Send + Sync;
 
 impl PinnedKeys {
-    /// Creates pins from a predicate that returns whether the node is a manager with one of the given keys. The keys
-    /// are the one that the node proved in the handshake, followed by that key's predecessors, newest first.
+    /// Creates a set of pinned keys from a predicate. The predicate receives a node id and the node's keys,
+    /// and returns whether the node is a manager with one of those keys. The first key is the one used in the
+    /// TLS handshake. The node's earlier keys follow, newest first.
     pub fn from_fn(is_pinned: impl Fn(NodeId, &[KeyId]) -> bool + Send + Sync + 'static) -> Self {
         Self(Arc::new(is_pinned))
     }
@@ -43,8 +44,8 @@ impl fmt::Debug for PinnedKeys {
     }
 }
 
-/// Returns whether one of `keys` is pinned for `manager`. An entry that an older version wrote has no pinned
-/// keys. It matches any key until the node first contacts a manager.
+/// Returns whether one of `keys` is pinned for `manager`. Older Bulkhead versions saved managers without
+/// pinned keys. Such a manager matches any key until this node first contacts a manager.
 pub fn has_any_key(manager: &ManagerAddress, keys: &[KeyId]) -> bool {
     let known = |key: &KeyId| manager.keys.iter().any(|pinned| pinned == key.as_bytes());
     manager.keys.is_empty() || keys.iter().any(known)

@@ -100,8 +100,8 @@ impl Authority {
         self.root.cluster()
     }
 
-    /// Cross-signs the next root CA, for nodes that trust only this one so far. The cross-certificate is valid while
-    /// both roots are.
+    /// Signs the root CA `next` with this root CA's key, so that nodes that trust only this root CA can
+    /// verify certificates from `next`. The cross-certificate is valid as long as both root CAs are valid.
     ///
     /// # Errors
     /// Fails if `next` belongs to another cluster or either root has expired.

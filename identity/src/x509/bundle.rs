@@ -24,8 +24,8 @@ pub const MAX_ROOTS: usize = 4;
 /// Maximum number of intermediate certificates in a chain. Each is the cross-certificate of one root CA
 /// rotation, for peers that missed that rotation.
 pub(crate) const MAX_INTERMEDIATES: usize = limits::MAX_PREVIOUS_ROOTS;
-/// Path length of a cross-certificate (RFC 5280 §4.2.1.9), which allows for the cross-certificates of later root CA
-/// rotations below it.
+/// The path length constraint of a cross-certificate (RFC 5280 §4.2.1.9). It leaves room in the chain for the
+/// cross-certificates of later root CA rotations.
 pub(crate) const CROSS_PATH_LENGTH: u8 = 3;
 const _: () = assert!(CROSS_PATH_LENGTH as usize + 1 == MAX_INTERMEDIATES);
 
@@ -261,8 +261,9 @@ impl Bundle {
         })
     }
 
-    /// Sets the previous root CA, which managers still accept from each other. A manager that was offline during the
-    /// rotation must count toward the quorum before it can re-enroll.
+    /// Sets the root CA that was in use before the last rotation. Managers still accept each other's
+    /// certificates from that root CA. This lets a manager that missed the rotation help form the Raft quorum
+    /// that is needed to issue its new certificate.
     ///
     /// # Errors
     /// Fails if `der` is not a root of this cluster.
@@ -385,8 +386,9 @@ impl Bundle {
         self.verify_client(&certificate.into(), &chain, UnixTime::since_unix_epoch(at))
     }
 
-    /// Returns the verifiers and the time to use for `certificate`. A manager's certificate may come from the previous
-    /// root CA, and if it expired recently it is verified as of its expiry.
+    /// Returns the verifiers for `certificate`, and the time at which to check its validity. For a manager's
+    /// certificate, the previous root CA is trusted too. If a manager's certificate expired recently, the
+    /// returned time is its expiry time.
     fn lenient_verifiers(&self, certificate: &Certificate, now: UnixTime) -> (&ChainVerifiers, UnixTime) {
         if !certificate.subject.role.serves_api() {
             return (&self.verifiers, now);

@@ -16,9 +16,9 @@ use x509_parser::oid_registry::OID_X509_COMMON_NAME;
 use crate::x509::certificate::{attributes, parse};
 use crate::{Key, KeyError};
 
-/// Number of key rollover notes (an old key's signature of its successor) that a manager keeps. A node that knows only
-/// older keys must join again. With the default 90-day certificates this covers more than two years; each note adds
-/// about 350 bytes to a handshake between managers.
+/// Number of earlier keys for which a manager keeps a certificate in which that key signs its successor. A
+/// node that knows only even older keys of the manager must join again. With the default 90-day certificates,
+/// the kept keys cover more than two years. Each adds about 350 bytes to a TLS handshake between managers.
 pub(crate) const MAX_ROLLOVER_NOTES: usize = 16;
 
 /// Creates a key rollover note: a certificate in which the key `old` names `next` as its successor.

@@ -104,8 +104,8 @@ impl CertificateTemplate {
         Ok(Self::with_serial(serial, kind, not_before_ms, not_after_ms))
     }
 
-    /// Creates a template for the cross-certificate from `root` to `next`, for nodes that trust only `root` so far. It
-    /// is valid from `now_ms` for as long as both root CAs are.
+    /// Creates a template for the cross-certificate in which `root` signs `next`. Nodes that do not trust
+    /// `next` yet need it. It is valid from `now_ms` until either root CA expires.
     ///
     /// # Errors
     /// Fails if the roots belong to different clusters, or the random number generator fails.

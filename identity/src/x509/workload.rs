@@ -50,14 +50,15 @@ pub enum WorkloadPath {
         /// The task's id.
         task: TaskId,
     },
-    /// `spiffe://<cluster>/service/<service>`: an application that holds its own key, from the Workload API.
-    /// Proxies do not accept this identity, so a leaked key gives no access to the mesh.
+    /// The identity of an application that gets its own key from the SPIFFE Workload API:
+    /// `spiffe://<cluster>/service/<service>`. Proxies do not accept this identity, so a leaked key gives no
+    /// access to the service mesh.
     Application {
         /// The service's name.
         service: String,
     },
-    /// `spiffe://<cluster>/ingress/<node>`: external clients of a published port on this worker. This identity is never
-    /// used by a server.
+    /// The identity that a worker uses to forward external traffic from a published port:
+    /// `spiffe://<cluster>/ingress/<node>`. It is only used as a TLS client identity.
     Ingress(NodeId),
 }
 
@@ -285,8 +286,9 @@ mod authority {
     /// the signing manager's.
     const BACKDATE_MS: i64 = 60_000;
 
-    /// The CA for workload certificates. It is derived from a secret that all managers have, so each can sign
-    /// on its own, nothing extra is stored, and a new secret yields a new issuer.
+    /// The CA that signs workload certificates. Its key is derived from a secret that all managers share.
+    /// Each manager can therefore sign on its own, and the key need not be stored. A new secret results in a
+    /// new CA.
     #[derive(Debug)] // rcgen prints no key
     pub struct WorkloadCertIssuer {
         cluster: ClusterId,

@@ -192,8 +192,9 @@ impl Peer for PeerService {
         Ok(Response::new(wire::LeaveRaftResponse {}))
     }
 
-    /// Readmits the calling manager as a new Raft member with an empty store, because it has lost log entries that it
-    /// acknowledged under its old member id. The commit proves that a quorum exists without the old member.
+    /// Adds the calling manager to Raft again, with a new member id and an empty store. A manager calls this
+    /// after losing log entries that it had acknowledged. Committing this change proves that the cluster has
+    /// a quorum without the old member.
     async fn readmit(&self, request: Request<wire::ReadmitRequest>) -> RpcResult<wire::ReadmitResponse> {
         let caller = self.caller(&request)?;
         let actor = Principal::of(&request)?.actor;
@@ -284,8 +285,9 @@ fn clocks_unknown() -> Status {
     no_quorum(why, RETRY_HINT)
 }
 
-/// Validates a forwarded transaction and returns its timestamp. Only client requests may be forwarded,
-/// because a controller's plan is valid only for its own leader and term.
+/// Validates a transaction that another manager forwarded to the leader, and returns its timestamp. Only
+/// transactions of client requests may be forwarded. A controller's transaction is valid only on the leader
+/// that planned it, and only in the same Raft term.
 fn check_forwarded(bytes: &[u8]) -> Result<i64, &'static str> {
     if bytes.len() > limits::MAX_TRANSACTION_BYTES {
         return Err("the transaction exceeds the size limit");
@@ -308,8 +310,9 @@ fn check_forwarded(bytes: &[u8]) -> Result<i64, &'static str> {
     }
 }
 
-/// Plans one transaction that stores a manager's public envelope key, and adds a copy of each key ring key encrypted to
-/// it (an envelope). Returns `None` if the key and the envelopes exist already.
+/// Plans a transaction that gives a manager access to the cluster's encryption keys. It stores the manager's
+/// public key, and a copy of each encryption key that is encrypted to that public key. Returns `None` if both
+/// are already stored.
 fn plan_envelopes(
     state: &State,
     ring: &KeyRing,

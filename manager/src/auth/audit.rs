@@ -21,8 +21,8 @@ use crate::ca::clone_detection::{CloneAlarms, CloneReport};
 use crate::context::Context;
 use crate::ticker::Ticker;
 
-/// Interval at which buffered denied requests are written to the audit log. With a shorter interval, one
-/// attack produces more records before the rate limit applies.
+/// Interval at which buffered denials of requests are written to the audit log. Identical denials within an
+/// interval share one record, so a shorter interval would produce more records.
 const FLUSH_INTERVAL: Duration = Duration::from_secs(2);
 /// Time after a denied request is written to the audit log during which identical denials are only counted.
 /// This is needed because a removed node retries every second.
@@ -30,8 +30,9 @@ const SUPPRESSION_PERIOD: Duration = Duration::from_secs(600);
 /// Maximum number of distinct denied requests that are buffered for each class of clients (authenticated or
 /// unauthenticated). Further denials share one counter.
 const MAX_DISTINCT_NOTES: usize = 64;
-/// Rate limit on the audit records that one manager writes for each class of clients. It allows 288 records a
-/// day, so unauthenticated clients that attack three managers need more than a week to fill the audit log.
+/// Rate limit on the denials that one manager writes to the audit log. Authenticated and unauthenticated
+/// clients are limited separately, to 288 records a day each. Unauthenticated clients that attack three
+/// managers therefore need more than a week to fill the audit log.
 const RATE_LIMIT: Rate = Rate::events(32, REFILL_INTERVAL);
 const REFILL_INTERVAL: Duration = Duration::from_secs(300);
 /// The actor recorded for unauthenticated clients.
@@ -163,8 +164,8 @@ impl AuditEventTable {
     }
 }
 
-/// A buffer for audit notes (events that change no object, such as denied requests). Clones share the buffer. `commit`
-/// and `ca::clone_detection::watch` must be running.
+/// A buffer for audit events that change no object, such as denied requests. Clones share the buffer. The
+/// background tasks `commit` and `ca::clone_detection::watch` must be running to process it.
 #[derive(Debug, Clone, Default)]
 pub struct AuditBuffer {
     pending: Arc<Mutex<PendingAuditEvents>>,
@@ -184,8 +185,8 @@ impl AuditBuffer {
         self.note(AuditAction::Unlock, actor, None, what);
     }
 
-    /// Reports a suspected clone: a client that used a key that its node has replaced. Unlike other audit events, this
-    /// changes the node object.
+    /// Reports that a node may have been cloned, because a client used a key that the node has already
+    /// replaced. Unlike other audit events, this report is also stored in the node object.
     pub(crate) fn report_clone(&self, report: CloneReport) {
         self.clones.raise(report);
     }

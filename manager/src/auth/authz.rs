@@ -87,8 +87,8 @@ impl Principal {
     }
 }
 
-/// Returns the error for a certificate whose root CA was rotated out. The caller has a newer certificate or can
-/// get one.
+/// Returns the error for a caller whose certificate is from a root CA that a rotation has retired. The caller
+/// should retry with a newer certificate.
 pub(crate) fn root_rotated_error() -> Status {
     Code::NotReady.to_status(
         "the root CA that issued this connection's certificate was rotated out",
@@ -96,7 +96,8 @@ pub(crate) fn root_rotated_error() -> Status {
     )
 }
 
-/// Returns the error for a call during which the Raft replica became stale. The caller cannot know the outcome.
+/// Returns the error for a call during which this manager lost contact with the Raft quorum. The request may
+/// or may not have taken effect.
 pub(crate) fn lost_contact_error() -> Status {
     Code::OutcomeUnknown.to_status(
         "this manager lost contact with the cluster while handling this request",
@@ -104,8 +105,8 @@ pub(crate) fn lost_contact_error() -> Status {
     )
 }
 
-/// Returns the error for a response that is withheld because the caller's authorization ended. The request
-/// may have taken effect.
+/// Returns the error that replaces a response if the caller lost its authorization during the call. The
+/// request may have taken effect.
 pub(crate) fn response_withheld_error(reason: &Status) -> Status {
     Code::OutcomeUnknown.to_status(
         reason.message(),
@@ -128,8 +129,8 @@ pub(crate) fn denied(caller: Caller) -> Status {
     )
 }
 
-/// Returns the error for a caller whose key is not in the cluster state: its node was removed or quarantined, or the
-/// key predates a restore.
+/// Returns the error for a caller whose key is not in the cluster state. Either the caller's node was removed
+/// or quarantined, or the key was issued before the cluster was restored.
 pub(crate) fn unlisted_key_error(caller: Caller) -> Status {
     Code::UnknownCaller.to_status(
         format!("the cluster does not list this {caller}'s key: it was removed, or has never joined"),

@@ -69,8 +69,8 @@ pub(crate) enum BootstrapError {
 }
 
 impl InitialMembers {
-    /// Returns the changes of a new cluster's first transaction. They hold the only copy of the root CA key,
-    /// encrypted.
+    /// Returns the changes of a new cluster's first transaction. The changes contain the only copy of the
+    /// root CA's private key, in encrypted form.
     pub(crate) fn bootstrap_changes(
         &self,
         options: InitOptions,

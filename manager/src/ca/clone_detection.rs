@@ -33,10 +33,11 @@ use crate::plan::Step;
 use crate::queries::role_of;
 use crate::status_error::denied;
 
-/// Maximum number of queued clone reports. A dropped report is raised again on the clone's next request.
+/// Maximum number of queued reports of cloned nodes. Further reports are dropped, and are made again when the
+/// cloned node sends its next request.
 const MAX_QUEUED_ALARMS: usize = 64;
-/// Number of attempts to commit an alarm. Together they outlast a leader election, which takes less than a
-/// second.
+/// Number of attempts to commit the record that a node was cloned. The attempts span more time than a leader
+/// election, which takes less than a second.
 const MAX_ATTEMPTS: usize = 20;
 const RETRY_DELAY: Duration = Duration::from_millis(200);
 
@@ -115,9 +116,10 @@ pub(crate) struct CloneReport {
     pub(crate) opened_ms: i64,
 }
 
-/// Returns the transaction that records a clone and quarantines its node, unless that is a manager. Returns
-/// `None` if the state does not confirm the clone or already records one for this node, so that a flood of
-/// requests produces one record.
+/// Returns the transaction that records that a node was cloned. The transaction also quarantines the node,
+/// unless the node is a manager. Returns `None` if the cluster state does not confirm the report. Also
+/// returns `None` if a clone of this node is already recorded, so that repeated requests produce only one
+/// record.
 pub(crate) fn alarm(state: &State, report: &CloneReport, now_ms: i64) -> Option<Step> {
     let record = state.node(report.node)?;
     let key = superseded(record, report.key)?;
@@ -155,8 +157,8 @@ pub(crate) struct CloneAlarms {
 }
 
 impl CloneAlarms {
-    /// Queues a report. It is dropped if the queue is full or already has one for the node; the clone's next
-    /// request raises it again.
+    /// Queues a report of a cloned node. Drops the report if the queue is full or already holds a report for
+    /// that node. The clone's next request then causes a new report.
     pub(crate) fn raise(&self, report: CloneReport) {
         let mut waiting = self.waiting();
         if waiting.len() < MAX_QUEUED_ALARMS {
@@ -185,8 +187,8 @@ pub(crate) async fn watch(context: Arc<Context>, stop: CancellationToken) {
     stop.run_until_cancelled(process_queue).await;
 }
 
-/// Commits a clone report, unless another manager already has. A clone may only connect once, so this retries
-/// until the commit succeeds or the attempts run out.
+/// Commits a report of a cloned node, unless another manager has already done so. A failed commit is retried
+/// a limited number of times, because the clone might never connect again.
 async fn commit_alarm(context: &Context, report: &CloneReport) {
     let actor = format!("manager/{}", context.node);
     let decide = |state: &State| Ok(alarm(state, report, context.now_ms()));

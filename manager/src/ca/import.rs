@@ -43,9 +43,9 @@ pub(crate) enum ImportRootError {
     /// The root CA was rotated out because its key was compromised.
     #[error("this root was rotated out as compromised")]
     Compromised,
-    /// The imported root CA is a predecessor of the compromised current root CA, and has cross-certified its
-    /// successor. An attacker with the compromised key could therefore still build a chain to the imported
-    /// root CA.
+    /// The root CA to import is an earlier root CA of this cluster, and the current root CA is compromised.
+    /// The earlier root CA cross-signed its successor, so certificates from the compromised key would still
+    /// chain to it.
     #[error("the supplied root has cross-certified the compromised current root or a predecessor of it")]
     Certified,
     /// The private key is invalid or does not match the certificate.
@@ -100,8 +100,8 @@ pub(crate) fn import_root(
     Ok(authority)
 }
 
-/// Rejects replacing a compromised root CA with one of its predecessors, whose cross-certificate stays valid as
-/// long as that predecessor does.
+/// Fails if `root`, which is to replace a compromised root CA, is an earlier root CA of this cluster. Through
+/// its cross-certificate, certificates from the compromised key would stay valid.
 ///
 /// # Errors
 /// Returns [`ImportRootError::Certified`] for such a root CA.

@@ -8,9 +8,9 @@ use bulkhead_proto::wire::{Kind, NodeDescription};
 use bulkhead_raft::state::State;
 use data_encoding::HEXLOWER;
 
-/// Returns an unused name as close as possible to the requested one: `db`, then `db-2`. A name that looks
-/// like an id is ignored, because a joining node could otherwise capture operators' commands for another
-/// node.
+/// Returns an unused node name that is close to the requested one, such as `db-2` if `db` is taken. Ignores a
+/// requested name that looks like an id. With such a name, a joining node could become the target of commands
+/// that operators intend for another node.
 pub(crate) fn unique_name(state: &State, requested: &str, role: Role) -> String {
     let base = match label(requested) {
         label if label.is_empty() || looks_like_id(state, &label) => role.to_string(),
@@ -63,9 +63,9 @@ pub(crate) fn name_for_first_operator(state: &State, requested: &str, manager: &
     }
 }
 
-/// Returns whether a node name could be mistaken for an id. That is the case if it has the format of an id.
-/// It is also the case if a part of it starts like the id or key of a node, a pending join or a rejected
-/// join.
+/// Returns whether a node name could be mistaken for an id. This is true if the name has the format of an id.
+/// It is also true if part of the name matches the start of a known id or key fingerprint. Those of nodes,
+/// pending joins and rejected joins count as known.
 fn looks_like_id(state: &State, name: &str) -> bool {
     if is_id(name) {
         return true;

@@ -32,8 +32,8 @@ pub(super) struct VerifiedClaim<'a> {
     pub(super) record: &'a Node,
     /// The certificate of that key.
     pub(super) certificate: Certificate,
-    /// The caller's key, if it was certified after the cluster state was saved and so is not listed there.
-    /// See [`crate::ca::renewal::accept_unlisted_key`].
+    /// The caller's key, if the cluster state does not list it because the state was restored from before the
+    /// key was certified. See [`crate::ca::renewal::accept_unlisted_key`].
     pub(super) unlisted: Option<NodeKey>,
 }
 

@@ -36,13 +36,15 @@ use crate::replication::proposer::ProposeError;
 
 /// Interval between worker liveness checks. Adds to the time until a lost worker's tasks are rescheduled.
 const LIVENESS_CHECK_INTERVAL: Duration = Duration::from_millis(100);
-/// Maximum sleep until a plan's deadline, because the wall clock may be changed in the meantime.
+/// Maximum time that the leader sleeps while it waits for the next planned deadline. It is limited because
+/// the wall clock may be adjusted during the sleep.
 const MAX_SLEEP: Duration = Duration::from_secs(5);
 /// Delay between two planning passes of the leader. State changes that arrive during the delay are planned
 /// together.
 const PASS_DELAY: Duration = Duration::from_millis(5);
-/// Maximum number of a plan's transactions in flight. Pipelining lets replicas write one while they apply
-/// another, but client writes queue behind them.
+/// Maximum number of transactions that the leader's controllers have proposed but not yet committed. With
+/// several in flight, replicas can write one while they apply another. A higher limit would delay client
+/// writes, which wait behind them.
 const MAX_IN_FLIGHT: usize = 4;
 /// Backoff after a rejected or failed proposal.
 const RETRY_BACKOFF: BackoffPolicy = BackoffPolicy {

@@ -41,7 +41,8 @@ pub(super) struct FoundingManager {
     daemon: Arc<ManagerDaemon>,
     initial_members: InitialMembers,
     key: Key,
-    /// The manager's part of the key file. Its member id and epoch are set once the initial state exists.
+    /// The manager-specific data of the key file. Its Raft member id and cluster epoch are filled in after
+    /// the initial cluster state has been built.
     part: ManagerKeyFileState,
 }
 

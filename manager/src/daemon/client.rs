@@ -21,7 +21,8 @@ use super::key_store::KeyStore;
 
 /// Timeout for a certificate renewal at one manager.
 pub(super) const RENEWAL_TIMEOUT: Duration = Duration::from_secs(15);
-/// Time after which a node that no manager accepts tries to re-enroll, in case its certificate is the cause.
+/// How long a node may go without any manager accepting its connections before it requests a new certificate,
+/// in case its current certificate is the cause.
 pub(super) const ISOLATION_TIMEOUT: Duration = Duration::from_secs(5);
 /// Delay before the next re-enrollment attempt if no manager either accepted or denied the request.
 const UNDECIDED_RETRY_DELAY: Duration = Duration::from_secs(2);
@@ -31,9 +32,9 @@ const DENIED_RETRY_DELAY: Duration = Duration::from_secs(15);
 /// A manager's address and the identity that it must prove.
 pub(super) type ManagerTarget = (String, ExpectedServer);
 
-/// Returns the other managers in the Raft configuration. If the Raft store is empty, returns
-/// `saved_managers`, the managers in the key file. A new member's store stays empty for as long as the other
-/// managers reject its certificate.
+/// Returns the other managers in the Raft configuration. If the Raft store is empty, returns `saved_managers`
+/// (from the key file) instead. A new manager needs this fallback, because its store stays empty while the
+/// other managers reject its certificate.
 pub(super) fn other_managers(
     members: &Members,
     own: NodeId,
@@ -123,8 +124,8 @@ pub(super) async fn reenroll_and_store(
     Ok(())
 }
 
-/// Requests new credentials from each manager in turn, for a node whose certificate has expired or whose root
-/// was rotated out. The node authenticates with its committed key.
+/// Asks each manager in turn for a new certificate, because this node's certificate has expired or is from a
+/// retired root CA. The node authenticates with the key that the cluster state lists for it.
 pub(super) async fn request_credentials(
     current: &Credentials,
     managers: &[ManagerTarget],

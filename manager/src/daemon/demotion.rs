@@ -68,7 +68,8 @@ enum DemotionStep {
     Cancel,
 }
 
-/// Returns the next step of a demotion. `record` is this manager's node object, or `None` if its Raft replica is stale.
+/// Returns the next step in demoting this manager to a standby. `record` is this manager's node object, or
+/// `None` if its Raft replica is out of date.
 fn decide(record: Option<&Node>, prepared: bool) -> DemotionStep {
     let is_demoted = record.map(|node| node.is_demotion_requested());
     match (is_demoted, prepared) {
@@ -82,8 +83,8 @@ fn decide(record: Option<&Node>, prepared: bool) -> DemotionStep {
     }
 }
 
-/// Obtains a standby certificate. Reuses the same request until the response is on disk, so that lost
-/// responses do not add keys to this node's record.
+/// Obtains the standby certificate that this manager needs after its demotion. Retries use the same key until
+/// the certificate is saved. Otherwise each lost response would add another key to the node object.
 async fn prepare(member: &Member, pending: &mut Option<CertificateRenewal>) -> Result<(), MaintenanceError> {
     let renewal = match pending {
         Some(renewal) => renewal,

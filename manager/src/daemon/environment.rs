@@ -72,9 +72,9 @@ impl ManagerEnvironment {
         self.data.join("keys")
     }
 
-    /// Returns the directory of the Raft log and snapshot. Each epoch (store generation) has its own
-    /// directory, and the key file names the valid epoch. A crash therefore leaves either the old or the new
-    /// store intact.
+    /// Returns the directory of the Raft log and snapshot for `epoch`. A restore or recovery creates the
+    /// store of a new epoch in a new directory, and the key file records which epoch is current. A crash
+    /// therefore leaves either the old or the new store intact.
     pub(super) fn store_directory(&self, epoch: u64) -> PathBuf {
         match epoch {
             1 => self.data.join("raft"),
@@ -98,9 +98,9 @@ impl ManagerEnvironment {
         }
     }
 
-    /// Creates a Raft store with this initial state and `node` as its only voter. The key file for the store
-    /// is not saved yet. A store left by an earlier attempt is removed, because no key file ever referred to
-    /// it.
+    /// Creates a Raft store with the given initial state and `node` as its only voter. The caller saves the
+    /// key file afterward. A store left over from a failed attempt is removed first, which is safe because no
+    /// key file refers to it.
     pub(super) async fn bootstrap_store(
         &self,
         part: &mut ManagerKeyFileState,
@@ -166,8 +166,8 @@ impl ManagerEnvironment {
         self.data.join("members")
     }
 
-    /// Moves the remains of a lost store aside for diagnosis, replacing any earlier ones, and returns their
-    /// path.
+    /// Moves the files of an unusable Raft store to another directory for diagnosis, and returns that
+    /// directory. Replaces files that were moved there earlier.
     pub(super) fn archive_lost_store(&self, epoch: u64) -> io::Result<PathBuf> {
         let aside = self.data.join("raft-corrupt");
         self.fs.remove_directory(&aside)?;
@@ -185,7 +185,8 @@ impl ManagerEnvironment {
         self.data.join("keys.standby")
     }
 
-    /// Removes the data that only a manager has: the stores of all epochs, the watermarks and the images.
+    /// Removes the data that only a manager has: all Raft stores, the saved log positions of the other
+    /// managers, and the images.
     pub(super) fn remove_manager_data(&self) -> io::Result<()> {
         for name in self.fs.list(&self.data)? {
             if name == "raft" || name.starts_with("raft-") {

@@ -35,8 +35,9 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// Number of progress messages buffered for a slow reader.
 pub(super) const PROGRESS_CAPACITY: usize = 32;
 
-/// Resumes a join that was waiting for approval when the daemon exited. Otherwise joins as soon as the token
-/// file exists, and retries until it succeeds.
+/// Joins a cluster without an operator's command. If a join was waiting for approval when the daemon exited,
+/// resumes that join. Otherwise waits for the join token file to exist, and retries the join until it
+/// succeeds.
 pub(super) async fn join_unattended(daemon: Arc<ManagerDaemon>, join: Option<UnattendedJoin>) {
     let mut token_file = TokenFile::default();
     loop {
@@ -88,9 +89,9 @@ pub(super) fn build_enrollment(daemon: &ManagerDaemon, request: JoinRequest) -> 
     })
 }
 
-/// Enrolls, then starts as a standby, or as a member and waits until it is a voter. Returns whether it
-/// succeeded, which the last progress message also reports. Progress goes to `caller`, or to the log if there
-/// is none.
+/// Joins a cluster and starts this node as a standby or a manager. For a manager, waits until it is a Raft
+/// voter. Returns whether the join succeeded. Progress messages, including the result, go to `caller`, or to
+/// the log if there is no caller.
 pub(super) async fn join_cluster(
     daemon: &Arc<ManagerDaemon>,
     enrollment: JoinOptions,

@@ -17,8 +17,9 @@ pub(super) struct KeyStore {
     path: PathBuf,
     file: Mutex<Arc<KeyFile>>,
     pub(super) identity: Identity,
-    /// A lock that is held from requesting new credentials until they are installed. Without it, concurrent
-    /// renewals could install the older key last. The cluster would then treat this node as a clone.
+    /// A lock that serializes certificate renewals, from the request until the new credentials are installed.
+    /// Without it, concurrent renewals could install the older key last. The cluster would then see a
+    /// replaced key in use, and treat this node as a cloned machine.
     pub(super) renewal_lock: tokio::sync::Mutex<()>,
 }
 

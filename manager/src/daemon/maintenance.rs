@@ -134,8 +134,8 @@ pub(super) async fn follow_trust(member: Arc<Member>) {
     }
 }
 
-/// Applies the cluster's trust and autolock settings once. Returns whether this manager is behind: it needs a
-/// certificate from the signing root CA, and no manager accepts its current one.
+/// Applies the cluster's trusted root CAs and autolock settings to this manager. Returns `true` if this
+/// manager has missed a root CA rotation, so that no manager accepts its certificate and it needs a new one.
 async fn sync_trust(member: &Member, cluster: &Cluster) -> Result<bool, MaintenanceError> {
     let due = || {
         trust::with_trust_config(cluster, |roots| {
@@ -175,7 +175,8 @@ fn locked_with(member: &Member) -> u32 {
         .map_or(0, UnlockKey::generation)
 }
 
-/// Records this manager's trusted root CAs, certificate, key ring epoch and unlock key in its node record.
+/// Updates this manager's node object with the root CAs that it trusts, its certificate, and the versions of
+/// the cluster encryption key and the unlock key that it uses.
 async fn report(member: &Member, cluster: &Cluster) {
     let updated = member.update_own_record(|node| {
         *node = trust::with_trust_report(
@@ -231,8 +232,9 @@ fn pending_reseal(member: &Member) -> Option<u32> {
     (is_locked && (done < cluster.reseal || has_previous_data_key(member))).then_some(cluster.reseal)
 }
 
-/// Rotates the data key: saves a new key next to the previous one, then re-encrypts the store. Resumes an
-/// unfinished rotation with its key. Discards the previous key once nothing on disk needs it.
+/// Rotates the key that encrypts the Raft store. Saves the new key next to the old one, re-encrypts the
+/// store, and discards the old key once no data on disk needs it. If an earlier rotation was interrupted,
+/// continues it instead of generating another key.
 async fn reseal(member: &Member) -> Result<(), MaintenanceError> {
     if !has_previous_data_key(member) {
         let key = member.environment.new_key()?;

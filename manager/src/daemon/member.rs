@@ -81,9 +81,9 @@ impl Deref for Member {
 }
 
 impl Member {
-    /// Waits until the Raft replica is fresh, so that a client can use the manager as soon as it is reported as
-    /// started. Gives up after a timeout: a manager without a leader is still running, and reports that in
-    /// its status.
+    /// Waits until this manager's Raft replica is up to date, so that clients can use the manager as soon as
+    /// it reports that it has started. Stops waiting after a timeout. The manager then keeps running, and its
+    /// status shows that it has no leader.
     pub(super) async fn wait_until_fresh(&self) {
         let is_fresh = async {
             while !self.fresh.is_fresh() {

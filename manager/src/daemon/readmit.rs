@@ -22,19 +22,21 @@ use super::error::DaemonError;
 use crate::replication::peers;
 use crate::status_error::{self};
 
-/// Time after which readmission to Raft fails if no majority of the managers responds, so that an operator is
-/// alerted. The wait is extended while they respond, because they may be electing a leader or may still
-/// consider the old member alive.
+/// Time after which a manager that lost its Raft store gives up rejoining Raft, if no majority of the
+/// managers responds. The failure alerts an operator. The wait is extended while a majority responds, because
+/// those managers may be electing a leader, or may still consider this manager's old member id alive.
 const QUORUM_TIMEOUT: Duration = Duration::from_secs(15);
-/// Overall timeout for readmission to Raft, even if the other managers respond. It is needed because another
-/// process with this manager's key may keep the old Raft member alive.
+/// Total time for which a manager that lost its Raft store tries to rejoin Raft, even if the other managers
+/// respond. Without this limit, another process with this manager's key could block the rejoin forever by
+/// keeping the old Raft member alive.
 const TOTAL_TIMEOUT: Duration = Duration::from_secs(120);
 /// Delay between two rounds of readmission requests.
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 /// Timeout for one RPC.
 const RPC_TIMEOUT: Duration = Duration::from_secs(12);
 
-/// Obtains a new member id, moves the lost store aside, and saves and returns the new key file.
+/// Rejoins Raft after this manager lost its Raft store. Obtains a new member id, moves the old store's files
+/// aside, and saves and returns the updated key file.
 ///
 /// # Errors
 /// Returns [`DaemonError::Lost`] if no leader readmitted this manager. Nothing is changed in that case, so it

@@ -24,8 +24,8 @@ use crate::keys::key_ring::KeyRing;
 use crate::recovery::new_epoch::{self, ForgetNodeError, NewEpochError};
 use crate::status_error::failed_precondition;
 
-/// Minimum time without a quorum before recovery is allowed. A live quorum is reached within two seconds,
-/// including elections.
+/// Minimum time that a cluster must be without a Raft quorum before an operator may recover it. A healthy
+/// cluster regains its quorum within two seconds, even with an election.
 const MIN_OUTAGE: Duration = Duration::from_secs(5);
 
 /// A recovery request: the actor, and the nodes and operators that must not rejoin.

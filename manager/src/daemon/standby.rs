@@ -153,8 +153,8 @@ impl StandbyManager {
         Some(response)
     }
 
-    /// Acts on a heartbeat response. Requests a certificate only if `may_request` is set. Returns the manager
-    /// key file after a promotion.
+    /// Handles a manager's response to this standby's heartbeat. Requests a new certificate only if
+    /// `may_request` is set. If the standby was promoted, returns its key file for running as a manager.
     async fn handle_response(
         &self,
         response: &StandbyHeartbeatResponse,
@@ -211,7 +211,8 @@ impl StandbyManager {
         client::channels(&self.key_store.identity, self.trusted_managers().await)
     }
 
-    /// Returns the trusted managers. Empty if this node was offline and too few managers confirm the list.
+    /// Returns the managers that this standby trusts. The result is empty if the standby was offline and too
+    /// few managers have since confirmed who the current managers are.
     async fn trusted_managers(&self) -> Vec<ManagerTarget> {
         let current = self.key_store.identity.current();
         let file = self.key_store.file();

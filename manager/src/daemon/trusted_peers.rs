@@ -30,9 +30,9 @@ use tokio_util::sync::CancellationToken;
 use crate::ca::{self, clone_detection};
 use crate::replication::freshness::FreshnessMonitor;
 
-/// Time for which this manager trusts its list of managers without contact with a quorum. The list comes from
-/// its Raft replica or from the other managers. The time is much longer than an election, even on an
-/// overloaded machine. A partitioned manager accepts a removed manager for at most this long.
+/// How long this manager keeps trusting its list of managers after it loses contact with the Raft quorum. A
+/// partitioned manager therefore accepts a removed manager for at most this long. The time is much longer
+/// than an election, even on an overloaded machine.
 const TRUST_TTL: Duration = Duration::from_secs(30);
 /// Interval at which the list of managers is discovered again while there is no quorum.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(10);
@@ -164,7 +164,8 @@ impl TrustedPeers {
         }
     }
 
-    /// Returns the member id of `node` if its proven keys, newest first, identify a trusted manager.
+    /// Returns the Raft member id of `node`, if `keys` identify it as a trusted manager. `keys` are the keys
+    /// that the node authenticated with, newest first.
     fn member(&self, node: NodeId, keys: &[KeyId], opened_ms: i64) -> Option<u64> {
         let (replica, fresh) = self.running.get()?;
         let since_fresh = fresh.time_since_fresh();
@@ -208,9 +209,9 @@ impl MemberAuthenticator for TrustedPeers {
     }
 }
 
-/// Returns a manager's Raft member id in `state`, if the manager proved possession of a current key. Of the
-/// keys that it proved, the newest one that `state` knows is checked. Newer keys are ignored, because they
-/// were issued after `state`.
+/// Returns the Raft member id of the manager `node`, if the manager authenticated with a key that is current
+/// in `state`. `keys` holds the manager's current and earlier keys, newest first. Only the newest key that
+/// `state` knows is checked, because any newer key was issued after `state`.
 fn listed_member(state: &State, node: NodeId, keys: &[KeyId], opened_ms: i64) -> Option<u64> {
     let record = state.node(node)?;
     if !record.role().is_raft_member() || record.quarantined_at != 0 {

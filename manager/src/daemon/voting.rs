@@ -95,8 +95,8 @@ async fn request_join(member: &Member) -> Result<(), MaintenanceError> {
     .await
 }
 
-/// Leaves the quorum, and returns once the cluster no longer depends on this manager. Until then, the
-/// majority that removes it may need its vote.
+/// Removes this manager from the Raft voters, and returns once the cluster no longer depends on it. The
+/// manager must keep running until then, because committing the removal may need its vote.
 pub(super) async fn leave(member: &Member) -> Result<(), Status> {
     let until = Instant::now() + LEAVE_TIMEOUT;
     while let Err(status) = request_leave(member).await {

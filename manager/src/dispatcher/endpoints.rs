@@ -100,8 +100,9 @@ struct InboundRules<'a> {
 }
 
 impl<'a> InboundRules<'a> {
-    /// Selects the rules from a spec. The pattern names every field, so a new field fails to compile until it
-    /// is either sent to the proxies or listed as ignored.
+    /// Extracts the settings that proxies need from a service spec. The code destructures every field of the
+    /// spec, so adding a field causes a compile error until the field is either used or explicitly ignored
+    /// here.
     fn from_spec(spec: &'a ServiceSpec) -> Self {
         let ServiceSpec {
             allow_from,
@@ -305,8 +306,9 @@ fn service_by_name<'a>(state: &'a State, name: &str) -> Option<(&'a Service, &'a
     Some((service, current_spec(service)?))
 }
 
-/// Returns the serving tasks of a service in id order, starting at id `from` and wrapping around. Each node
-/// starts at its own id, and ids are random, so different nodes get different subsets of a large service.
+/// Returns the serving tasks of a service in id order, starting at the id `from` and wrapping around. Callers
+/// pass the id of the node that receives the list. Ids are random, so different nodes get different subsets
+/// of a large service.
 pub(super) fn serving_tasks<'a>(
     state: &'a State,
     service: &'a Service,
@@ -342,7 +344,8 @@ pub(super) fn node_ip(node: &Node) -> Option<IpAddr> {
     }
 }
 
-/// Checks each upstream of a service, and reports why a connection would fail and how to allow it.
+/// Checks whether a service can connect to each service that it lists as an upstream. For each connection
+/// that would fail, reports the reason and how to allow it.
 pub fn check_upstreams(state: &State, spec: &ServiceSpec) -> Vec<UpstreamCheck> {
     let verdict = |name: &str, port| {
         let mut verdict = UpstreamCheck {
@@ -389,8 +392,8 @@ pub(super) fn serving_changed<'a>(
     queries::newest_spec_of(state, old.or(new).filter(|_| changed)?)
 }
 
-/// Returns the names of the services whose nodes must be notified of a change. Clients are notified when an
-/// upstream's endpoints or inbound rules change.
+/// Returns the names of the services whose workers need new routing data after a state change. If a service's
+/// endpoints or inbound rules change, the services that connect to it are included.
 pub(super) fn affected_services<'a>(state: &'a State, difference: &ObjectDifference<'a>) -> Vec<&'a str> {
     let mut upstreams = Vec::from_iter(serving_changed(state, difference));
     if let Some((old, new)) = difference.of::<Node>() {
@@ -423,8 +426,9 @@ pub(super) fn nodes_of(state: &State, services: &BTreeSet<&str>) -> BTreeSet<Nod
         .collect()
 }
 
-/// Returns the identity for which a node may get a certificate. With a task id, it is the identity of that
-/// task, which must be live and on the node. Without a task id, it is the node's ingress identity.
+/// Returns the workload identity for which a worker may get a certificate. If the request names a task, this
+/// is the task's identity, and the task must be live and assigned to the worker. Otherwise it is the identity
+/// with which the worker forwards traffic from published ports.
 fn authorized_identity(state: &State, node: NodeId, task_key: &TaskKey) -> Option<WorkloadPath> {
     if task_key.task_id.is_empty() {
         return Some(WorkloadPath::Ingress(node));

@@ -120,8 +120,8 @@ impl WorkerSessionTable {
         }
     }
 
-    /// Connects a stream that a worker opened to the pending exec, and returns the command's input. Returns
-    /// `None` if this worker was not asked to open that stream.
+    /// Connects an output stream that a worker opened to the exec request that is waiting for it. Returns the
+    /// stream of the command's input. Returns `None` if this worker was not asked to open the stream.
     pub(super) fn attach_exec(
         &self,
         node: NodeId,
@@ -137,8 +137,9 @@ impl WorkerSessionTable {
     }
 }
 
-/// Forwards an operator's exec input until the returned guard is dropped. The response stream holds the
-/// guard. An operator who loses access therefore cannot send more input by keeping the request stream open.
+/// Forwards an operator's exec input until the returned guard is dropped. The caller stores the guard in the
+/// response stream, which is closed when the operator loses access. Input then stops, even if the operator
+/// keeps the request stream open.
 pub(crate) fn guarded_input(from: Streaming<ExecInput>) -> (ExecInputStream, DropGuard) {
     let cancel = CancellationToken::new();
     let next = |mut from: Streaming<ExecInput>| async {

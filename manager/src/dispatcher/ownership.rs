@@ -41,8 +41,9 @@ pub(super) fn assigned_task(state: &State, node: NodeId, id: TaskId) -> Result<O
     }
 }
 
-/// Validates a log chunk for the requested task, and clamps its timestamps. Readers resume after the newest
-/// timestamp that they received, so a line from the future would hide later lines of all tasks.
+/// Checks that log lines from a worker belong to the requested task, and clamps their timestamps. A reader
+/// resumes after the newest timestamp that it received, so a timestamp in the future would make it skip later
+/// lines of all tasks.
 pub(super) fn validate_log(mut part: LogUp, requested: TaskId, now_ms: i64) -> Result<LogUp, NotOwnerError> {
     let foreign = part.lines.iter().any(|line| line.task_id != requested.as_bytes());
     if foreign && !is_injected(Bug::AcceptsForeignLogLines) {

@@ -67,8 +67,9 @@ struct PublishedPortSpecFields<'a> {
 }
 
 impl<'a> PublishedPortSpecFields<'a> {
-    /// Selects the fields from a spec. The pattern names every field, so a new field fails to compile until it
-    /// is either added to the list or marked as ignored.
+    /// Extracts the fields that the list of published ports needs from a service spec. The code destructures
+    /// every field of the spec, so adding a field causes a compile error until the field is either used or
+    /// explicitly ignored here.
     fn from_spec(spec: &'a ServiceSpec) -> Self {
         let ServiceSpec {
             name,
@@ -162,8 +163,8 @@ fn build_list(state: &State) -> Published {
     }
 }
 
-/// Returns a service's ports and endpoints per spec version, because tasks can have different ports during an
-/// update.
+/// Returns a service's published ports and task endpoints, with one entry per spec version. During an update,
+/// old and new tasks can have different ports. At most `share` endpoints are returned.
 fn entries(state: &State, service: &Service, share: usize) -> impl Iterator<Item = PublishedService> {
     let mut tasks: BTreeMap<u64, Vec<TaskEndpoint>> = BTreeMap::new();
     let ready =

@@ -69,8 +69,8 @@ impl ReportRateLimiter {
 pub(super) struct PendingReports {
     /// The latest report for each task id.
     pub(super) by_task: BTreeMap<Vec<u8>, TaskObserved>,
-    /// Number of report batches merged so far. Once they are committed, the manager acknowledges `sequence`, the number
-    /// of the last batch.
+    /// Number of the worker's batches of task status reports that were merged into this pending commit. After
+    /// the commit, the manager acknowledges them all with `sequence`, the number of the last batch.
     pub(super) batches: usize,
     pub(super) sequence: u64,
 }

@@ -16,7 +16,8 @@ use tonic::Status;
 
 /// Time for which messages may still arrive after a worker has abandoned a session.
 pub(super) const IN_FLIGHT_GRACE: Duration = Duration::from_millis(300);
-/// Time within which a worker that still uses a session sends a message: two heartbeat intervals.
+/// Maximum time between two messages from a worker on a session that it is still using. It equals two
+/// heartbeat intervals.
 pub(super) const ACTIVITY_TIMEOUT: Duration =
     bulkhead_proto::limits::WORKER_HEARTBEAT_INTERVAL.saturating_mul(2);
 

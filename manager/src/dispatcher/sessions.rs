@@ -137,8 +137,8 @@ impl WorkerSessionTable {
         debug_assert!(first.is_ok(), "the peers are set only once");
     }
 
-    /// Returns whether the worker is still using a session on this manager. The session of a worker that has
-    /// moved is closed or silent.
+    /// Returns whether the worker is still sending messages on a session with this manager. A worker that has
+    /// switched to another manager has closed its session here or stopped sending on it.
     pub async fn is_active(&self, node: NodeId) -> bool {
         let started = Instant::now();
         loop {
@@ -233,7 +233,8 @@ impl WorkerSessionTable {
         lock(&self.0.published_cache).list(state, workers)
     }
 
-    /// Follows commits, wakes the affected sessions, and updates the data that all workers receive.
+    /// Watches committed state changes, wakes the worker sessions that each change affects, and updates the
+    /// data that all workers receive.
     pub async fn run(self, replica: Replica, stop: CancellationToken) {
         watch_state(&replica, &stop, |state, seen| self.follow(state, seen)).await;
     }

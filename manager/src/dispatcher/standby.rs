@@ -43,8 +43,8 @@ pub(super) fn handle_heartbeat(
     })
 }
 
-/// Commits the updated node in the background. The response does not depend on it, and the next heartbeat
-/// retries a failure.
+/// Commits an update of a standby's node object in the background. The heartbeat response does not wait for
+/// the commit. If the commit fails, the next heartbeat tries again.
 fn spawn_node_update(context: &Context, caller: &Principal, old: &Node, new: Node) {
     let Some(request) = context.request_id() else {
         return;

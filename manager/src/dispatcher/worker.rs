@@ -49,7 +49,8 @@ impl Worker {
             .record_denial(&self.caller.actor, self.caller.ip(), what);
     }
 
-    /// Audits a second session that uses the key of an active session, and returns the error to send to it.
+    /// Rejects a new worker session whose key is already in use by an active session. Records the attempt in
+    /// the audit log, and returns the error for the new session.
     pub(super) fn reject_duplicate_session(&self) -> Status {
         let node = self.node;
         let state = self.context.replica.state();

@@ -26,8 +26,9 @@ pub(super) fn referenced(state: &State) -> BTreeSet<Digest> {
     digests.collect()
 }
 
-/// Removes unreferenced blobs until `stop` is canceled. Skips collection while the replica is stale, because
-/// an image that it has not seen yet would lose its blobs.
+/// Periodically removes the blobs that no image refers to, until `stop` is canceled. Does nothing while this
+/// manager's Raft replica is out of date, because it could delete the blobs of an image that it does not know
+/// yet.
 pub(crate) async fn collect_garbage(registry: Registry, context: Arc<Context>, stop: CancellationToken) {
     let mut ticker = Ticker::new(GC_INTERVAL, &stop);
     while ticker.next().await {

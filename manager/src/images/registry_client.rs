@@ -101,8 +101,8 @@ impl From<BlobError> for RemoteRegistryError {
 }
 
 impl RemoteRegistryError {
-    /// Sleeps before the next attempt for a blob. Returns the error if it is permanent or there were too many
-    /// attempts.
+    /// Sleeps before a failed blob transfer is retried. Returns this error instead if the error is permanent
+    /// or the attempts are used up.
     async fn backoff(self, tries: u32, digest: Digest) -> Result<(), Self> {
         // Derive jitter from the digest, so that the layers of an image do not retry at the same time.
         let spread = 128 + u32::from(digest.as_bytes()[0]);

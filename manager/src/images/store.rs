@@ -223,8 +223,8 @@ pub(super) type Chunks = BoxStream<'static, Result<Vec<u8>, BlobError>>;
 /// Incremental verification of a blob's content.
 #[derive(Default)]
 struct BlobVerifier {
-    /// The checksum recorded when the digest was last verified. If it is set, the digest is not computed
-    /// again.
+    /// The blob's CRC-32C from when its digest was last verified. If it is set, the reader checks the CRC
+    /// instead of the digest.
     known: Option<u32>,
     sum: u32,
     hasher: Sha256,

@@ -16,8 +16,8 @@ use crate::keys::key_ring::{KeyRing, KeyRingError, cluster_object_key};
 use crate::plan::Step;
 use crate::queries;
 
-/// Maximum number of unlock keys that are kept. At the limit, a manager that still uses the oldest key must
-/// be removed before the key can rotate again.
+/// Maximum number of autolock unlock keys that the cluster keeps. A key is kept while a manager still uses
+/// it. At the limit, the unlock key cannot be rotated until the manager that uses the oldest key is removed.
 pub(crate) const KEYS: usize = 16;
 
 /// An error from changing the autolock state.
@@ -60,8 +60,8 @@ pub(crate) fn with_new_key(
     Ok(lock)
 }
 
-/// Returns the autolock state with `generation` confirmed, or `None` if that is not the latest key or is
-/// already confirmed.
+/// Returns the autolock state after an operator confirms having saved the unlock key `generation`. Returns
+/// `None` if that key is not the newest one or is already confirmed.
 pub(crate) fn confirm(cluster: &Cluster, generation: u32) -> Option<Autolock> {
     let lock = cluster.autolock.clone().filter(|lock| lock.on)?;
     (lock.generation == generation && lock.confirmed != generation).then_some(Autolock {
@@ -78,8 +78,8 @@ pub(crate) fn pending(cluster: &Cluster) -> u32 {
     }
 }
 
-/// Returns the autolock state after turning it off. The keys are kept for managers that are down and still
-/// locked.
+/// Returns the autolock state with autolock turned off. The unlock keys are kept, because a manager that is
+/// down still needs one to decrypt its key file.
 pub(crate) fn disable(cluster: &Cluster) -> Option<Autolock> {
     let mut lock = cluster.autolock.clone().filter(|lock| lock.on)?;
     lock.on = false;
@@ -122,9 +122,9 @@ pub(crate) fn key(
     Ok(UnlockKey::from_bytes(generation, &opened))
 }
 
-/// Plans the removal of unlock keys that no manager needs anymore. A manager re-encrypts its key file before
-/// it reports the new key generation. It may therefore need the generation that it last reported, or any
-/// later one.
+/// Plans the removal of unlock keys that no manager needs anymore. The key that a manager last reported using
+/// is kept, and so are all later keys. The manager may already use a later key, because it re-encrypts its
+/// key file before it reports the change.
 pub(crate) fn plan(state: &State) -> Option<(Step, &'static str)> {
     let cluster = state.cluster()?;
     // Fast path: the latest key is always kept, and this runs on every commit.

@@ -53,8 +53,8 @@ pub enum KeyRingError {
     /// The key of this epoch has not been encrypted to this manager's public key.
     #[error("the key of key-ring epoch {0} has not been encrypted to this manager")]
     NoEnvelope(u32),
-    /// The envelope or value cannot be decrypted: it is corrupt, belongs to another object, or uses another
-    /// key.
+    /// A stored encryption key or value cannot be decrypted. It is corrupt, belongs to another object, or was
+    /// encrypted with another key.
     #[error(
         "a value encrypted under key-ring epoch {0} cannot be decrypted: it is corrupt or belongs to \
          another object"
@@ -160,14 +160,15 @@ impl KeyRing {
         opened.map(Zeroizing::new).map_err(|_| decrypt_error)
     }
 
-    /// Returns a ring that uses these epoch keys directly, without envelopes. Used to restore a backup.
+    /// Returns a key ring that uses these plaintext keys, one per key version (epoch), instead of decrypting
+    /// this manager's stored copies. Restoring a backup uses this.
     pub fn with_keys(mut self, keys: impl IntoIterator<Item = (u32, EpochKey)>) -> Self {
         self.epoch_keys = Arc::new(Mutex::new(keys.into_iter().collect()));
         self
     }
 
-    /// Returns all epoch keys in plaintext, for a backup. The caller must encrypt them before they leave the
-    /// manager.
+    /// Returns all versions of the cluster's encryption key in plaintext, for a backup. The caller must
+    /// encrypt them before they leave the manager.
     ///
     /// # Errors
     /// Returns [`KeyRingError`] if any key cannot be unwrapped, because the backup would be unusable without
@@ -179,7 +180,8 @@ impl KeyRing {
             .collect()
     }
 
-    /// Returns the ring with an envelope for `node` in every epoch, replacing its existing envelopes.
+    /// Returns the key ring with a copy of every key version encrypted to the manager `node`. Replaces any
+    /// existing copies for that manager.
     ///
     /// # Errors
     /// Returns [`KeyRingError`] if this manager cannot open an epoch or the public key is invalid.
@@ -201,8 +203,8 @@ impl KeyRing {
         Ok(ring)
     }
 
-    /// Returns the ring with a new epoch, wrapped for the public keys of `managers`. Also creates a new
-    /// cluster's first epoch.
+    /// Returns the key ring with a new key version (epoch) added. The new key is encrypted to the public key
+    /// of each of `managers`. A new cluster's first key is also created this way.
     ///
     /// # Errors
     /// Returns [`KeyRingError`] if a public key is invalid or the random number generator fails.
@@ -243,8 +245,8 @@ impl KeyRing {
         self.seal(cluster, object, &self.open(cluster, object, sealed)?)
     }
 
-    /// Calls `work` with the key of an epoch, unwrapping it on first use. Caching is safe because an epoch's
-    /// key never changes.
+    /// Calls `work` with the plaintext encryption key of the key version `epoch`. The key is decrypted on
+    /// first use and then cached, which is safe because a version's key never changes.
     fn with_epoch<T>(
         &self,
         cluster: &Cluster,

@@ -18,24 +18,23 @@ use crate::ca::bootstrap::BootstrapError;
 use crate::controllers::orchestrator::removal;
 use crate::queries;
 
-/// Number of Raft log indexes reserved for each cluster epoch (the period between two recoveries). They last
-/// three years at 10,000 commits per second. Even if they run out, a new epoch starts above the last used
-/// index.
+/// Number of Raft log indexes reserved for each cluster epoch (the period between two recoveries). At 10,000
+/// commits per second, this many last three years. Exceeding the number is harmless, because the next epoch
+/// always starts above the last used index.
 const INDEXES_PER_EPOCH: u64 = 1_000_000_000_000;
 
 /// Options for starting a new cluster epoch, in which a cluster continues after a restore or a recovery from quorum
 /// loss.
 #[derive(Debug)]
 pub(crate) struct NewEpochOptions<'a> {
-    /// The recovering manager, which keeps its node id, key and name. `None` if a new manager starts the
-    /// epoch.
+    /// The id of the existing manager that recovers the cluster. That manager keeps its node id, key and
+    /// name. `None` if a new manager restores the cluster.
     pub(crate) keep: Option<NodeId>,
     /// Nodes and operators that must not rejoin, by name or id.
     pub(crate) forget: &'a [String],
-    /// The cluster object of the new epoch. It holds a root CA that this manager can sign with, and the key
-    /// ring's keys encrypted to this manager. It still contains the copies that were encrypted to the other
-    /// managers. The leader therefore rotates the key ring to exclude those managers, and then rotates the
-    /// root CA.
+    /// The cluster object to use after the restore or recovery. This manager must be able to sign with its
+    /// root CA and to decrypt its encryption keys. The former managers can still decrypt those keys too. The
+    /// leader therefore later rotates the encryption keys, and then the root CA.
     pub(crate) cluster: &'a Cluster,
     /// The current time, in Unix milliseconds.
     pub(crate) now_ms: i64,
@@ -79,8 +78,9 @@ pub(crate) enum NewEpochError {
     Rejected(String),
 }
 
-/// Starts a new epoch. `initial_members` receives the state after the removals, and returns the records of
-/// the manager and of any other nodes to create.
+/// Builds the state with which a cluster continues after a restore or recovery. Once the nodes to drop have
+/// been removed, `initial_members` is called with the resulting state. It returns the node objects of the
+/// manager and of any other nodes to create.
 ///
 /// # Errors
 /// Returns [`ForgetNodeError`], an error from `initial_members`, or an error if the state machine rejects a

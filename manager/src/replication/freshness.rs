@@ -16,12 +16,13 @@ pub(crate) use offsets::record_clock_offsets;
 
 use std::{collections::VecDeque, time::Duration};
 
-/// Time for which a manager remembers that its Raft replica was out of date. An election takes less time.
+/// How long a manager remembers that its Raft replica was out of date, after the replica has caught up. It is
+/// longer than a leader election.
 const GAP_RETENTION: Duration = Duration::from_secs(5);
 
-/// Maximum number of Raft read indexes that wait to be applied. The period for which one read index proves
-/// the replica up to date spans 3.3 requests, so only the latest four can matter. The rest of the limit is a
-/// safety margin.
+/// Maximum number of Raft read indexes that this manager has received but not yet applied. About 3.3 read
+/// indexes are requested in the time for which one is valid, so only the latest four matter. The rest of the
+/// limit is a safety margin.
 const MAX_PENDING_READS: usize = 8;
 
 /// Tracks whether this manager's Raft replica is fresh, that is, recently confirmed by the leader to be up to date. All
@@ -85,9 +86,9 @@ impl ReplicaFreshnessTracker {
         self.fresh_until().is_some_and(|until| now < until)
     }
 
-    /// Returns the length of the current or recently ended period in which the Raft replica was out of date. The period
-    /// before the replica was first up to date counts as infinite, because what the cluster did in that time is
-    /// unknown.
+    /// Returns how long the Raft replica has been out of date, or how long it was out of date if it caught up
+    /// recently. Just after startup the result is infinite, because this manager does not know what happened
+    /// in the cluster before.
     pub fn stale_duration(&self, now: Duration) -> Duration {
         match (self.fresh_until(), self.gap) {
             (None, _) => Duration::MAX,

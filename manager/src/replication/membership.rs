@@ -92,7 +92,8 @@ pub(crate) enum LeaveError {
     },
 }
 
-/// Plans a manager's departure: removes it from the desired voters and from the key ring's recipients.
+/// Plans the changes for a manager that leaves the cluster. The manager is removed from the desired Raft
+/// voters and loses its copies of the cluster's encryption keys.
 fn leave(state: &State, member: u64, alive: &BTreeSet<u64>) -> Result<Step, LeaveError> {
     let cluster = state.cluster().ok_or(LeaveError::Unknown(member))?;
     let managers = managers(state);
@@ -188,8 +189,8 @@ pub(crate) fn readmit(
     Ok(Some(Step::replacing(record, new)))
 }
 
-/// Checks against the node records whether a manager may be demoted. The leader checks again when the manager
-/// leaves.
+/// Checks whether the remaining managers would have a quorum if this manager were demoted, based on their
+/// status in the cluster state. The leader checks again when the manager actually leaves.
 ///
 /// # Errors
 /// Returns [`LeaveError`] if the remaining managers would have no quorum.
@@ -204,8 +205,9 @@ fn is_leaving(node: &Node) -> bool {
     node.availability() == Availability::Drain
 }
 
-/// Deletes the record of a manager that no longer votes, which revokes its keys. A manager that is being
-/// demoted becomes a standby instead, and keeps only its standby key.
+/// Deletes the node object of a manager that is no longer a Raft voter, which revokes its keys. If the
+/// manager is being demoted, turns it into a standby instead, and revokes all keys except the key of its
+/// standby certificate.
 fn remove_or_demote(node: &Node) -> Step {
     let mut keys = node.keys.clone();
     keys.retain(|key| role_of(key).is_some_and(Role::is_promotable));
@@ -263,7 +265,8 @@ mod tests {
         create(node)
     }
 
-    /// Returns a cluster at key ring epoch 1 with the given (member id, decrypted epoch) managers.
+    /// Returns a cluster whose encryption key has version 1. Each entry of `managers` is a manager's Raft
+    /// member id and the key version that it has decrypted.
     fn state(wanted: &[u64], managers: &[(u64, u32)]) -> State {
         let cluster = Cluster {
             id: vec![9; 16],

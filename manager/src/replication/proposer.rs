@@ -181,8 +181,8 @@ impl Proposer {
         Ok(transaction.encode_to_vec().into())
     }
 
-    /// Submits the transaction to the current leader. Retries only if it was certainly not proposed; in other
-    /// cases the client decides whether to retry.
+    /// Submits the transaction to the current Raft leader. Retries only if it is certain that the failed
+    /// attempt did not propose the transaction. Otherwise the client decides whether to retry.
     async fn submit_to_leader(&self, transaction: Bytes) -> Result<Outcome, ProposeError> {
         let until = Instant::now() + LEADER_TIMEOUT;
         let mut hint = None;
@@ -224,8 +224,8 @@ impl Proposer {
         Ok(ForwardResponse { outcome, leader })
     }
 
-    /// Asks another member to [propose the transaction](Self::propose_here). An unreachable member is treated
-    /// like one that knows no leader.
+    /// Asks another Raft member to [propose the transaction](Self::propose_here). If the member is
+    /// unreachable, the result is the same as if it had responded that it knows no leader.
     async fn forward(&self, member: u64, transaction: Bytes) -> Result<ForwardResponse, ProposeError> {
         let Some(mut client) = self.peers.client(member) else {
             return Ok(ForwardResponse::default());

@@ -35,8 +35,8 @@ pub enum Fault {
     WriteError,
 }
 
-/// A simulated disk in memory. Clones share its contents, so a restarted process sees the files of the
-/// previous process.
+/// A simulated disk in memory. Clones share the same files, so a simulated process finds its files again
+/// after a restart.
 #[derive(Clone, Default)]
 pub struct SimFileSystem {
     disk: Arc<Mutex<SimDisk>>,

@@ -26,8 +26,8 @@ pub(super) struct OpenSegment {
     pub(super) end: u64,
 }
 
-/// The position and state at the end of the on-disk Raft log. Recovery finds it by reading each frame, and each write
-/// advances it.
+/// The position of the end of the on-disk Raft log, and the log's state at that position. At startup it is
+/// found by reading the whole log. Each write then advances it.
 pub(super) struct LogTail {
     /// Segments in use, oldest first; frames go to the last.
     pub(super) segments: VecDeque<OpenSegment>,
@@ -114,8 +114,8 @@ impl LogDiskWriter {
         self.tail.offset > self.store.log.segment_bytes / 2 && self.spares.is_empty()
     }
 
-    /// Removes and returns the segments whose entries are all purged. The purge is durable, so they can be
-    /// deleted.
+    /// Removes and returns the log segment files whose entries have all been purged. The caller can delete
+    /// these files, because the purge is already recorded on disk.
     pub(super) fn take_retired(&mut self) -> Vec<OpenSegment> {
         let live = index_after_entry(self.tail.state.purged);
         let held = &mut self.tail.segments;
@@ -124,8 +124,8 @@ impl LogDiskWriter {
         held.drain(..retired).collect()
     }
 
-    /// Rewrites the header and starts a new segment with the current data key, so that only older segments
-    /// still use the previous key. Returns the new segment's name.
+    /// Rewrites the Raft store's header file and starts a new log segment, both with the current encryption
+    /// key. Afterward, only older segments use the previous key. Returns the new segment's number.
     pub(super) fn begin_rekeyed_segment(&mut self) -> Result<u64, WriteError> {
         let name = self.tail.next.number;
         let started = self.spares.discard().and_then(|()| write_header(&self.store));
@@ -153,8 +153,8 @@ impl LogDiskWriter {
         Ok(at)
     }
 
-    /// Writes and flushes a frame, and updates the acknowledgment marker. Returns the frame's length and the
-    /// next frame's position.
+    /// Writes one encrypted record (frame) to the Raft log, flushes it, and records it as acknowledged.
+    /// Returns the frame's length and the position of the next frame.
     fn put_frame(&self, record: &LogRecord) -> io::Result<(usize, FramePosition)> {
         let store = &self.store;
         let position = self.tail.next;

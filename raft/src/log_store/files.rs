@@ -66,8 +66,8 @@ fn ids(store: &Store) -> Vec<u8> {
     [&MAGIC[..], &sealing.store, &epoch, &member].concat()
 }
 
-/// Writes the Raft store's header file. It holds the store's ids in plaintext, followed by encrypted data.
-/// This lets an error tell another manager's store apart from a wrong key.
+/// Writes the Raft store's header file: the store's ids in plaintext, followed by encrypted data. The
+/// plaintext ids let an error message say whether the store belongs to another manager or the key is wrong.
 pub(super) fn write_header(store: &Store) -> io::Result<()> {
     let mut frame = vec![0; HEADER_BYTES];
     let position = FramePosition::first(RaftStoreSection::Header);
@@ -100,10 +100,10 @@ pub(super) fn check_header(store: &Store) -> Result<bool, OpenStoreError> {
     opened.map(|_| true).map_err(|_| OpenStoreError::Key { file })
 }
 
-/// The sequence number of the last acknowledged frame. It is overwritten in place after each flush and not
-/// synced separately, so it costs one small write to the page cache, survives the process, and reaches the
-/// disk within the kernel's writeback time. If a power loss makes it stale, the next frame proves the
-/// acknowledgment, because a frame is written only after its predecessor was flushed.
+/// A file that holds the sequence number of the last acknowledged write to the Raft log. It is overwritten
+/// after each log flush, but is not itself synced, which keeps it cheap. It survives a process crash, but may
+/// be out of date after a power loss. Any later write in the log then serves as proof of the acknowledgment,
+/// because a write starts only after the previous one was flushed.
 #[derive(Debug)]
 pub(super) struct AckMarker {
     file: Box<dyn File>,
@@ -222,8 +222,8 @@ impl SpareSegments {
         self.sync_directory()
     }
 
-    /// Removes every segment and spare older than the frame `first`, and returns whether there was any. The
-    /// caller must ensure that none of them is still needed.
+    /// Removes all used and unused log segment files that precede the sequence number `first`, and returns
+    /// whether there were any. The caller must ensure that none of them is still needed.
     pub(super) fn remove_older(&self, first: u64) -> io::Result<bool> {
         let mut older = self.store.fs.list(&self.store.directory)?;
         older.retain(|name| {
@@ -240,8 +240,8 @@ impl SpareSegments {
         Ok(!older.is_empty())
     }
 
-    /// Recycles or deletes log segment files that are no longer needed, oldest first, so that a crash in between leaves
-    /// the newer ones.
+    /// Recycles or deletes log segment files that are no longer needed. The oldest goes first, so that a
+    /// crash partway through leaves no gap between the remaining segments.
     pub(super) fn retire(&self, segments: &[OpenSegment]) -> io::Result<()> {
         let mut spare = None;
         for OpenSegment { name, file, .. } in segments {

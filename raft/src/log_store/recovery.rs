@@ -106,7 +106,8 @@ fn make_tail_durable(disk: &LogDiskWriter, (offset, bytes): (u64, usize)) -> io:
     disk.mark.set(disk.tail.next.number - 1)
 }
 
-/// Checks that a directory without a header, left by an interrupted creation, holds no acknowledged data.
+/// Checks that a Raft store directory without a header file holds no acknowledged data. Such a directory is
+/// expected only if the store's creation was interrupted.
 fn ensure_nothing_acknowledged(store: &Store) -> Result<(), OpenStoreError> {
     let (fs, directory) = (&*store.fs, &store.directory);
     let names = fs.list(directory).map_err(OpenStoreError::io(directory))?;
@@ -233,7 +234,8 @@ impl<'a> LogScanner<'a> {
         }
     }
 
-    /// Checks a segment's first frame, which either continues the log or starts a new sequence of segments after a gap.
+    /// Checks the first record of a log segment file during recovery. The record either continues the
+    /// previous segment, or follows a gap, in which case the earlier segments are treated as obsolete.
     fn begin(&mut self, segment: u64, first: &Frame<'_>) -> Result<(), FrameRejectionReason> {
         if first.position.number != segment || segment < self.tail.next.number {
             return Err(FrameRejectionReason::Chain);
@@ -280,8 +282,9 @@ impl<'a> LogScanner<'a> {
         Ok(LogRecord::decode(&**content).map_err(MalformedRaftMessageError::from)?)
     }
 
-    /// Checks that the data after the log's end can be discarded. `trailing_segments` holds the last segment and the
-    /// stale ones after it.
+    /// Checks that the data after the last valid record of the Raft log can be discarded without losing an
+    /// acknowledged write. `trailing_segments` holds the contents of the last segment file and of any
+    /// obsolete files after it.
     fn check(&self, acknowledged: u64, trailing_segments: &[Vec<u8>]) -> Result<(), OpenStoreError> {
         let corrupt = |(segment, offset, stop): StopPoint| {
             let path = self.store.directory.join(segment_name(segment));
@@ -308,7 +311,8 @@ impl<'a> LogScanner<'a> {
         Ok(())
     }
 
-    /// Returns whether a valid frame that is not older than the log's end exists anywhere after it.
+    /// Returns whether the data after the apparent end of the Raft log contains a valid record (frame) that
+    /// was written later than the log's last record.
     fn has_later_frame(&self, trailing_segments: &[Vec<u8>]) -> bool {
         let is_later = |bytes: &[u8]| {
             let frame = Frame::read(RaftStoreSection::Log, bytes).ok();

@@ -159,8 +159,8 @@ async fn flushed_data_survives_power_loss() {
     assert_eq!(read_all(&mut store).await, expected);
 }
 
-/// Committed entries are applied at the next start, so a leader that claimed a commit index beyond the log
-/// would make every later start fail.
+/// A follower applies all committed entries when it starts. If it stored a commit index beyond the end of its
+/// log, every later start would fail.
 #[tokio::test]
 async fn commit_index_beyond_log_is_rejected() {
     let mut store = open(&SimFileSystem::new());

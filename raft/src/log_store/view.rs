@@ -70,7 +70,8 @@ pub(super) fn index_after(last: Option<LogId>) -> u64 {
 #[derive(Debug, Default)]
 pub(super) struct LogView {
     pub(super) now: LogCheckpoint,
-    /// The frames on disk, in ascending order. They cover at least the live entries before `cache`.
+    /// The locations of the log's records (frames) on disk, in ascending order. They cover at least all
+    /// unpurged entries that are older than the entries in `cache`.
     frames: VecDeque<FrameRef>,
     /// The newest entries, up to the last one. Includes every entry that is not on disk yet.
     cache: VecDeque<Entry>,

@@ -28,8 +28,9 @@ use crate::encryption::{Frame, RaftStoreSection};
 use crate::type_config::{Entry, LogId, TypeConfig};
 use bulkhead_proto::mutants::{Bug, is_injected};
 
-/// Size in bytes after which no more entries are added to a frame. Doubling it doubles the longest flush;
-/// halving it costs throughput only with about a thousand concurrent writers.
+/// Size in bytes at which the writer stops adding Raft log entries to one disk write. A larger size would
+/// lengthen the slowest flush in proportion. Half this size would reduce throughput only with about a
+/// thousand concurrent writers.
 const MAX_BATCH_BYTES: usize = 1 << 20;
 /// Backpressure threshold: `append` waits while the entries in memory exceed the cache size by more than
 /// this.
@@ -160,8 +161,8 @@ pub(super) struct SharedLogState {
     /// Wakes callers that wait for space in the queue.
     space_available: Notify,
     inline: bool,
-    /// Channel to the thread that prepares and retires segments off the flush path. If `None`, the flush does
-    /// this work itself.
+    /// The channel to a background thread that preallocates and deletes log segment files, so that flushes do
+    /// not wait for that work. If `None`, the flushing thread does the work itself.
     helper: Mutex<Option<SyncSender<SegmentFileJob>>>,
 }
 

@@ -13,7 +13,8 @@ use tokio::time::sleep;
 use super::{FatalReplicaError, Replica};
 use crate::log_store::LogStore;
 
-/// Interval between repeated snapshot and purge triggers, which openraft handles asynchronously.
+/// Interval at which a snapshot and a log purge are requested again while the Raft store is being
+/// re-encrypted. The requests are repeated because openraft handles them asynchronously.
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
 impl Replica {

@@ -64,8 +64,9 @@ pub(super) struct RecentChanges {
     floor: u64,
 }
 
-/// Number of changed keys to retain: twice those of the largest transaction. Readers normally follow the state
-/// within milliseconds; one that falls further behind does a full diff.
+/// Number of recently changed object keys to keep, which is twice the maximum of one transaction. A reader
+/// normally lags by only milliseconds. A reader that lags by more keys than this must compare the two states
+/// in full.
 const MAX_RECENT_CHANGES: usize = 2 * limits::MAX_CHANGES;
 
 impl RecentChanges {

@@ -122,7 +122,7 @@ fn state_of(state: &State, n: u8) -> TaskState {
     }
 }
 
-/// A paused manager can hold duplicates of requests that the client has long since retried on another
+/// A manager that was paused can propose a request long after the client has retried that request on another
 /// manager.
 #[test]
 fn late_duplicate_request_does_not_recreate_deleted_object() {

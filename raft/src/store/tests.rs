@@ -193,8 +193,8 @@ async fn raft_store_contents_carry_over_to_next_cluster_epoch() {
     replica.shutdown().await;
 }
 
-/// Before terms were bounded, a vote with the maximum term could be stored, after which no election is
-/// possible.
+/// An older version could store a Raft vote with the maximum term. No election is possible after that, so
+/// recovery must be able to reset the term.
 #[tokio::test]
 async fn raft_store_at_maximum_term_recovers_in_next_cluster_epoch() {
     let fs = SimFileSystem::new();

@@ -28,11 +28,13 @@ const EARLIEST_CLUSTER_MS: u64 = 1_735_689_600_000;
 /// The upper limit on the cluster age from which plausible Raft terms and indexes are computed: about 500
 /// years. It prevents an overflow if the clock is wrong.
 const MAX_CLUSTER_AGE_MS: u64 = 1 << 44;
-/// Highest plausible Raft term that applies even if the clock is before 2025. An election takes at least 1/8 s, so this
-/// many take 36 hours. The limit then grows by one per millisecond.
+/// Initial upper limit on the Raft terms that a member accepts from its peers. The limit grows by one per
+/// millisecond, but is never below this value, even if the clock shows a date before 2025. Reaching this term
+/// takes at least 36 hours of continuous elections.
 const BASE_TERM_LIMIT: u64 = 1 << 20;
-/// The Raft log index that is always accepted as plausible, even if the clock is wrong. It equals four months
-/// at 100,000 commits per second. The limit grows from it by 1,000 per millisecond.
+/// Initial upper limit on the Raft log indexes that a member accepts from its peers. The limit grows by 1,000
+/// per millisecond, but is never below this value, even if the clock is wrong. Reaching this index takes four
+/// months at 100,000 commits per second.
 const BASE_INDEX_LIMIT: u64 = 1 << 40;
 const MAX_ENTRIES_PER_MS: u64 = 1_000;
 /// Maximum number of members for which a warning is logged, once each.
@@ -60,16 +62,16 @@ pub enum InvalidMessageError {
     /// The vote names a candidate or leader other than the sender.
     #[error("the message names a leader other than its sender")]
     OtherLeader,
-    /// The message describes a log that no leader or candidate can have, or it is a response that does not
-    /// match its request.
+    /// The Raft message is inconsistent. Either it describes a log that no leader or candidate could have, or
+    /// it is a response that does not match its request.
     #[error("the terms and entries of the message contradict each other or the corresponding request")]
     Contradiction,
     /// The entries of an append are not contiguous. An honest leader can cause this if it purges entries
     /// while it is streaming them.
     #[error("the entries of an append are not contiguous: some were purged in the meantime")]
     Gap,
-    /// The other member follows a different leader in the same term. That member may be honest, and deceived
-    /// by a false claim of leadership.
+    /// The other Raft member follows a different leader in the same term. This does not prove that the member
+    /// is malicious, because a third member may have falsely claimed leadership.
     #[error("the member follows another leader of the same term")]
     ConflictingLeader,
 }
@@ -144,7 +146,9 @@ impl PlausibilityLimits {
         )
     }
 
-    /// Checks the sender's own vote, which must be committed for a leader and uncommitted for a candidate.
+    /// Checks the vote (term and leader id) in a Raft request from the member `from`. The vote must name the
+    /// sender. It must be marked as granted by a quorum (committed) if the sender is a leader, and not if it
+    /// is a candidate.
     fn check_sender_vote(&self, from: u64, vote: &Vote, leads: bool) -> Result<(), InvalidMessageError> {
         require(
             vote.leader_id().voted_for == from,

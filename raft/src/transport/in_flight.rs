@@ -136,8 +136,8 @@ impl InFlightAppends {
         }
     }
 
-    /// Handles the response to the oldest append. Returns the result to pass to openraft, or `None` if a
-    /// later response supersedes it.
+    /// Handles a follower's response to the oldest unanswered `AppendEntries` request. Returns the result to
+    /// pass to openraft, or `None` if a later response makes this one redundant.
     ///
     /// # Errors
     /// Fails if the response does not match the request or contradicts an earlier acknowledgment. openraft

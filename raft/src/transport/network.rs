@@ -153,8 +153,9 @@ impl RaftPeerClient {
         )
     }
 
-    /// Decodes the payload of a response. First checks whether the votes and log positions that the response
-    /// reports show that this member's store was rolled back.
+    /// Decodes the payload of a Raft response. The response also states the vote and log position that its
+    /// sender remembers for this member. These are checked first, to detect whether this member's store was
+    /// rolled back.
     fn decode_response<M: Message + Default>(&self, response: RaftMessage) -> RpcResult<M> {
         let checked = self.network.local.rollback_detector.check_watermarks(&response);
         checked.map_err(|found| Unreachable::new(&found))?;

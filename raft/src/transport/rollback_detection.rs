@@ -25,8 +25,9 @@ use tokio::sync::watch;
 use crate::file_system::{File, FileSystem, OpenMode};
 use crate::log_store::DurableWatermark;
 
-/// Maximum number of Raft members that the rollback detector tracks. It limits both the stored reports and
-/// the entries per report, and exceeds the number of current and replaced voters.
+/// Maximum number of Raft members whose log positions are tracked to detect a rolled-back store. It limits
+/// both how many members' reports are stored and how many members one report describes. It exceeds the number
+/// of current and replaced voters.
 const MAX_TRACKED_MEMBERS: usize = 32;
 /// Size of the watermark file, which is enough for the maximum number of watermarks.
 const FILE_BYTES: usize = 80 << 10;
@@ -53,8 +54,9 @@ pub struct RolledBackError {
 pub struct WatermarkKey(hmac::Key);
 
 impl WatermarkKey {
-    /// Derives the key for a Raft member's store from a secret of that member. A restored store must yield the same
-    /// key, so the secret may only change together with the store id.
+    /// Derives the HMAC key with which a Raft member authenticates its own log positions, from a secret of
+    /// that member. A store that is restored from a copy must get the same key, so the secret may change only
+    /// when the store id changes.
     pub fn new(secret: &[u8; 32], store: &[u8; 16], epoch: u64, member: u64) -> Self {
         let mut name = b"bulkhead store marks".to_vec();
         name.extend(store);
@@ -113,7 +115,8 @@ struct WatermarkTable {
 struct LocalWatermark {
     durable: DurableWatermark,
     key: Option<WatermarkKey>,
-    /// The highest durable vote and log entry since startup. A follower's log may be truncated temporarily.
+    /// The highest vote and log entry that this member has flushed since startup. They are tracked separately
+    /// from the current log, because a follower's log may be truncated temporarily.
     highest: Watermark,
 }
 
@@ -132,7 +135,8 @@ impl LocalWatermark {
         self.highest
     }
 
-    /// Returns whether `mark` has a valid HMAC tag and is ahead of this store, which proves a rollback.
+    /// Returns whether this member's Raft store was rolled back. That is the case if `mark`, the vote and log
+    /// position that a peer remembers for this member, has a valid HMAC tag and is ahead of the store.
     fn is_behind(&mut self, mark: &Watermark) -> bool {
         let own = self.highest();
         self.key.as_ref().is_some_and(|key| {
@@ -174,8 +178,8 @@ impl WatermarkTable {
     }
 }
 
-/// Updates `known` with the vote and the last entry of `mark`. Each of the two is taken if it is newer, or if
-/// it is equal and has an HMAC tag. Returns whether `known` changed.
+/// Merges the Raft vote and the last log entry from `mark` into `known`. Each value replaces the known one if
+/// it is newer, or if it is equal and has an HMAC tag. Returns whether `known` changed.
 fn merge_watermark(known: &mut Watermark, mark: &Watermark) -> bool {
     let before = *known;
     if mark.vote_term > known.vote_term || (mark.vote_term == known.vote_term && mark.vote_tag != 0) {
@@ -224,8 +228,8 @@ impl RollbackDetector {
         })))
     }
 
-    /// Writes the watermarks if they changed, without a flush. They survive a process crash immediately, and
-    /// a power failure after the kernel's writeback.
+    /// Writes the Raft members' latest known votes and log positions to disk if they have changed. The file
+    /// is not flushed, so a power failure may lose the latest write. A process crash does not.
     ///
     /// # Errors
     /// Returns any I/O error. The next call retries the write.
@@ -257,8 +261,9 @@ impl RollbackDetector {
         }
     }
 
-    /// Registers this Raft member's opened store. From now on its watermark is sent to other members and compared with
-    /// what they remember.
+    /// Registers this Raft member's store after it was opened. From then on, the store's latest durable vote
+    /// and log position are sent to the other members, and compared with the values that those members
+    /// remember.
     pub(crate) fn register_store(&self, member: u64, durable: DurableWatermark) {
         let mut memory = self.memory();
         memory.reported.remove(&member);
@@ -272,8 +277,8 @@ impl RollbackDetector {
         });
     }
 
-    /// Returns the last log index of each member, including this one, as reported by the member itself or by
-    /// the leader. Watermarks relayed by other members are only used for rollback detection.
+    /// Returns the last log index of each Raft member, including this one. Only values that the member itself
+    /// or the leader reported are used. Values that other members relayed serve only to detect rollbacks.
     pub(crate) fn last_entries(&self, leader: Option<u64>) -> BTreeMap<u64, u64> {
         let mut memory = self.memory();
         let own = memory.own.as_mut().map(LocalWatermark::highest);
@@ -302,8 +307,8 @@ impl RollbackDetector {
         message.known = of_receiver.chain(of_others).copied().collect();
     }
 
-    /// Records the watermarks of an incoming message and checks for a rollback. Must be called before the
-    /// message is processed.
+    /// Records the members' votes and log positions that an incoming Raft message carries, and checks whether
+    /// they show that this member's store was rolled back. Call this before processing the message.
     pub(super) fn check_watermarks(&self, message: &RaftMessage) -> Result<(), RolledBackError> {
         if let Some(found) = &*self.0.rolled_back.borrow() {
             return Err(found.clone());

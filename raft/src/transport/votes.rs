@@ -17,8 +17,8 @@ pub(super) fn adjust_request(request: VoteRequest<TypeConfig>) -> VoteRequest<Ty
     }
 }
 
-/// Returns the vote to use from member `by`'s response to a request sent with the vote `sent`. Of a vote with
-/// a later term, only the term is trusted.
+/// Returns a safe version of the Raft vote in the response of member `by`. `sent` is the vote in the request.
+/// If the response has a later term, the term is accepted, but the leader that the response names is not.
 ///
 /// openraft adopts such a vote as it is. If the vote named this member, it would lead without an election;
 /// otherwise it would follow the named member, which may never have been a candidate.

@@ -37,8 +37,9 @@ pub(super) struct JoinAttempt {
 }
 
 impl JoinAttempts {
-    /// Creates the state for a daemon with `role` that stores a pending approval in `file`, readable only by
-    /// its owner. Resumes from an existing file ([`JoinAttempts::pending`]) and ignores an unreadable one.
+    /// Creates the tracker of join attempts for a daemon with `role`. A join that awaits approval is stored
+    /// in `file`, which only its owner can read. If `file` exists and is readable, the stored join is resumed
+    /// ([`JoinAttempts::pending`]).
     pub fn persistent(file: &Path, role: Role) -> Self {
         let found = read(file, role).unwrap_or_else(|reason| {
             tracing::warn!(file = %file.display(), reason, "cannot resume an earlier join that was awaiting approval");
@@ -89,8 +90,8 @@ impl JoinAttempts {
         }
     }
 
-    /// Discards the attempt, so that the next join counts as a new node. Call this once the key file is on
-    /// disk or the key was permanently rejected.
+    /// Discards the stored join attempt, so that the next join registers a new node. Call this once the
+    /// node's key file is on disk, or once the cluster has permanently rejected the node's key.
     ///
     /// The file is overwritten before it is removed, because with autolock no manager key may remain on disk
     /// in plaintext.

@@ -10,7 +10,8 @@ use super::object::{StateObject, id_text};
 use super::remove::{describe_object, in_use, users};
 use crate::status_error::error_status;
 
-/// Returns the cluster object from `state`, which the authorization layer has found to be up to date.
+/// Returns the cluster object from `state`. The authorization layer has already checked that `state` is up to
+/// date.
 pub(super) fn cluster(state: &State) -> Result<&Cluster, Status> {
     state.cluster().ok_or_else(|| {
         Code::NotMember.to_status(
@@ -43,8 +44,8 @@ pub(super) fn meta<'a>(state: &'a State, kind: Kind, id: &[u8]) -> Option<&'a Me
     state.get(Key::parse(kind, id)?)?.object.as_ref()?.meta()
 }
 
-/// The changes that a request commits atomically, planned from one snapshot of the state. Empty for a retry
-/// or a no-op.
+/// The changes that one API request commits atomically, computed from one snapshot of the cluster state. The
+/// plan is empty if the request was already applied or changes nothing.
 #[derive(Debug, Default)]
 pub(super) struct Plan {
     /// The id of the object, for the response.

@@ -114,8 +114,8 @@ pub(super) fn confirm_unlock_key(cluster: &Cluster, generation: u32) -> Result<C
     })
 }
 
-/// Starts a new key ring epoch (a new key for encrypting secrets). `with_new_epoch` returns the ring with that epoch.
-/// The leader then re-encrypts everything and removes the old epochs.
+/// Starts a rotation of the key that encrypts secrets. `with_new_epoch` returns the cluster's key ring with a
+/// new key version (epoch) added. The leader later re-encrypts all values and removes the old key versions.
 pub(super) fn rotate_key_ring(
     cluster: &Cluster,
     with_new_epoch: impl Fn() -> Result<Vec<KeyRingEpoch>, KeyRingError>,
@@ -177,9 +177,9 @@ fn autolock_error(error: &AutolockError) -> Status {
     failed_precondition(code, error.to_string(), hint)
 }
 
-/// Checks that a root CA rotation may start, and returns its options. `behind` names a manager that missed the last
-/// rotation. After a second rotation, the other managers could not authenticate that manager, which the Raft quorum may
-/// need.
+/// Checks that a root CA rotation may start, and returns its options. `behind` names a manager that missed
+/// the previous rotation, if there is one. Another rotation would leave the other managers unable to
+/// authenticate that manager, which could cost the Raft quorum.
 pub(super) fn validate_rotation(
     cluster: &Cluster,
     request: &RotateRootRequest,

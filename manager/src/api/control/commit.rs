@@ -82,7 +82,8 @@ impl Control {
         self.change(request, Kind::Cluster, decide).await
     }
 
-    /// Plans and commits, retrying on conflicts. Planning is async because it may call an external signer.
+    /// Computes a request's changes and commits them. Starts over if they conflict with a concurrent change.
+    /// Computing the changes is async because it may call an external certificate signer.
     pub(super) async fn plan_and_commit<F: Future<Output = Result<Plan, Status>>>(
         &self,
         actor: &str,

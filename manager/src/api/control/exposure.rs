@@ -13,8 +13,8 @@ use super::object::{StateObject, current_spec, find_if_named, node_name};
 use crate::dispatcher::assignments::may_still_run;
 use crate::queries;
 
-/// Reports which nodes received a secret, or which secrets a node received. The report covers only the tasks
-/// that are still in each service's task history.
+/// Reports which nodes received a secret, or which secrets a node received. The report is based on each
+/// service's task history, so it omits tasks that were deleted from that history.
 pub(super) fn exposure(state: &State, request: &GetExposureRequest) -> Result<Exposure, Status> {
     let secret = find_if_named::<Secret>(state, &request.secret)?;
     let node = find_if_named::<Node>(state, &request.node)?;

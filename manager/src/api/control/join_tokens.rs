@@ -103,7 +103,8 @@ pub(super) fn create(
     }))
 }
 
-/// Returns a plan that revokes all join tokens (up to the transaction's change limit), and their ids.
+/// Returns a plan that revokes all join tokens, and the ids of those tokens. If there are more tokens than
+/// one transaction can change, only that many are revoked.
 pub(super) fn revoke_all(state: &State) -> (Plan, Vec<Vec<u8>>) {
     let all = || state.join_tokens().take(limits::MAX_CHANGES);
     (

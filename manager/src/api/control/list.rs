@@ -57,9 +57,8 @@ pub(super) fn page<'a>(
     (items, Vec::new())
 }
 
-/// Builds the entry for one object in a list response. The entry includes the name of the object's node and
-/// the names of the services that use the object. These names usually come from the references between
-/// objects. Some kinds need other lookups or have extra fields.
+/// Builds the entry for one object in a list response. Besides the object, the entry holds the name of the
+/// object's node and the names of the services that use the object. Some kinds of object have further fields.
 pub(super) fn to_list_item(state: &State, object: &Any, now_ms: i64) -> ListItem {
     let more = match object {
         Any::Service(service) => services::summarize(state, service, now_ms),

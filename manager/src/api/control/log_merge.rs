@@ -12,9 +12,9 @@ use tokio::time::{Instant, timeout};
 /// Time to wait for a task that sends no log lines when the logs of several tasks are merged. Lines that the
 /// task sends later are forwarded as they arrive.
 const IDLE_LOG_TIMEOUT: Duration = Duration::from_millis(200);
-/// Maximum time to buffer log lines while older lines may still arrive from another task. The first value
-/// applies when the logs are followed. The second applies otherwise, because a backlog may be long. Without a
-/// limit, a worker could block other workers' logs by sending very old timestamps.
+/// Maximum times for which log lines are buffered to merge several tasks' logs in timestamp order. The first
+/// value applies when the client follows the logs. The second applies otherwise, when a long backlog may have
+/// to be read. The limit keeps one worker from blocking the merge by sending very old timestamps.
 const MAX_HOLD_TIMES: [Duration; 2] = [Duration::from_secs(2), Duration::from_secs(60)];
 /// Total size of buffered lines at which a response is sent.
 const MAX_RESPONSE_BYTES: usize = 64 << 10;
@@ -54,7 +54,8 @@ impl LogSource {
         part.missing
     }
 
-    /// Receives more log lines if none are buffered. Waits briefly for them, unless this log has been idle too long.
+    /// Receives more lines of this task's log if none are buffered. Waits briefly for new lines, but does not
+    /// wait for a log that has been idle for too long.
     async fn fill(&mut self) -> Vec<String> {
         let Some(parts) = self.parts.as_mut().filter(|_| self.lines.is_empty()) else {
             return Vec::new();
@@ -129,8 +130,8 @@ async fn next_response(logs: &mut Vec<LogSource>, held: Duration) -> Option<Logs
     }
 }
 
-/// Removes and returns buffered log lines, oldest first. Stops when a log that is still awaited has an empty
-/// buffer, because its next line could be older.
+/// Removes and returns the buffered lines of all logs, oldest first. Stops when the merge must wait for a log
+/// whose buffer is empty, because that log's next line could be the oldest.
 fn take_oldest_lines(logs: &mut [LogSource], held: Duration) -> Vec<LogLine> {
     let (mut lines, mut bytes) = (Vec::new(), 0);
     while bytes < MAX_RESPONSE_BYTES

@@ -39,7 +39,8 @@ type LogStream = BoxStream<'static, Result<LogUp, Status>>;
 
 /// The interface for requesting task logs from workers. Tests substitute a fake.
 pub(super) trait WorkerLogClient: Clone + Send + Sync + 'static {
-    /// Sends a request to a node, through whichever manager has its session, and returns the response stream.
+    /// Sends a log request to a worker through the manager that the worker is connected to, and returns the
+    /// response stream.
     fn open(&self, node: NodeId, request: &LogRequest) -> impl Future<Output = Option<LogStream>> + Send;
     /// Returns whether a task may still produce output.
     fn may_write(&self, task: &[u8]) -> bool;
@@ -137,8 +138,8 @@ pub(super) fn logs(
     Ok(merged(each.collect(), request.follow).map(Ok).boxed())
 }
 
-/// One task's log. A followed log lasts as long as its task may produce output. When the worker starts a new
-/// session, with this manager or another, the log resumes after the last line received.
+/// The log stream of one task. If the client follows the log, the stream stays open as long as the task can
+/// produce output. If the worker reconnects to any manager, the stream resumes after the last line received.
 struct TaskLog<W> {
     workers: W,
     query: LogQuery,

@@ -118,8 +118,8 @@ pub(super) async fn change(
     }
 }
 
-/// Plans a standby's promotion, which takes effect when the standby learns of it. Cancels a demotion that has
-/// not started yet.
+/// Plans the promotion of a standby node to a manager. The promotion takes effect when the standby learns of
+/// it. If the node is a manager whose demotion has not started yet, cancels the demotion instead.
 pub(super) fn promote(state: &State, request: &NodeRequest) -> Result<Plan, Status> {
     let node = manager_record(state, find(state, &request.selector)?);
     let wanted = match node.role() {
@@ -205,7 +205,8 @@ fn not_a_manager_error(node: &Node) -> Status {
     )
 }
 
-/// Plans the removal of a machine's node objects (one per role) in one transaction. Fails if one is still needed.
+/// Plans the removal of a machine from the cluster. A machine has one node object per role, and one
+/// transaction removes them all. Fails if the cluster still needs one of those nodes.
 pub(super) fn remove(
     state: &State,
     node: &Node,
@@ -237,8 +238,8 @@ fn each_record(
     Ok(combined)
 }
 
-/// Removes a worker, a manager that has left Raft, or one that is permanently lost. Its keys are never
-/// accepted again.
+/// Plans the removal of one node: a worker, a manager that has left Raft, or a manager that is permanently
+/// lost. The cluster never accepts the node's keys again.
 fn remove_record(
     state: &State,
     node: &Node,
@@ -305,7 +306,8 @@ pub(super) fn quarantine(
     })
 }
 
-/// Rejects removing a Raft member, unless `force` is set and the remaining voters have a quorum.
+/// Fails if the node to remove is still a Raft member. With `force`, fails only if the remaining voters would
+/// have no quorum.
 fn check_not_needed_for_quorum(node: &Node, force: bool, raft: &Members) -> Result<(), Status> {
     let is_member = node.role().is_raft_member() && raft.nodes.contains_key(&node.member_id);
     if is_member && force && raft.leader == Some(node.member_id) {
@@ -341,8 +343,8 @@ fn can_be_spared(member: u64, raft: &Members) -> bool {
     others().filter(|id| raft.alive.contains(id)).count() > others().count() / 2
 }
 
-/// Plans the removal of a node and everything that belongs to it. For an operator, this revokes the
-/// certificates.
+/// Plans the removal of a node and of everything that belongs to it. Operators are stored as nodes, and
+/// removing one revokes the operator's certificates.
 pub(super) fn plan_removal(state: &State, node: &Node, now_ms: i64) -> Result<Plan, Status> {
     let mut plan = Plan::about(&node.id).unless_changed(node);
     plan.changes = removal::remove_node(state, id(node)?, now_ms);

@@ -138,8 +138,8 @@ fn not_found_hint(state: &State, what: KindInfo, selector: &str) -> String {
     }
 }
 
-/// Returns an object's name, or `None` if its kind has no names. The name is empty if a newer object
-/// has taken it over.
+/// Returns an object's name, or `None` if objects of this kind have no names. Returns an empty name if the
+/// object was replaced by a newer object with the same name.
 fn selectable_name(object: &Any) -> Option<&str> {
     match (object.name(), object.kind()) {
         (None, Kind::Secret | Kind::Config | Kind::Node) => Some(""),

@@ -72,8 +72,9 @@ enum JoinRequestMatch<'a> {
     Node(&'a Node),
 }
 
-/// Finds a pending join by name, id or key fingerprint prefix. Existing nodes match too, so that repeating an
-/// approval cannot admit a different machine with the same name.
+/// Finds a join that awaits approval, by node name, id or key fingerprint prefix. Nodes that have already
+/// joined are searched too. Otherwise a repeated approval could admit a different machine that requested the
+/// same name.
 fn find<'a>(state: &'a State, selector: &str) -> Result<JoinRequestMatch<'a>, Status> {
     let parsed = Selector::parse(selector);
     let is_match = |pending: &PendingJoin| {

@@ -11,7 +11,8 @@ use super::object::{StateObject, current_spec, find, node_name};
 use crate::controllers::orchestrator::update::parallelism;
 use crate::controllers::scheduler::{SchedulerCache, rebalance};
 
-/// Maximum number of tasks that one request moves, so that their records fit into one transaction.
+/// Maximum number of tasks that one rebalance request moves, so that all the task updates fit into one
+/// transaction.
 const MAX_MOVES: usize = 64;
 
 /// Plans the task evictions that balance the load across nodes. Each service evicts at most as many tasks as

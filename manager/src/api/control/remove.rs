@@ -11,7 +11,8 @@ use super::change::{Plan, conflict_error};
 use super::object::{find_any, labelled, resolve_kind};
 use super::{nodes, registries, services, volumes};
 
-/// Plans a removal. An object of a kind without special rules can be removed once nothing refers to it.
+/// Plans the removal of an object. Some kinds of object have their own rules. Any other object can be removed
+/// once no object refers to it.
 pub(super) fn remove(
     state: &State,
     request: &RemoveRequest,

@@ -11,7 +11,8 @@ use crate::ca::rotation::NextRoot;
 use crate::ca::{self, CaError};
 
 impl Control {
-    /// Plans a root CA rotation. Nothing is stored until the new signer has proved that it can sign.
+    /// Plans a root CA rotation. The rotation is not stored until a test signature has shown that the new
+    /// root CA's key is usable.
     pub(super) async fn decide_rotation(
         &self,
         state: State,

@@ -12,8 +12,8 @@ use super::{check, values};
 use crate::keys::key_ring::KeyRing;
 use crate::status_error::internal;
 
-/// Encrypts `value`, and plans a new secret or a new value for an existing one. The value has been taken out
-/// of `request`.
+/// Encrypts `value`, and plans to store it as a new secret or as the new value of an existing secret. The
+/// caller has moved the plaintext from `request` into `value`.
 pub(super) fn create(
     state: &State,
     request: &CreateSecretRequest,

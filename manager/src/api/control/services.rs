@@ -46,8 +46,8 @@ pub(super) fn update(state: &State, request: &UpdateServiceRequest, now_ms: i64)
     Ok(Plan::change(service, new))
 }
 
-/// Returns the service with a new spec. If it has too many versions, those that no live task uses are pruned
-/// first.
+/// Returns the service with `spec` as its newest spec version. If the service is at its limit of spec
+/// versions, first prunes the versions that no live task uses.
 pub(super) fn revised(
     state: &State,
     service: &Service,
@@ -227,8 +227,8 @@ fn find_reference<'a, T: StateObject>(
     }
 }
 
-/// Converts the "not found" error for an object that a spec refers to into a separate error, so that clients
-/// do not mistake it for a missing service.
+/// Converts the "not found" error for an object that a service spec refers to, such as a secret, into a
+/// different error. Clients would otherwise conclude that the service itself was not found.
 fn missing_reference_error<T: StateObject>(status: &Status) -> Status {
     if status.code() != tonic::Code::NotFound {
         return status.clone();

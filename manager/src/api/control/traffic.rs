@@ -27,8 +27,8 @@ fn has_counted_traffic(spec: &ServiceSpec) -> bool {
     declared || policy::callers(spec).next().is_some()
 }
 
-/// Returns one traffic statistics query for each node that proxies traffic. Queries are routed like log
-/// requests, so each one names a task on its node.
+/// Returns one query for traffic statistics per node that proxies traffic. Each query names a task on its
+/// node, because queries are routed to nodes by task, like log requests.
 fn queries(state: &State) -> Vec<LogQuery> {
     let proxied = state.tasks().filter(|task| {
         let is_known = task.is_live() && queries::spec_of(state, task).is_some();

@@ -72,9 +72,9 @@ fn compacted_error(error: &CompactedError) -> Status {
     )
 }
 
-/// Splits the events of the given kinds into messages of bounded size. Each message carries a Raft log index
-/// up to which all events have been sent. A message that ends in the middle of a transaction therefore
-/// carries the previous index.
+/// Splits the watch events of the given kinds into messages of limited size. Each message states the Raft log
+/// index up to which all events have been sent. If a message ends in the middle of a transaction, it states
+/// the index before that transaction.
 fn batches(events: &[Arc<Event>], kinds: &[Kind], reached: u64) -> Vec<WatchResponse> {
     let mut messages = Vec::new();
     let (mut batch, mut bytes) = (Vec::new(), 0);

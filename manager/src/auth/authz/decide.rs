@@ -12,7 +12,8 @@ use bulkhead_proto::{Caller, CallerKeyCheck, Method};
 pub enum CallerKeyStatus {
     /// The cluster state lists the key for the caller's node.
     Listed,
-    /// The key is not listed: it was never admitted, has not reached this Raft replica yet, or was removed.
+    /// The cluster state does not list the key. The key was never registered, was removed, or has not been
+    /// replicated to this manager yet.
     Unknown,
     /// The node was already using a newer key when this connection was opened. The caller is therefore a copy
     /// of the node, or was restored from an old backup.

@@ -33,8 +33,8 @@ pub(super) struct GuardedBody {
     authorization: Option<Arc<StreamAuthorization>>,
     /// Cancelled when the manager stops.
     stop: CancellationToken,
-    /// Resolves with the reason when the authorization ends or the manager stops. Created lazily, because
-    /// most bodies are ready immediately.
+    /// A future that resolves with an error status when the caller loses its authorization or the manager
+    /// stops. It is created only if the response body is not ready immediately.
     waiting: Option<BoxFuture<'static, Status>>,
     /// Whether part of the response has been sent.
     started: bool,

@@ -109,9 +109,10 @@ where
     }
 }
 
-/// Returns whether the response stream must be closed when the caller loses its authorization. Returns
-/// `false` in three cases. The method may not require a listed key. The service may authorize each message
-/// itself. Or the call may remove the caller's own key, and a leaving node must still receive the response.
+/// Returns whether a method's response stream must be closed when the caller loses its authorization. Returns
+/// `false` if the method does not require a registered key, or if its service authorizes each message itself.
+/// Also returns `false` if the call can remove the caller's own key, because a leaving node must still
+/// receive the response.
 fn needs_stream_guard(method: Method) -> bool {
     method != Method::DispatcherDeregister && method.key_check() == CallerKeyCheck::Listed
 }

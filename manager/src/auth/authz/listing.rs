@@ -32,8 +32,8 @@ pub struct KeyRegistry {
 type StreamWakers = BTreeMap<Option<NodeId>, watch::Sender<()>>;
 
 impl KeyRegistry {
-    /// Creates a view over `replica`. [`KeyRegistry::run`] must be running for streams to close when a key is
-    /// removed.
+    /// Creates a key registry that reads from the Raft replica `replica`. [`KeyRegistry::run`] must be
+    /// running, or streams stay open after the caller's key is removed.
     pub fn new(replica: Replica) -> Self {
         Self {
             replica,
@@ -83,8 +83,8 @@ impl KeyRegistry {
         trust::is_from_retired_root(&known.1, certificate)
     }
 
-    /// Waits until `ended` returns a reason. It is called again whenever the caller's node or the cluster
-    /// object changes.
+    /// Waits until the callback `ended` returns a value. The callback runs again whenever the node object of
+    /// `node` or the cluster object changes.
     pub(super) async fn until<T>(&self, node: Option<NodeId>, ended: impl Fn() -> Option<T>) -> T {
         let mut changed = self.streams().entry(node).or_default().subscribe();
         loop {

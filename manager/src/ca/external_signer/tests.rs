@@ -223,7 +223,8 @@ async fn external_signer_request_follows_protocol_and_returned_certificate_is_ac
     assert!(signers.is_healthy(id));
 }
 
-/// Attack S21: each wrong certificate is rejected on receipt, and the signer is marked as failing.
+/// Tests attack S21, in which an external signer returns a certificate other than the requested one. The
+/// manager rejects each such certificate and marks the signer as failing.
 #[tokio::test]
 async fn external_signer_certificate_that_differs_from_request_is_rejected_with_reason() {
     use TemplateMismatchError as D;

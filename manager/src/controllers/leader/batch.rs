@@ -13,8 +13,8 @@ const MAX_CHANGES: usize = 512;
 /// Space reserved for the fields of a transaction other than changes and preconditions.
 const ENVELOPE_BYTES: usize = 4 << 10;
 
-/// Packs steps, in order, into as few transactions as possible. Never splits a step, and deduplicates
-/// preconditions.
+/// Combines groups of changes (steps) into as few transactions as possible, in order. A step is never split
+/// across transactions. Duplicate preconditions are removed.
 pub fn pack(steps: Vec<Step>) -> Vec<Step> {
     let mut batches = Vec::new();
     let mut open = UnproposedBatch::default();

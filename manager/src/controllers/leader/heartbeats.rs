@@ -72,7 +72,8 @@ impl WorkerHeartbeats {
             .collect()
     }
 
-    /// Passes all known heartbeats, and the loss of any reporting manager, to the leader's failure detector.
+    /// Passes all known worker heartbeats to the leader's failure detector. Also tells the detector about
+    /// managers that have stopped relaying their workers' heartbeats.
     pub(crate) fn feed(&self, liveness: &mut FailureDetector, now: Duration) {
         let mut inner = self.inner();
         inner

@@ -16,11 +16,11 @@ use crate::controllers::orchestrator::{self, DirtySlots};
 use crate::controllers::scheduler::{self, SchedulerCache, is_equivalent_for_scheduling, needs_node};
 use crate::plan::Plan;
 
-/// Plan size, in steps, at which a pass stops reconciling further services. Bounds the memory of a plan and
-/// the time for which it blocks the loop.
+/// Maximum number of steps (atomic groups of changes) that one reconciliation pass collects before it defers
+/// the remaining services. It limits the pass's memory use and how long the pass blocks the leader's loop.
 const MAX_STEPS_PER_PASS: usize = 4_096;
-/// Maximum number of services that one planning pass reconciles. A new leader checks all services, and most
-/// of them need no change, so the limit on the plan size is not enough.
+/// Maximum number of services that one reconciliation pass examines. A limit on the number of changes is not
+/// enough, because a new leader examines every service and most need no change.
 const MAX_SERVICES_PER_PASS: usize = 256;
 /// Interval between sweeps for expired objects. It can be coarse, because expired join tokens are kept for a
 /// day.
@@ -33,7 +33,8 @@ pub struct WorkQueue {
     changes: PendingChanges,
     /// The services in the last plan.
     planned: BTreeSet<Key>,
-    /// The last service planned. The next plan starts after it, so that a large service cannot starve others.
+    /// The service that was reconciled last. The next pass starts with the service after it, so that a large
+    /// service cannot starve the others.
     last: Option<Key>,
     /// Times at which services must be reconciled again, in Unix milliseconds.
     wake_times: BTreeMap<Key, i64>,
@@ -55,8 +56,8 @@ struct PendingChanges {
     grants_changed: bool,
     /// Secrets and configs that have been replaced.
     replaced_values: BTreeSet<Key>,
-    /// Whether secret rotation must be planned again, because a replaced secret or config, or a service or task that
-    /// uses one, changed.
+    /// Whether the leader must check again for services that still use a replaced secret or config. It is set
+    /// when such a secret or config changes, or a service or task that uses one.
     rotation_due: bool,
 }
 
@@ -187,8 +188,8 @@ impl PendingChanges {
         }
     }
 
-    /// Tracks the secrets and configs that have been replaced by a new value. Also notes the service updates
-    /// and task exits after which an old value may be unused.
+    /// Tracks the secrets and configs that have been replaced by a new value. Also detects service updates
+    /// and task exits, because these can leave an old value unused and ready for deletion.
     fn track_replaced_values(&mut self, state: &State, difference: &ObjectDifference<'_>) {
         let object = difference.new.or(difference.old);
         let key = object.and_then(|stored| stored.object.as_ref()?.key());
@@ -268,8 +269,8 @@ impl PendingChanges {
     }
 }
 
-/// Returns whether a task change is only progress toward running. That needs no reconciliation unless the
-/// service is being updated or another task may be waiting for this one.
+/// Returns whether a task change is only routine startup progress, which needs no reconciliation. Progress is
+/// not routine if the service is being updated, or if another task may be waiting for this task.
 fn is_routine_progress(state: &State, old: &Task, new: &Task) -> bool {
     let service = state.by_id::<Service>(&new.service_id);
     let starts_first =

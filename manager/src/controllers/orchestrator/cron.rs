@@ -9,8 +9,8 @@ use cronexpr::{Crontab, FallbackTimezoneOption, MakeTimestamp, ParseOptions};
 
 use super::task;
 
-/// Time after a scheduled cron run during which a replica that has never had a task still starts that run.
-/// This applies to new and scaled-up services.
+/// How long after a scheduled cron time a new replica still starts the run for that time. A replica is new if
+/// it has never had a task, as in a new or scaled-up service.
 const START_WINDOW_MS: i64 = 60_000;
 /// The increasing time spans in which to search backward for the latest run of a cron schedule: a minute, an
 /// hour, a day, a month, and four years (for February 29).
@@ -132,8 +132,9 @@ impl DueCronRuns {
     }
 }
 
-/// Returns the spec version and time of a manually requested run. Restarting a cron service requests such a run. A
-/// task's spec version shows more reliably than a timestamp whether that run happened.
+/// Returns the spec version and the time of a cron job run that an operator requested by restarting the
+/// service. The spec version is included because comparing it with a task's version shows whether the run has
+/// happened, more reliably than timestamps do.
 fn requested_run(service: &wire::Service) -> Option<(u64, i64)> {
     let forced = |version: &wire::ServiceVersion| version.spec.as_ref().map_or(0, |spec| spec.force_update);
     match &service.versions[..] {

@@ -18,7 +18,8 @@ use crate::controllers::scheduler::PlacementRequest;
 pub(super) enum DesiredSlots {
     /// The slots of a replicated service, numbered from 1 to this replica count.
     Replicated(u32),
-    /// The slots of a global service. Its existing tasks determine which slot belongs to which node.
+    /// The slots (replica positions) of a global service, which runs one task per node. A slot belongs to the
+    /// node on which its existing task runs.
     Global(BTreeSet<u32>),
 }
 
@@ -69,8 +70,9 @@ impl DesiredSlots {
     }
 }
 
-/// Returns one slot for each node that can run a global service. A slot stays on its node while the node is
-/// eligible. A terminated task's replacement lands on the same node, because no other node is free.
+/// Returns one slot (replica position) for each node that can run a global service. A slot keeps its node as
+/// long as the node is eligible. The replacement for a terminated task runs on the same node, because every
+/// other node already has a task.
 fn global_slots(state: &State, service: &Service, spec: &ServiceSpec, slots: &Slots<'_>) -> BTreeSet<u32> {
     let Some(request) = PlacementRequest::new(state, &service.id, spec) else {
         return BTreeSet::new();

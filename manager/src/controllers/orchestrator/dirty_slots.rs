@@ -3,8 +3,9 @@
 
 use std::collections::BTreeSet;
 
-/// The slots (replica positions) of a service that need reconciliation. The set consists of individual slots
-/// and of all slots from a given number upward. Slots above the replica count are always reconciled.
+/// The slots (replica positions) of a service that need reconciliation. The set holds individual slot
+/// numbers, and optionally all slots from some number upward. Slots above the replica count are reconciled
+/// even if they are not in the set.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct DirtySlots {
     slots: BTreeSet<u32>,

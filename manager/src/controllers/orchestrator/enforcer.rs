@@ -30,8 +30,9 @@ impl<'a> PlacementRules<'a> {
         Self(rules.collect())
     }
 
-    /// Returns whether a task must leave its node: gracefully if the node is drained or the task is marked
-    /// for eviction, and immediately if the node no longer satisfies its constraints or host access.
+    /// Returns whether and how a task must be evicted from its node. The eviction is graceful if the node is
+    /// being drained or the task is marked for eviction. It is immediate if the node no longer satisfies the
+    /// task's placement constraints or host access requirements.
     pub(super) fn eviction(&self, state: &State, task: &Task) -> EvictionDecision {
         let Some(node) = state.by_id::<Node>(&task.node_id) else {
             return EvictionDecision::No;

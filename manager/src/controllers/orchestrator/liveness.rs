@@ -16,15 +16,16 @@ use bulkhead_raft::state::State;
 
 use crate::plan::{Plan, Step};
 
-/// Window within which worker timeouts count as simultaneous when detecting a mass failure. The window is half of the
-/// default node timeout: every deadline lies within the full timeout, so a longer window would also count healthy
-/// workers.
+/// Workers whose heartbeat deadlines fall within this window count as timing out together, which may indicate
+/// a mass failure. The window is half of the default heartbeat timeout. A window as long as the timeout would
+/// include the deadlines of all healthy workers.
 const FREEZE_WINDOW: Duration = Duration::from_millis(1_250);
-/// Up to this many workers that time out together are always marked as down, and not treated as a mass failure, because
-/// one rack is a large share of a small cluster.
+/// Largest number of simultaneous worker timeouts that is never treated as a mass failure. These workers are
+/// always marked as down. Without this minimum, losing one rack of a small cluster would count as a mass
+/// failure.
 const FREEZE_THRESHOLD_COUNT: usize = 3;
-/// If more than this percentage of the live workers, and more than `FREEZE_THRESHOLD_COUNT` workers, time out together,
-/// no worker is marked as down.
+/// Percentage of live workers above which simultaneous timeouts count as a mass failure, in which no worker
+/// is marked as down. More than `FREEZE_THRESHOLD_COUNT` workers must also have timed out.
 const FREEZE_THRESHOLD_PERCENT: usize = 20;
 
 /// Number of additional node timeouts that a worker gets after it has announced a restart.
@@ -104,7 +105,8 @@ impl FailureDetector {
         *current = (*current).max(deadline);
     }
 
-    /// Records that a worker has an announced restart at `now`. Its tasks keep running, so it gets more time.
+    /// Records that, as of `now`, a worker has announced that its daemon is restarting. The worker's tasks
+    /// keep running during the restart, so the worker gets more time before it is marked as down.
     ///
     /// The record counts for one node timeout. A new session clears the announcement before its first heartbeat
     /// reaches the leader, and the worker must not be marked as down in between.
@@ -125,8 +127,8 @@ impl FailureDetector {
         }
     }
 
-    /// Stops tracking the nodes for which `expected` is false: removed nodes, and down nodes that are still
-    /// silent.
+    /// Stops tracking the heartbeats of each node for which `expected` returns `false`. The caller uses this
+    /// for removed nodes, and for nodes that are marked as down and still send no heartbeats.
     pub(crate) fn retain(&mut self, mut expected: impl FnMut(NodeId) -> bool) {
         self.deadlines.retain(|node, _| expected(*node));
         self.awaiting_first_heartbeat
@@ -168,7 +170,8 @@ impl FailureDetector {
     }
 }
 
-/// Plans the status updates of workers and standbys from the set of live nodes and the verdict.
+/// Plans the status updates of worker and standby nodes. Nodes in `alive` count as connected. Nodes that the
+/// failure detector's `verdict` lists as down are marked as down.
 pub(crate) fn plan_node_status(
     state: &State,
     alive: &BTreeSet<NodeId>,
@@ -211,7 +214,8 @@ pub(crate) fn plan_node_status(
     plan
 }
 
-/// Returns the status of a node that sends heartbeats. A worker is ready only if its test sandbox started.
+/// Returns the status of a node that is sending heartbeats. A worker is ready only if it was able to start a
+/// sandbox as a self-test.
 fn status_of_connected(node: &wire::Node) -> (NodeStatus, String) {
     match node
         .description

@@ -31,8 +31,8 @@ pub(crate) fn quarantine(state: &State, id: NodeId, node: &wire::Node, now_ms: i
         .collect()
 }
 
-/// Returns the changes that mark the node's live tasks as lost. They must share a transaction with the node's
-/// deletion, which is rejected while the node has live tasks.
+/// Returns the changes that mark a node's live tasks as lost. Commit them in the same transaction as the
+/// node's deletion, because a node with live tasks cannot be deleted.
 pub(super) fn lost_tasks(state: &State, node: NodeId, now_ms: i64) -> impl Iterator<Item = wire::Change> {
     let live = queries::tasks_of(state, node).filter(|task| task.is_live());
     live.map(move |task| replace(task::lost(task, "its node was removed from the cluster", now_ms)))

@@ -30,9 +30,9 @@ const MAX_SLOTS_PER_PASS: usize = 4_096;
 /// committed atomically with an update of the service.
 const MAX_DELETIONS_PER_PASS: usize = 500;
 
-/// Returns the tasks of the dirty slots and of the surplus slots (those above the replica count). Marks all
-/// slots as dirty for a service that is global, updating or being removed, because each slot then depends on
-/// the others.
+/// Returns a service's tasks in the slots (replica positions) that need reconciliation, including slots above
+/// the replica count. If the service is global, is being updated or is being removed, all slots are included,
+/// because they then depend on each other.
 fn collect_slots<'a>(
     cache: &'a SchedulerCache,
     service: &wire::Service,
@@ -247,8 +247,9 @@ impl<'a> ReconcilePass<'a> {
         }
     }
 
-    /// Marks for removal the tasks of a slot that the service no longer needs. The latest task is marked even if it has
-    /// terminated, so that the slot is refilled like a new one if it is needed again.
+    /// Marks for removal the tasks of a slot (replica position) that the service no longer needs. The slot's
+    /// latest task is marked even if it has terminated. If the service scales up again, the slot then starts
+    /// afresh.
     fn retire_slot(&self, tasks: &[&wire::Task], to_delete: &TasksToDelete<'_>) -> Option<Step> {
         let mut step = self.step();
         let (newest, older) = tasks.split_last()?;
@@ -372,15 +373,16 @@ impl<'a> ReconcilePass<'a> {
         }
     }
 
-    /// Returns the time at which a serving task has been up long enough to take over from its predecessor.
+    /// Returns the time at which a running replacement task will have been up long enough for the task that
+    /// it replaces to be stopped.
     fn is_ready_at(&self, latest_task: &wire::Task) -> Option<i64> {
         latest_task
             .is_serving()
             .then(|| update::monitor_deadline(latest_task, &self.policy))
     }
 
-    /// Returns the next time at which a replacement takes over from its predecessor, or an evicted task stops
-    /// waiting for its replacement.
+    /// Returns the earliest time at which an old task must be stopped. That is when its replacement has been
+    /// up long enough, or when an evicted task has waited too long for a replacement.
     fn next_takeover_at(&self, slots: &Slots<'_>) -> Option<i64> {
         let deadlines = slots.values().flat_map(|tasks| {
             let (latest_task, older) = tasks.split_last()?;
@@ -435,8 +437,9 @@ impl<'a> ReconcilePass<'a> {
         self.task(latest_task.slot, latest_task.attempt + 1, spec_version)
     }
 
-    /// Returns the plan step that updates the service object and deletes the tasks of slots that are no
-    /// longer needed. `kept` lists the spec versions to keep. It is known only after a pass over all slots.
+    /// Returns the changes that update the service object and delete the tasks of slots (replica positions)
+    /// that are no longer needed. `kept` lists the spec versions to keep, and is available only if all slots
+    /// were examined.
     fn update_service(
         &self,
         kept: Option<BTreeSet<u64>>,
@@ -479,9 +482,10 @@ impl<'a> ReconcilePass<'a> {
     }
 }
 
-/// Returns whether the task `old`, which has another spec version, outlived its replacement. That is the case
-/// if `old` was still serving when the replacement failed, or if it exited on its own while the replacement
-/// existed. Events are ordered by Raft log index, because the managers' clocks differ.
+/// Returns whether the task `old` outlived `latest_task`, its replacement with a different spec version. This
+/// is true if `old` was still serving when the replacement failed. It is also true if `old` exited on its own
+/// after the replacement was created. Events are compared by Raft log index, because the managers' clocks
+/// differ.
 fn outlived(old: &wire::Task, latest_task: &wire::Task) -> bool {
     let (Some(old_meta), Some(meta)) = (&old.meta, &latest_task.meta) else {
         return false;
@@ -502,24 +506,25 @@ fn first_after<'a>(tasks: &[&'a wire::Task], old: &wire::Task) -> Option<&'a wir
     tasks.iter().copied().find(|task| task.attempt > old.attempt)
 }
 
-/// Returns whether a task may briefly run twice while it moves. False for jobs, whose work would be done
-/// twice.
+/// Returns whether a task that moves to another node may briefly run on both nodes. Returns `false` for jobs,
+/// whose work would be done twice.
 pub(crate) fn can_overlap_when_moved(spec: &wire::ServiceSpec) -> bool {
     let restart = spec.restart.unwrap_or_default();
     let runs_to_completion = bulkhead_proto::restart::condition(&restart) != wire::RestartCondition::Any;
     !runs_to_completion && !restart.once && spec.schedule.is_none()
 }
 
-/// Returns whether a new task may run alongside the one that it replaces. Two writers would corrupt a volume,
-/// and a per-node replica limit may not allow both.
+/// Returns whether an update starts a new task before it stops the old one. This is avoided if both tasks
+/// would write to one volume, or if a per-node replica limit might not allow both.
 fn starts_first(spec: &wire::ServiceSpec, policy: &wire::UpdatePolicy) -> bool {
     let mut volumes = spec.volumes.iter();
     let writes = volumes.any(|mount| !mount.source.is_empty() && !mount.read_only);
     policy.start_first && !writes && !spec.global && spec.max_replicas_per_node == 0
 }
 
-/// Returns the tasks to delete from slots above the replica count in which no task can be running. The `kept`
-/// most recently terminated slots keep their last task, so that its logs stay readable.
+/// Returns the tasks to delete after a scale-down. Only slots (replica positions) above the replica count
+/// whose tasks have all stopped are considered. The `kept` slots that stopped most recently keep their last
+/// task, so that its logs stay readable.
 fn deletable_tasks<'t, 'a: 't>(
     surplus: impl Iterator<Item = &'t Vec<&'a wire::Task>>,
     kept: usize,
@@ -541,10 +546,9 @@ fn deletable_tasks<'t, 'a: 't>(
         .collect()
 }
 
-/// Returns the spec versions that a service must keep. These are the latest version, the rollback target, and
-/// the versions of the live tasks and of each slot's latest task. Versions that only terminated tasks use are
-/// kept while there is still room for one new version. The last task of a slot that is no longer needed is
-/// treated like those terminated tasks.
+/// Returns the spec versions that a service must keep: the latest version, the rollback target, and the
+/// versions of live tasks and of each replica's latest task. Versions that only terminated tasks or
+/// scaled-down replicas use are kept too, as long as the version limit leaves room for one more.
 fn kept_versions(service: &wire::Service, newest: u64, slots: &Slots<'_>) -> BTreeSet<u64> {
     let known: BTreeSet<u64> = service.versions.iter().map(|version| version.number).collect();
     let latest_tasks = slots.values().filter_map(|tasks| tasks.last());

@@ -38,8 +38,8 @@ impl<'a> ReplacedSecretOrConfig<'a> {
         })
     }
 
-    /// Follows repeated replacements of a secret or config, and returns the most recently replaced value. The successor
-    /// of that value is the current one.
+    /// Follows the chain of replacements that starts at this secret or config, and returns the last value
+    /// that was replaced. The value that replaced it is the current one.
     fn last(self, state: &'a State) -> Self {
         let next = Key::parse(self.key.kind(), self.successor).and_then(|key| Self::of(state, key));
         next.map_or(self, |next| next.last(state))
@@ -51,8 +51,8 @@ pub(crate) fn is_replaced(state: &State, key: Key) -> bool {
     ReplacedSecretOrConfig::of(state, key).is_some()
 }
 
-/// Plans updates for the services that use the replaced secrets and configs in `old`, and deletes those that
-/// are unused.
+/// Plans to switch services from the replaced secrets and configs in `old` to their new values. Also plans to
+/// delete each replaced secret or config that is no longer used.
 pub(crate) fn plan(state: &State, old: impl IntoIterator<Item = Key>, now_ms: i64) -> Plan {
     let mut plan = Plan::default();
     for old in old

@@ -20,8 +20,9 @@ use super::replicated::Slots;
 use super::restart::{self, RestartDecision};
 use super::{revision, task};
 
-/// Returns whether an update is running or paused, in which case each slot depends on the others. During a
-/// pause, new tasks may still run alongside old ones.
+/// Returns whether a rolling update of the service is running or paused. A paused update counts, because new
+/// tasks may still run alongside old ones. During an update, the service's replicas must be reconciled
+/// together.
 pub(crate) fn is_in_progress(service: &wire::Service) -> bool {
     matches!(
         service.update_state(),

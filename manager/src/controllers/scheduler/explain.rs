@@ -12,12 +12,12 @@ use super::reservations::TentativeReservations;
 use super::volumes::VolumePlacements;
 use super::{PlacementRequest, SchedulerCache};
 
-/// Maximum number of summary lines in a task's record. Even large clusters have few distinct reasons, and
-/// [`explain`] lists all of them.
+/// Maximum number of lines, stored in a pending task, that explain why no node fits. Even large clusters have
+/// few distinct reasons, and [`explain`] lists all of them.
 const MAX_SUMMARY_LINES: usize = 8;
 
-/// Suffix for a line that explains a pending task, used if the line covers nodes with different amounts of a free
-/// resource. The line shows the largest amount.
+/// Suffix for a message about insufficient resources that covers several nodes with different free amounts.
+/// The message shows the largest amount, followed by this suffix.
 pub(super) const AT_BEST: &str = ", at best";
 
 /// Maximum number of eligible nodes that the output of a deployment dry run lists for a service.
@@ -28,18 +28,19 @@ const MAX_PLACEMENT_LINES: usize = 4;
 /// The explanation of why a task is pending.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct PendingTaskExplanation {
-    /// Node names grouped by their rejection reasons. A group without reasons would accept the task.
+    /// Node names, grouped by the reasons why the scheduler rejects those nodes for the task. The group with
+    /// no reasons holds the nodes that can run the task.
     pub(super) groups: Vec<(Vec<FilterReason>, Vec<String>)>,
     /// The smallest change that would let the task be placed now. `None` if a node would accept it, or if
     /// there is no simple fix.
     pub(crate) nearest_fix: Option<String>,
-    /// Whether some node could run the task once it is ready, available and empty. If not, waiting will not
-    /// help.
+    /// Whether some node could run the task if that node were ready, available and running no other tasks. If
+    /// none could, waiting will not get the task scheduled.
     pub(crate) schedulable_when_empty: bool,
 }
 
-/// Runs the filters on every worker for a task of this spec, in `slot` if given. Returns `None` if the
-/// service id is malformed.
+/// Explains where a task with this spec could run, by applying the scheduler's filters to every worker.
+/// `slot` optionally selects one replica. Returns `None` if the service id is malformed.
 pub(crate) fn explain(
     cache: &SchedulerCache,
     service: &[u8],
@@ -111,9 +112,9 @@ fn line(count: usize, at_best: &str, reasons: &[FilterReason]) -> String {
     format!("{count} {noun}{at_best}: {}", reasons.join("; "))
 }
 
-/// Summarizes why no node accepts a task. The summary is stored in the task object. Nodes that lack the same
-/// resource share one line, which shows the largest free amount. Exact amounts would change whenever a task
-/// starts or stops, and thousands of tasks may be pending.
+/// Summarizes why no node can run a task, for storage in the task object. Nodes that lack the same resource
+/// share one line, which shows only the largest free amount. Per-node amounts would change whenever any task
+/// starts or stops, forcing updates of thousands of pending tasks.
 pub(super) fn summary(infos: &[&NodeInfo], request: &PlacementRequest<'_>) -> Vec<String> {
     let mut groups: BTreeMap<Vec<FilterReason>, (BTreeSet<Vec<FilterReason>>, usize)> = BTreeMap::new();
     for info in infos {

@@ -125,7 +125,8 @@ pub(crate) fn is_equivalent_for_scheduling(old: &wire::Node, new: &wire::Node) -
         && (&old.labels, &old.description) == (&new.labels, &new.description)
 }
 
-/// Returns whether the node can run the task. `suits` caches the result of the static filters per node class.
+/// Returns whether the node can run the task. `suits` caches the results of the filters that do not depend on
+/// load, for each group of nodes with the same labels and description.
 pub(super) fn fits(
     info: &NodeInfo,
     request: &PlacementRequest<'_>,
@@ -148,8 +149,8 @@ pub(super) fn filter_reasons<'r>(
     dynamic_reasons(info, request).chain(static_reasons(info.node(), request))
 }
 
-/// Returns the reasons from the dynamic filters, such as free resources, availability and ports. Evaluated
-/// lazily.
+/// Lazily returns the reasons why the node cannot run the task at the moment, such as insufficient free
+/// resources, unavailability or a port in use.
 pub(super) fn dynamic_reasons<'r>(
     info: &'r NodeInfo,
     request: &'r PlacementRequest<'_>,
@@ -195,9 +196,9 @@ pub(super) fn dynamic_reasons<'r>(
         .chain(volumes.filter_map(|constraint| check_volume(constraint, info.node())))
 }
 
-/// Returns the reasons from the static filters, which depend only on the node's record and the spec. The
-/// result holds for the node's whole class (same labels and description), unless the request names individual
-/// nodes.
+/// Returns the reasons why the node cannot run the task regardless of its load. They depend only on the node
+/// object and the service spec. They apply to all nodes with the same labels and description, unless the spec
+/// refers to individual nodes.
 fn static_reasons<'r>(
     node: &'r wire::Node,
     request: &'r PlacementRequest<'_>,
@@ -214,8 +215,8 @@ fn static_reasons<'r>(
         .chain(missing_features(node, request.spec))
 }
 
-/// Returns the features that the service needs and that a rootless worker lacks. Limits that the service did
-/// not request are not applied on such a worker.
+/// Returns the features that the service needs and that a rootless worker lacks. A default resource limit
+/// does not count as needed: the worker runs the task without it.
 fn missing_features<'r>(
     node: &'r wire::Node,
     spec: &'r wire::ServiceSpec,

@@ -17,7 +17,8 @@ pub(super) struct FilterReasonText {
     pub(super) reason: String,
     /// The suggested fix for this node in the output of `service explain`.
     pub(super) advice: String,
-    /// The fix as a clause of the sentence "would fit if …, after …", or `None` if there is no simple fix.
+    /// A suggested change that would let the task be scheduled, worded to complete the sentence "would fit if
+    /// …, after …". `None` if there is no simple fix.
     pub(super) fix: Option<SuggestedPlacementFix>,
 }
 
@@ -208,8 +209,8 @@ impl fmt::Display for FilterReason {
 
 /// A suggested change that removes one reason why the scheduler rejects a node for a task.
 pub(super) struct SuggestedPlacementFix {
-    /// For a fix that changes the service spec, `Some`. If that fix lowers a reservation, the value is the
-    /// amount that is free on the node. For a fix that changes the node, `None`.
+    /// `Some` if the suggested fix changes the service spec, and `None` if it changes the node. If the fix
+    /// lowers a resource reservation, the value is the amount that is free on the node.
     pub(super) spec_change: Option<u64>,
     /// The effort that the fix takes, from 0 to 9. The fix with the least effort is suggested. Waiting is 0,
     /// and lowering a reservation is 1. Running one command is 2 or 3, any other spec change is 4, and

@@ -23,8 +23,8 @@ pub(super) enum NodeUsageAdjustment {
     Remove,
 }
 
-/// The node properties that a placement checks on every node. They are copied here because the node record is
-/// large and stored elsewhere in memory: reading it would take longer than the rest of the placement.
+/// A compact copy of the node properties that the scheduler checks on every node for each task. Reading them
+/// from the large node object would take longer than the rest of scheduling the task.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(super) struct NodeSummary {
     pub(super) status: wire::NodeStatus,
@@ -36,8 +36,9 @@ pub(super) struct NodeSummary {
     pub(super) version: u64,
 }
 
-/// An equivalence class of nodes. Its nodes lack the same features and satisfy the same constraints, except
-/// for constraints on the node id or hostname.
+/// A hash that identifies a group of nodes that are equivalent for scheduling. Nodes in a group support the
+/// same features and satisfy the same placement constraints, except for constraints on the node id or
+/// hostname.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct NodeClass([u8; 32]);
 

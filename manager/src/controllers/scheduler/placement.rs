@@ -23,16 +23,16 @@ use crate::queries::spec_of;
 /// based on the updated cluster state.
 pub(crate) const PLACEMENTS_PER_PASS: usize = 1_024;
 
-/// Maximum number of pending tasks for which one scheduling pass rewrites the stored reasons why no node fits. The rest
-/// of the pass is reserved for placements.
+/// Maximum number of pending tasks whose explanation (why no node fits) is updated in one scheduling pass.
+/// The rest of the pass's change limit is reserved for assigning tasks to nodes.
 const MAX_REASON_UPDATES_PER_PASS: usize = PLACEMENTS_PER_PASS / 4;
 
 /// Maximum number of tasks that one pass considers for a move to a node with free capacity.
 const MAX_MOVES_PER_PASS: usize = 64;
 
-/// Maximum number of node checks that one scheduling pass spends on computing why tasks are pending. Once
-/// this budget is used up, tasks keep their stored reasons, and tasks that have none wait for the next pass.
-/// Half of the budget is reserved for tasks that have no stored reasons.
+/// Maximum number of node checks that one scheduling pass spends on explaining why tasks are pending. Once
+/// the limit is reached, the remaining tasks keep their old explanation or wait for the next pass. Half of
+/// the checks are reserved for tasks that have no explanation yet.
 const MAX_EXPLAIN_CHECKS: usize = 100_000;
 
 /// Assigns a node to each pending task, highest priority first and then oldest first.
@@ -149,8 +149,8 @@ fn plan_moves_to_free_nodes(
     steps
 }
 
-/// Returns whether two lists of reasons differ only in the amounts of free resources. Those change whenever a
-/// task starts or stops, and thousands of tasks may be pending.
+/// Returns whether two explanations of why a task is pending differ only in the amounts of free resources.
+/// Such differences are ignored, because the amounts change whenever any task starts or stops.
 fn are_equivalent_reasons(reasons: &[String], known: &[String]) -> bool {
     fn without_amounts(line: &str) -> impl Iterator<Item = u8> {
         let parts = line.split(super::explain::AT_BEST);
@@ -237,8 +237,9 @@ impl<'a> TaskGroup<'a> {
         Some(candidate)
     }
 
-    /// Returns the reasons why no node fits the task. Returns `None` if the reasons are not cached and the
-    /// remaining `check_budget` is not above `reserve`.
+    /// Returns the reasons why no node fits the task, from the cache if possible. Computing them uses up node
+    /// checks from `check_budget`. Returns `None` if they are not cached and at most `reserve` checks are
+    /// left.
     fn explain_pending(
         &mut self,
         reservations: &mut TentativeReservations<'_>,

@@ -23,8 +23,8 @@ const MAX_PREEMPTIONS_PER_PASS: usize = 16;
 const MAX_VICTIMS_PER_TASK: usize = 8;
 /// Maximum number of candidate nodes that are compared for one task.
 const MAX_CANDIDATES: usize = 64;
-/// Maximum number of node checks per pass. Each one scans the node's tasks. Tasks of higher priority use the
-/// budget first.
+/// Maximum number of nodes that one scheduling pass examines for tasks to preempt. Examining a node scans all
+/// its tasks. Pending tasks with a higher priority are handled first.
 const MAX_NODE_CHECKS: usize = 100_000;
 
 /// Returns whether all preempted tasks that `preempting` waits for have stopped.
@@ -55,8 +55,8 @@ pub(super) struct PreemptionPlanner<'a> {
     checks_left: usize,
     /// Tasks that this pass has preempted.
     victims: BTreeSet<Id>,
-    /// Specs for which preemption failed in this pass, each with the node that holds its volumes. Capacity
-    /// only shrinks during a pass, so they are not retried.
+    /// The service specs for which preemption found no node in this scheduling pass, each with the node that
+    /// holds its volumes. These specs are not tried again, because free capacity only shrinks during a pass.
     failed_specs: BTreeSet<(Id, u64, Option<Id>)>,
     /// Whether the next pass may be able to preempt more tasks.
     pub(super) is_partial: bool,
@@ -103,8 +103,8 @@ impl<'a> PreemptionPlanner<'a> {
         }
     }
 
-    /// Finds a node for a task that fits nowhere. Prefers the node whose victims have the lowest priority,
-    /// then the one with the fewest victims.
+    /// Finds a node on which stopping lower-priority tasks makes room for a pending task. Prefers the node
+    /// where the tasks to stop have the lowest priority, then the node with the fewest tasks to stop.
     pub(super) fn preempt(
         &mut self,
         reservations: &mut TentativeReservations<'_>,

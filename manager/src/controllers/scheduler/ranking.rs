@@ -8,14 +8,16 @@ use super::PlacementRequest;
 use super::node_info::NodeInfo;
 use super::reservations::{NodeIndex, TentativeReservations, WorkerPlacementRank};
 
-/// The candidate nodes for one spec, built once for consecutive tasks of that spec. A node that does not fit
-/// is not tried again.
+/// The candidate nodes for a service spec, in order of preference. The ranking is reused for consecutive
+/// tasks with that spec. A node that cannot fit one task is not tried for the next.
 pub(super) enum NodeRanking {
     /// The least loaded node first.
     LeastLoaded {
-        /// Nodes that are ranked by more than their load, because the service has replicas or failures there.
+        /// The nodes on which the service already has replicas or recent failures. Their rank depends on
+        /// those counts as well as on their load.
         used_nodes: BinaryHeap<Reverse<WorkerPlacementRank>>,
-        /// The initial members of `used_nodes`, which are skipped when iterating over all nodes by load.
+        /// The nodes that were initially in `used_nodes`. They are ranked there, so the search of all nodes
+        /// by load skips them.
         skipped: BTreeSet<NodeIndex>,
     },
     /// Tries the nodes of the zone or rack with the fewest replicas of the service first.

@@ -17,8 +17,8 @@ pub(crate) const SLOT_PLACEHOLDER: &str = "{{.Task.Slot}}";
 pub(crate) struct VolumeConstraint {
     /// The name of the volume.
     pub(crate) volume: String,
-    /// The id of the node that holds the volume. Empty if the volume still needs a node, which must support
-    /// size limits.
+    /// The id of the node that holds the volume. It is empty if the volume has no node yet. The node that is
+    /// then chosen must support volume size limits.
     pub(crate) node: Vec<u8>,
     /// The name of that node, or `None` if it is no longer in the cluster.
     pub(crate) node_name: Option<String>,
@@ -51,7 +51,8 @@ fn volume_names(spec: &wire::ServiceSpec, slot: Option<u32>) -> impl Iterator<It
     })
 }
 
-/// The volumes as seen by one scheduling pass: the stored ones, overlaid with the pass's own placements.
+/// The volumes as one scheduling pass sees them: the volumes in the cluster state, plus the uncommitted node
+/// assignments that the pass has made.
 pub(super) struct VolumePlacements<'a> {
     state: &'a State,
     placed: BTreeMap<String, wire::Volume>,
@@ -85,7 +86,8 @@ impl<'a> VolumePlacements<'a> {
         constraints.collect()
     }
 
-    /// Binds the volumes of `task` to the chosen node, creates the missing ones, and returns their ids.
+    /// Binds the volumes of `task` to `node`, and creates those that do not exist yet. Returns the ids of the
+    /// task's volumes.
     pub(super) fn place(
         &mut self,
         spec: &wire::ServiceSpec,

@@ -17,12 +17,13 @@ use crate::ca::{CaError, rotation};
 use crate::plan::Step;
 use crate::queries;
 
-/// Bytes of values to re-encrypt per transaction. Leaves space for one more value of the maximum size.
+/// Maximum total size of the values that one transaction re-encrypts during a key rotation. The transaction
+/// size limit leaves room for one more value of the maximum size.
 const RESEAL_BATCH_BYTES: usize = 256 << 10;
 
-/// Delay between the key ring rotation that follows a manager's departure and the root CA rotation. The
-/// departing manager needs its old certificate to learn that it was removed. It polls for that several times
-/// a second, for a few seconds.
+/// When a manager leaves, the leader rotates the cluster's encryption key and then, after this delay, the
+/// root CA. The delay keeps the leaving manager's certificate valid while it polls to learn that it was
+/// removed. It polls several times a second, for a few seconds.
 const ROOT_ROTATION_DELAY: Duration = Duration::from_secs(5);
 
 /// Like [`ROOT_ROTATION_DELAY`], but after a restore or recovery. Gives workers time to rejoin with the root CA
@@ -177,7 +178,8 @@ pub(crate) fn count_stale_values(state: &State) -> usize {
     old_in_cluster(&mut cluster.clone(), newest).count() + old_secrets(state, newest).count()
 }
 
-/// Returns the values in the cluster object that are encrypted under an epoch before `newest`.
+/// Returns the values in the cluster object that are encrypted with a key version (epoch) older than
+/// `newest`.
 fn old_in_cluster(cluster: &mut Cluster, newest: u32) -> impl Iterator<Item = &mut Sealed> {
     let next_root = cluster.rotation.iter_mut().map(|rotation| &mut rotation.root_key);
     let roots = std::iter::once(&mut cluster.root_key).chain(next_root);
@@ -271,7 +273,8 @@ mod tests {
         state
     }
 
-    /// Commits due steps, alternating the leader, until none is left. Returns their descriptions in order.
+    /// Commits key rotation steps until no step is due, with the managers taking turns as the leader. Returns
+    /// the steps' descriptions in order.
     fn settle(state: &mut State, now: i64) -> Vec<&'static str> {
         let mut done = Vec::new();
         for step in 0..60 {

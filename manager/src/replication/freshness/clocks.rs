@@ -20,11 +20,12 @@ use bulkhead_proto::{NodeId, limits};
 /// Age at which the samples of another node's clock expire. A new sample normally arrives at least once a
 /// second.
 const SAMPLE_TTL: Duration = Duration::from_secs(2);
-/// Minimum interval between leadership transfers caused by clock skew, so that leadership does not circulate
-/// when all other managers are down or skewed too. Also limits how often skew is logged.
+/// Minimum interval between leadership transfers that are caused by clock skew. Without it, leadership would
+/// keep moving if all other managers are down or also have skewed clocks. It also limits how often skew is
+/// logged.
 const SKEW_ACTION_INTERVAL: Duration = Duration::from_secs(30);
-/// Number of samples kept per clock. Network delay only makes a clock appear behind, so the largest offset is
-/// the most accurate.
+/// Number of offset samples that are kept for each remote clock. The largest offset is used, because network
+/// delay can only make a remote clock appear to be behind.
 const MAX_SAMPLES: usize = 4;
 
 /// Recent clock samples of other nodes. Timestamps come from this manager's monotonic clock.
@@ -37,7 +38,8 @@ struct ClockMonitorState {
     /// with it.
     all: BTreeSet<NodeId>,
     managers: BTreeMap<NodeId, ClockSamples>,
-    /// The time since which this manager has continuously had a recent sample of another manager's clock.
+    /// The start of the current uninterrupted period in which this manager has been receiving clock samples
+    /// from other managers.
     listening_since: Duration,
     workers: BTreeMap<NodeId, ClockSamples>,
     last_transfer: Option<Duration>,
@@ -78,8 +80,9 @@ impl ClockSamples {
 pub struct SkewCheck {
     /// Offset of the requesting manager's clock from the median, or `None` if it is not known yet.
     pub peer_ahead_ms: Option<i64>,
-    /// The median clock's offset from this manager's clock, set only if this manager's clock is skewed and it
-    /// should transfer leadership. It is set at most once per rate limit interval.
+    /// Set if this manager should transfer leadership because its clock is skewed. The value is how far the
+    /// median of the managers' clocks is from this manager's clock. Transfers are rate limited, so it is not
+    /// set on every check.
     pub transfer_leadership: Option<i64>,
 }
 
@@ -89,8 +92,8 @@ pub fn is_skewed(ahead_ms: i64) -> bool {
 }
 
 impl ClockMonitor {
-    /// Records a manager's clock offset from this clock, and checks both clocks. `all` is the set of all
-    /// managers, including this one.
+    /// Records how far another manager's clock is from this manager's clock, and checks both clocks for skew.
+    /// `all` is the set of all managers, including this one.
     pub fn record_manager(
         &self,
         node: NodeId,
@@ -135,8 +138,9 @@ impl ClockMonitor {
         check_interval(&mut self.lock().last_logged, now)
     }
 
-    /// Returns the offset of each recently sampled clock. A manager's offset is relative to the median (this
-    /// clock, if there is no majority), and a worker's to this clock.
+    /// Returns the offset of each recently sampled node clock. A worker's offset is relative to this
+    /// manager's clock. A manager's offset is relative to the median of the managers' clocks, or to this
+    /// manager's clock if no majority was sampled.
     pub fn readings(&self, this_node: NodeId, now: Duration) -> BTreeMap<NodeId, i64> {
         let mut inner = self.lock_and_prune(now);
         let median = inner.median_from(0);
@@ -173,7 +177,8 @@ fn check_interval(last: &mut Option<Duration>, now: Duration) -> bool {
 }
 
 impl ClockMonitorState {
-    /// Returns each known manager clock's offset from the clock that is `ahead_ms` ahead of this one.
+    /// Returns the offset of each sampled manager's clock from a reference clock. The reference clock is
+    /// `ahead_ms` ahead of this manager's clock.
     fn offsets_from(&self, ahead_ms: i64) -> Vec<i64> {
         let samples = self.managers.iter().filter(|(node, _)| self.all.contains(node));
         let samples = samples.map(|(_, samples)| samples.newest());
@@ -275,9 +280,9 @@ mod tests {
         assert_eq!(record(1, 14), Some(60_000));
     }
 
-    /// For any offset of a minority of clocks, any silent managers and any order of samples: a correct clock
-    /// is never reported as skewed, and a skewed clock is reported as soon as a correct majority has been
-    /// sampled.
+    /// Checks that a correct clock is never reported as skewed, and that a skewed clock is reported once a
+    /// majority of correct clocks has been sampled. The test varies the offsets of a minority of clocks, the
+    /// managers that send no samples, and the order of the samples.
     #[test]
     fn minority_of_skewed_clocks_never_makes_a_correct_clock_count_as_skewed() {
         const STEPS: [i64; 7] = [i64::MIN, -86_400_000, -60_000, 0, 60_000, 86_400_000, i64::MAX];

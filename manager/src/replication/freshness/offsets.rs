@@ -14,8 +14,8 @@ use crate::context::Context;
 use crate::plan::Step;
 use crate::ticker::Ticker;
 
-/// Interval at which measured clock offsets are compared with those in the node records. Each check that finds a change
-/// costs a Raft log entry.
+/// Interval at which the measured clock offsets of nodes are compared with the offsets stored in their node
+/// objects. A check that finds a difference writes a Raft log entry.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// Minimum interval between updates of one node's stored clock offset, so that an erratic or malicious node cannot
 /// cause more Raft log entries.

@@ -16,10 +16,12 @@ use crate::replication::proposer::propose_error_status;
 use crate::status_error::{contention_error, failed_precondition, no_quorum};
 use crate::ticker::Ticker;
 
-/// Interval for detecting changes that have no log entry, such as a member becoming reachable again.
+/// Interval at which the leader rechecks the Raft membership, to detect changes that write no log entry, such
+/// as a member becoming reachable again.
 const RESYNC_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Handles a manager's leave request by removing it from the desired voters. The loop then updates Raft.
+/// Handles a manager's request to leave by removing the manager from the desired voters in the cluster state.
+/// The leader's membership loop then changes the Raft configuration to match.
 pub(crate) async fn leave(context: &Context, member: u64) -> Result<(), Status> {
     let (term, replica) = (leading(context)?, &context.replica);
     let members = replica.members();

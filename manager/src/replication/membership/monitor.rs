@@ -49,8 +49,8 @@ impl ManagerMonitor {
         self.demoting.count(demoted.map(|(member, _)| member));
     }
 
-    /// Returns an update for the first manager whose recorded status is outdated. The status is
-    /// informational: Raft counts its own votes.
+    /// Returns a status update for the first manager whose stored status no longer matches its reachability.
+    /// The status has no effect on how Raft counts votes.
     pub(super) fn status(&self, state: &State, members: &Members) -> Option<Step> {
         let voters = managers(state).into_iter();
         let mut voters = voters.filter(|(member, _)| members.voters.contains(member));
@@ -71,8 +71,9 @@ impl ManagerMonitor {
         })
     }
 
-    /// Plans the removal of the first demoted manager that has not left the quorum in time, if the other
-    /// managers keep a quorum. Skips `leader`, which must transfer leadership first.
+    /// Plans the forced removal of the first demoted manager that has not left Raft in time. Plans nothing if
+    /// the other managers would lose their quorum. Never removes `leader`, which must transfer leadership
+    /// first.
     pub(super) fn evict_overdue(&self, state: &State, leader: u64, members: &Members) -> Option<Step> {
         let mut late = self.demoting.0.iter();
         late.find_map(|(member, checks)| {

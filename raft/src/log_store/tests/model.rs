@@ -79,7 +79,8 @@ struct ModelRun {
     keys: KeyFileContents,
 }
 
-/// The contents of the key file, which is written before a key is used and after one is no longer needed.
+/// The Raft store's encryption keys as the simulated key file holds them. A new key is saved before its first
+/// use, and an old key is removed once no data needs it.
 #[derive(Debug, Clone)]
 struct KeyFileContents {
     present: u8,
@@ -304,8 +305,8 @@ fn rekeyed() -> Vec<LogOperation> {
     scenario
 }
 
-/// Runs the scenario on a disk that fails after `changes` changes. The flag is `false` if the scenario
-/// finished first.
+/// Runs the test scenario on a disk that fails after `changes` writes and syncs. Returns the run, and whether
+/// the fault interrupted the scenario.
 fn run_until_fault(changes: u64, fault: Fault) -> (ModelRun, bool) {
     run_scenario(&rekeyed(), changes, fault)
 }

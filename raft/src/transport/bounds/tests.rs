@@ -135,8 +135,8 @@ fn implausible_raft_messages_are_rejected() {
     }
 }
 
-/// However often a Raft member pushes the others to the term limit, the next election has a valid term that absent
-/// members also accept.
+/// Checks that a Raft member cannot block elections by repeatedly raising the term to the highest accepted
+/// value. The next election's term must still be accepted, even by members that were offline.
 #[test]
 fn plausibility_limits_always_allow_next_raft_term_and_index() {
     let mut now_ms = NOW_MS;

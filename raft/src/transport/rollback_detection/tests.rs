@@ -98,7 +98,8 @@ fn raft_store_rollback_is_detected_from_direct_and_relayed_log_positions() {
     }
 }
 
-/// If forged watermarks were trusted, one malicious manager could force all others to discard their stores.
+/// If a member trusted forged reports of its own log position, one malicious manager could make all other
+/// managers discard their Raft stores as rolled back.
 #[test]
 fn rollback_detector_ignores_forged_log_positions() {
     let (victim, _) = member(2, 5, (5, 900));

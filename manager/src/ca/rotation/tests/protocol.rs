@@ -27,14 +27,15 @@ const NEW: u8 = 2;
 /// The phases; the last one means that the rotation has finished.
 const BUNDLE: u8 = 0;
 const ENDED: u8 = 2;
-/// Number of credential states: the trusted root CAs, times whether the certificate is from the new root CA.
+/// Number of states that a node's credentials can have in the model. A state combines the root CAs that the
+/// node trusts with the root CA that issued its certificate.
 const CREDENTIAL_STATES: usize = 6;
 
 /// Index of the manager role in the tables; workers are 0.
 const MANAGER: usize = 1;
 
-/// A node's actual state and its reported progress. The report never runs ahead of the actual state and never
-/// goes back.
+/// A node in the root CA rotation model: its actual progress, and the progress that it has reported. The
+/// reported progress never exceeds the actual progress and never decreases.
 #[derive(Clone, Copy, Debug)]
 struct ModelNode {
     trusts: u8,
