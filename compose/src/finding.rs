@@ -6,7 +6,8 @@ use serde::{Serialize, Serializer};
 
 use crate::location::SourceLocation;
 
-/// Maximum number of findings per severity. Any more are usually repetitions of one problem.
+/// Maximum number of messages of each severity that are reported for a stack file. Further messages usually
+/// repeat the same problem.
 const MAX_FINDINGS_PER_SEVERITY: usize = 200;
 
 /// The severity of a problem that was found in a stack file.
@@ -211,7 +212,7 @@ impl StackFileFindings {
         }
     }
 
-    /// Marks the finding of this kind and location as one that a grant can allow.
+    /// Marks the denied setting of this kind at this location as one that an operator can allow with a grant.
     pub(crate) fn mark_grantable(&mut self, kind: FindingKind, location: &SourceLocation) {
         let location = (&*location.source.name, location.line, &*location.key());
         let mut all = self.0.iter_mut();

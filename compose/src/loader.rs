@@ -129,7 +129,8 @@ fn build_application(
     application
 }
 
-/// Formats a path for findings: relative to the given directory if it is inside it.
+/// Formats a path for error messages and warnings. A path inside `directory` is shown relative to
+/// `directory`.
 fn relative(path: &Path, directory: &Path) -> String {
     path.strip_prefix(directory).unwrap_or(path).display().to_string()
 }
@@ -383,7 +384,8 @@ fn check_references(
     }
 }
 
-/// Returns whether the service has no profile or an enabled one.
+/// Returns whether a service is enabled: it either lists no Compose profiles, or lists a profile that is
+/// active.
 fn is_enabled(reader: &mut StackFileReader<'_>, name: &str, node: &YamlNode, enabled: &[String]) -> bool {
     let Some(profiles) = node.get("profiles") else {
         return true;

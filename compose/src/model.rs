@@ -62,7 +62,8 @@ pub struct ServiceDefinition {
     /// The values that `stack config` shows.
     #[serde(flatten)]
     pub(crate) shown: Map<String, Value>,
-    /// The resulting spec. Referenced resources still have their names from the file.
+    /// The service's spec. It still refers to networks, volumes, secrets and configs by their keys in the
+    /// stack file, not by their cluster names.
     #[serde(skip)]
     pub spec: ServiceSpec,
     /// Local files and directories that are uploaded with the service.

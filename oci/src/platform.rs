@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-/// The architecture of this build, under the Go name that OCI uses.
+/// The CPU architecture that this binary was built for, named as in OCI images and Go (such as `amd64`).
 pub const HOST_ARCHITECTURE: &str = match std::env::consts::ARCH.as_bytes() {
     b"x86_64" => "amd64",
     b"aarch64" => "arm64",

@@ -12,7 +12,8 @@ pub trait Clock: fmt::Debug + Send + Sync + 'static {
     /// Returns the wall-clock time in milliseconds since the Unix epoch. This clock can jump forward or
     /// backward. Use it for expiry times and display, never to measure intervals.
     fn wall_millis(&self) -> u64;
-    /// Returns the wall-clock time as an `i64`, as the cluster's state stores it.
+    /// Returns the wall-clock time in milliseconds since the Unix epoch, as the `i64` that the cluster state
+    /// uses.
     fn now_ms(&self) -> i64 {
         i64::try_from(self.wall_millis()).unwrap_or(i64::MAX)
     }

@@ -53,7 +53,8 @@ struct MessageProgress {
 }
 
 impl MessageProgress {
-    /// Consumes `bytes` and returns whether they extend past the first message.
+    /// Consumes the next `bytes` of a gRPC request body, and returns whether they extend past the body's
+    /// first message.
     fn goes_past(&mut self, bytes: &[u8]) -> bool {
         let bytes_read = usize::try_from(self.bytes).unwrap_or(usize::MAX);
         for (slot, byte) in self.prefix.iter_mut().skip(bytes_read).zip(bytes) {

@@ -123,7 +123,8 @@ impl<K: Ord + Copy> KeyedRateLimiter<K> {
             .spend(tokens, now);
     }
 
-    /// Spends tokens of `key` only if a request is allowed now, and returns whether it was.
+    /// If the rate limit for `key` allows a request now, spends `tokens` and returns `true`. Otherwise spends
+    /// nothing and returns `false`.
     pub fn try_spend(&mut self, key: K, tokens: u64, now: Duration) -> bool {
         let is_allowed = self.allows(key, now);
         if is_allowed {

@@ -183,7 +183,8 @@ impl Socket {
     }
 }
 
-/// Exchanges greetings, and returns the connection if the client expects this daemon.
+/// Exchanges the initial greeting with a Unix socket client. Returns the connection if the client asked for
+/// this kind of daemon.
 async fn accept_greeting(mut stream: UnixStream, uid: u32, own: DaemonKind) -> Option<LocalConnection> {
     match greet(&mut stream, own).await {
         Ok(wanted) if wanted == *greeting(own) => return Some(local(Box::new(stream), uid)),

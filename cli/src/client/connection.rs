@@ -93,7 +93,8 @@ pub(crate) enum RequestSideEffect {
     Read,
     /// An idempotent change. It may have been applied even if no response arrived.
     Change,
-    /// A change that is not idempotent. It is not retried once it may have been sent.
+    /// A request that makes a change and is not idempotent. The CLI does not retry it if an earlier attempt
+    /// may have reached the server.
     Once,
 }
 

@@ -48,7 +48,8 @@ pub(crate) fn script(shell: Shell) -> Result<String, CliError> {
     Ok(String::from_utf8_lossy(&script).into_owned())
 }
 
-/// Adds name completion to the arguments of a command and its subcommands.
+/// Adds shell completion of object names, such as service names, to the arguments of a command and its
+/// subcommands.
 fn with_names(command: Command) -> Command {
     let command = command.mut_args(|arg| match object_kind(&arg) {
         Some(noun) => arg.add(ArgValueCompleter::new(move |typed: &OsStr| {

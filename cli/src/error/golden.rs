@@ -126,7 +126,7 @@ fn code_heading(tokens: &[Token]) -> Option<String> {
     Some(format!("{}: {}", code.as_str(), code.title()))
 }
 
-/// Returns the only one of `headings`, or [`NO_CODE_HEADING`] if there are none or several.
+/// Returns the heading in `headings` if there is exactly one. Otherwise returns [`NO_CODE_HEADING`].
 fn only_heading(headings: impl Iterator<Item = String>) -> String {
     let mut headings: BTreeSet<String> = headings.collect();
     let first = headings.pop_first().filter(|_| headings.is_empty());
@@ -179,7 +179,8 @@ fn helper_headings<'a>(files: impl Iterator<Item = &'a [Token]>) -> BTreeMap<&'a
         .collect()
 }
 
-/// Returns the string literals in `tokens` that have several words, each on one line.
+/// Returns the string literals in `tokens` that contain more than one word. Each is formatted as a single
+/// line.
 fn sentences(tokens: &[Token]) -> impl Iterator<Item = String> {
     positions(tokens).into_iter().filter_map(|at| match &at[0] {
         Token::Literal(text)

@@ -12,7 +12,8 @@ use crate::value::service::defaults;
 /// added to the spec after the last key.
 #[derive(Debug, Default)]
 pub(crate) struct ServiceBuilder {
-    /// The spec so far. Referenced resources still have their names from the file.
+    /// The partial service spec. It still refers to networks, volumes, secrets and configs by their keys in
+    /// the stack file, not by their cluster names.
     pub(crate) spec: ServiceSpec,
     pub(crate) labels: model::StringMap,
     pub(crate) sysctls: model::StringMap,

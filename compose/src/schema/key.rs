@@ -209,7 +209,8 @@ impl StackFileReader<'_> {
         self.show(name, part);
     }
 
-    /// Reads a map on top of `defaults`, without recording it for `stack config`.
+    /// Reads a YAML map into a value that starts as `defaults`. The keys are not recorded for the output of
+    /// `stack config`.
     pub(crate) fn item<T>(&mut self, node: &YamlNode, keys: &[SchemaKey<T>], mut defaults: T) -> T {
         let whole = std::mem::take(&mut self.service.shown);
         self.fields(node, keys, &mut defaults);

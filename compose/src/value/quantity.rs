@@ -20,7 +20,7 @@ const DURATION_UNITS: &[(&str, u128)] = &[
 /// Maximum duration: a century. A longer duration is a typo, and could overflow clock arithmetic.
 const MAX_DURATION: Duration = Duration::from_secs(100 * 365 * 86_400);
 
-/// Binary units, as Docker reads them: `k` and `kib` alike are 1024.
+/// The size suffixes and their multipliers. As in Docker, all are binary: both `k` and `kib` mean 1024.
 const SIZE_UNITS: &[(&str, u128)] = &[
     ("", 1),
     ("k", 1 << 10),

@@ -64,7 +64,7 @@ pub enum LayerCompression {
 pub enum ArchiveHashing {
     /// Computes the SHA-256 of the archive. This is the slowest part of reading a layer.
     Sha256,
-    /// Skips the digest, because another component verifies it.
+    /// Does not compute the layer's digest, because another component verifies it.
     Skip,
 }
 
@@ -132,7 +132,7 @@ pub enum ExistingEntry {
     /// A directory already exists at the path of the tar entry being extracted. The directory keeps its
     /// contents, and gets the entry's owner and mode.
     Directory,
-    /// An entry already exists and will be replaced, together with its contents.
+    /// A file system entry already exists at the path. It will be replaced, together with any contents.
     Other,
 }
 

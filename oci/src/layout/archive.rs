@@ -52,7 +52,7 @@ impl ArchiveEntry {
     }
 }
 
-/// Uses positional reads, because clones of a file descriptor share one offset.
+/// Reads the file with positional reads, because duplicated file descriptors share one file offset.
 impl Read for ArchiveEntry {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let most = usize::try_from(self.remaining)

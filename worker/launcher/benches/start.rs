@@ -75,7 +75,7 @@ fn main() {
     );
 }
 
-/// Returns the network of a task with one upstream on one port.
+/// Returns the mesh network settings for a task that connects to one other service on one port.
 fn network() -> Network {
     let api = Ipv4Addr::new(10, 72, 0, 1);
     Network {

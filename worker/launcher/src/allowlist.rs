@@ -64,7 +64,7 @@ pub enum AllowlistParseError {
     TooManyEntries,
 }
 
-/// An allowed path that is listed twice or lies inside a writable one.
+/// A path in the host's allowlist is listed twice, or lies inside another path that is writable.
 #[derive(Debug, thiserror::Error)]
 #[error(
     "{inner} is inside the writable path {outer}, or is the same path: list only one of them, or make \

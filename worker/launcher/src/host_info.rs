@@ -11,7 +11,7 @@ use std::fs;
 /// The first Landlock ABI version that can block access to abstract sockets outside the task.
 const ABSTRACT_SOCKET_ABI: u32 = 6;
 
-/// Probes the host. The results do not change until a reboot, so this runs once.
+/// Detects the host's properties and features. They do not change until a reboot, so this runs once.
 pub(crate) fn probe(
     cgroups: &CgroupSet,
     memory_limit: Option<u64>,

@@ -100,7 +100,8 @@ fn add_apparmor_hint(error: HostError, setting: &str) -> RootlessError {
     }
 }
 
-/// Opens the user namespace of the previous launcher, if a supervisor is still running in it.
+/// Opens the user namespace of the previous launcher, if a task's supervisor process is still running in that
+/// namespace.
 fn find_existing_namespace(data: &Path) -> Option<File> {
     let directories = fs::read_dir(data.join("launcher/tasks")).ok()?.flatten();
     let mut supervisors =

@@ -38,7 +38,8 @@ use std::os::unix::net::UnixStream;
 use std::path::PathBuf;
 use std::time::Duration;
 
-/// Maximum number of tasks on one node, as limited by the id ranges and the worker's lists.
+/// Maximum number of tasks on one node. It is limited by the number of host uid ranges and by the size of the
+/// worker's task lists.
 const MAX_TASKS: usize = 2_000;
 /// Maximum number of requests that the launcher handles from the worker or the proxy in one loop iteration.
 /// It also limits the pending requests to one supervisor.
@@ -111,7 +112,8 @@ pub(crate) struct Server {
     pub(crate) layers: LayerStore,
     pub(crate) volumes: VolumeStore,
     pub(crate) cgroups: CgroupSet,
-    /// The cgroups that supervisors move to. Empty if they stay in the cgroups of the launcher.
+    /// The cgroups into which the tasks' supervisor processes move. Empty if the supervisors stay in the
+    /// launcher's cgroups.
     pub(crate) supervisor_cgroups: Vec<PathBuf>,
     /// The allocator of host uid ranges for tasks. `None` in rootless mode, where all tasks share the uid
     /// range that owns the image files.

@@ -42,7 +42,8 @@ use std::time::Duration;
 /// The `oom_score_adj` of tasks, so that the OOM killer prefers them to host processes. The kernel adds each
 /// process's memory use to it.
 const OOM_SCORE: &str = "500";
-/// Maximum time secrets may take to arrive. The worker already has them in memory.
+/// Maximum time a supervisor waits for a task's secrets to arrive from the worker. The worker already has the
+/// secrets in memory.
 const SECRETS_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The system calls that a supervisor may make once its task is running, for its sockets, its log and its

@@ -39,7 +39,8 @@ pub const SYSTEM_CALLS: &str = "brk clock_gettime close exit exit_group fchmod f
 
 /// The CPU time limit for one layer, in seconds.
 const MAX_CPU_SECONDS: u64 = 300;
-/// The address space limit. It covers the largest zstd window, buffers and names.
+/// The address space limit of the process that unpacks layers. It leaves room for the largest zstd window,
+/// I/O buffers and file names.
 const MAX_MEMORY_BYTES: u64 = 1 << 30;
 
 /// An operation on a layer's directory, performed by a confined helper process.
@@ -80,7 +81,8 @@ pub(crate) fn run(channel: Connection) -> io::Result<()> {
     }
 }
 
-/// Forks the confined process that runs the job, maps its ids, and waits for it.
+/// Runs a layer or volume job in a sandboxed child process. Forks the child, sets its uid and gid maps, and
+/// waits for it to exit.
 fn run_isolated(
     channel: &Connection,
     job: &LayerJob,

@@ -34,7 +34,8 @@ fn restrict_user_namespaces(setting: &str) {
     filter.load().unwrap();
 }
 
-/// Starts a launcher as a non-root user under the restriction, and returns its error.
+/// Starts a launcher as a non-root user under a simulated AppArmor restriction on user namespaces. Returns
+/// the launcher's error message.
 fn launcher_error(setting: &'static str) -> String {
     let restricted = std::thread::spawn(move || {
         restrict_user_namespaces(setting);

@@ -137,7 +137,8 @@ impl IngressProxy {
 /// Returns the backends of each port on this host: local tasks, and tasks on other nodes whose service is
 /// published on every worker. A stopping task gets new connections only if there is no other backend.
 pub(crate) fn backends_by_port(config: &ProxyConfig) -> BTreeMap<BindAddress, Vec<Backend>> {
-    /// The service that owns the port, and its backends, each with whether it is stopping.
+    /// The name of the service that publishes a port, and the port's backends as (is stopping, backend)
+    /// pairs.
     type Port<'a> = (&'a str, Vec<(bool, Backend)>);
     let mut ports: BTreeMap<BindAddress, Port<'_>> = BTreeMap::new();
     for local_task in config.tasks.iter().filter(|local| local.ready) {

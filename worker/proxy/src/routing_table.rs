@@ -78,7 +78,8 @@ pub(crate) fn parse_endpoints(endpoints: &[TaskEndpoint]) -> impl Iterator<Item 
 pub struct TaskRoutes {
     /// The name of the task's service.
     pub(crate) service: String,
-    /// The task's upstreams, including the services on its networks.
+    /// The services that the task may connect to (its upstreams), including those that share a network with
+    /// the task.
     pub(crate) upstreams: Vec<Upstream>,
     /// The task's egress rules.
     pub(crate) egress: Vec<Egress>,
@@ -294,7 +295,7 @@ pub(crate) struct VirtualAddressTarget<'a> {
 /// The routing table of this node.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub(crate) struct RoutingTable {
-    /// The services that have local tasks or are upstreams of one.
+    /// The services that have tasks on this node, and the services that those tasks connect to.
     pub(crate) services: Services,
     /// The addresses of the cluster's nodes, which are never valid egress destinations.
     pub(crate) nodes: BTreeSet<IpAddr>,
@@ -402,7 +403,8 @@ impl RoutingTable {
             .is_some_and(|routes| (routes.names[DISCOVERY_API.0], DISCOVERY_API.1) == (*to.ip(), to.port()))
     }
 
-    /// Returns the task addresses of the upstream that the source task resolves by this name.
+    /// Returns the IP addresses of the tasks of one service. `name` is the DNS name by which the task
+    /// `source` knows that service.
     pub(crate) fn tasks_of(&self, source: TaskId, name: &str) -> Vec<Ipv4Addr> {
         let task_routes = self.local_tasks.get(&source);
         let peer = task_routes.and_then(|task_routes| {

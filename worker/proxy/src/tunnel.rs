@@ -407,7 +407,8 @@ impl TunnelStream {
         }
     }
 
-    /// Fills `unread` with the next chunk. It stays empty at the end of the stream.
+    /// Reads the next chunk of the stream into the buffer `unread`. At the end of the stream, the buffer
+    /// stays empty.
     fn poll_unread(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         while self.unread.is_empty() {
             match ready!(self.receive.poll_data(cx)) {

@@ -72,7 +72,7 @@ pub struct Assignments {
     /// not stop a running task merely because it has no assignment.
     pub(super) has_full_set: bool,
     sequence: Option<u64>,
-    /// The first parts of an update that does not fit one message.
+    /// The parts received so far of an assignment update that spans several messages.
     partial_update: Option<wire::Assignments>,
 }
 
@@ -179,7 +179,8 @@ impl Assignments {
         self.images.get(&image)
     }
 
-    /// Returns a task's image with the layers of its additional files appended.
+    /// Returns a task's image, extended with the layers that hold the extra files uploaded for the task's
+    /// service.
     pub fn merged_image(&self, assignment: &Assignment) -> Option<Image> {
         let mut image = self.image(assignment.image)?.clone();
         if let Some(files) = assignment.files {

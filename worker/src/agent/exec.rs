@@ -105,7 +105,7 @@ fn key_pipe(mut key: wire::AssignedSecret) -> io::Result<OwnedFd> {
     Ok(reader.into())
 }
 
-/// Returns the task's spec, as the base for a process that is executed in it.
+/// Returns a task's launcher spec, from which an exec command in that task takes its default settings.
 pub(crate) fn exec_base_spec(assignment: &Assignment, image: &Image) -> Result<TaskSpec, String> {
     let mut spec = task_spec(assignment, image, &Services::default())?;
     spec.secrets.clear(); // already mounted
@@ -123,7 +123,7 @@ fn window(size: &wire::TerminalSize) -> WindowSize {
 /// The worker's end of one of the process's standard streams.
 type StdioFd = Arc<AsyncFd<OwnedFd>>;
 
-/// An executed process. It is killed when this value is dropped.
+/// A process that an exec request started. The process is killed when this value is dropped.
 #[derive(Debug)]
 pub(crate) struct ExecProcess {
     /// The process's stdout and, if it has no terminal, its stderr.

@@ -141,7 +141,8 @@ fn find_assignment<'a>(assignments: &'a Assignments, status: &TaskStatus) -> Opt
     assignment.filter(|assignment| assignment.fence == status.epoch)
 }
 
-/// Plans for a task that the launcher has: monitors it, and stops it if required.
+/// Plans the actions for a task that is in the launcher's task list: monitoring the task, and stopping it if
+/// required.
 fn plan_launched_task(
     agent_state: &AgentState,
     assignment: &Assignment,

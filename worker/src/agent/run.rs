@@ -121,7 +121,7 @@ pub struct Agent<F, N> {
     pub(crate) proxy_config: watch::Sender<Option<Arc<wire::ProxyConfig>>>,
     /// The tasks that have a log, for the log forwarder.
     pub(crate) log_sources: watch::Sender<Arc<Vec<LogSource>>>,
-    /// Ports that are published on every worker. `None` until a session has sent them.
+    /// Ports that are published on every worker. `None` until a manager has sent the list.
     published_ports: Option<wire::Published>,
     /// Removed volumes that have not been reported yet. If a report is lost, the managers request the removal
     /// again.
@@ -664,7 +664,8 @@ impl<F: BlobFetcher, N: Fn() -> i64> Agent<F, N> {
         self.record_status(task, Observed { profile, ..status })
     }
 
-    /// Reports each port that could not be bound in the status of the tasks that publish it.
+    /// Reports each published port that the proxy could not bind. The error appears in the status of every
+    /// task that publishes the port.
     fn report_port_errors(&mut self) -> io::Result<()> {
         let port_errors = self.port_errors.borrow_and_update().clone();
         let mut updates = Vec::new();

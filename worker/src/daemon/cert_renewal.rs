@@ -112,7 +112,8 @@ enum RenewalAttemptError {
     Store(#[from] KeyStoreError),
 }
 
-/// Makes one certificate renewal attempt. All attempts reuse the same new key.
+/// Makes one attempt to renew the node's certificate. All attempts of one renewal use the same newly
+/// generated key.
 async fn try_renew(
     renewal: &mut Option<CertificateRenewal>,
     member: &Member,

@@ -245,7 +245,7 @@ pub struct FakeManagerState {
     pub blobs: Mutex<BTreeMap<Digest, Vec<u8>>>,
     /// The offsets of all blob requests.
     pub offsets: Mutex<Vec<u64>>,
-    /// If not 0, the next blob stream fails after this many bytes.
+    /// If not 0, the fake manager aborts the next blob download after this many bytes.
     pub break_after: Mutex<usize>,
     pub join_token: JoinTokenSecret,
     sessions: mpsc::Sender<Session>,

@@ -57,7 +57,8 @@ impl DevNodeKind {
         self.binaries()[usize::from(self == DevNodeKind::Worker)]
     }
 
-    /// Returns all binaries that a node runs, starting with the one that spawns the others.
+    /// Returns the names of all binaries that a development node runs. The first one is the binary that
+    /// spawns the others.
     pub(super) fn binaries(self) -> &'static [&'static str] {
         match self {
             DevNodeKind::Manager | DevNodeKind::Standby => &["bulkhead-manager"],

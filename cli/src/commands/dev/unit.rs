@@ -48,7 +48,7 @@ pub(super) fn exit_history(log: &Path) -> (usize, String) {
     )
 }
 
-/// Returns the path of a binary in the same directory as this one.
+/// Returns the path of the binary `name` in the directory that contains the current executable.
 pub(super) fn binary_path(name: &str) -> Result<PathBuf, CliError> {
     let executable = std::env::current_exe()
         .map_err(|e| CliError::new(Code::DevFailed, "dev", e.to_string(), "is /proc mounted?"))?;

@@ -9,7 +9,7 @@ use crate::client::connection::ApiConnection;
 use crate::error::{CliError, Code};
 use crate::output::text;
 
-/// The JSON fields of a machine that come from the node object of its manager.
+/// For a machine that runs a manager, the JSON output fields that are taken from the manager's node object.
 const MANAGER_FIELDS: [&str; 6] = ["role", "address", "leader", "desired_role", "voter", "member_id"];
 
 /// One host of the cluster. A host that runs both a worker and a manager has a node object for each.

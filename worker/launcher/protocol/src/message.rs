@@ -77,7 +77,7 @@ pub enum Request {
     /// Unpacks a layer. Carries one descriptor: the blob, read-only and at offset 0. Reply: [`Reply::Layer`],
     /// immediately if the layer is already unpacked and verified.
     UnpackLayer(UnpackLayer),
-    /// Deletes a layer that no task uses. Reply: [`Reply::Done`], also when it is absent.
+    /// Deletes a layer that no task uses. Reply: [`Reply::Done`], even if the layer does not exist.
     RemoveLayer {
         /// The layer's id.
         diff_id: DiffId,
@@ -94,7 +94,7 @@ pub enum Request {
         /// The operation. Paths are relative to the volume's root.
         copy: CopyOperation,
     },
-    /// Deletes a volume with its content. Reply: [`Reply::Done`], also when it is absent.
+    /// Deletes a volume with its content. Reply: [`Reply::Done`], even if the volume does not exist.
     RemoveVolume {
         /// The volume's id.
         volume: VolumeId,

@@ -52,7 +52,8 @@ struct Cgroup {
 pub(crate) struct CgroupSet(Vec<Cgroup>);
 
 impl CgroupSet {
-    /// Creates the launcher's parent cgroup for tasks, `name`, below its own cgroups.
+    /// Creates the cgroup `name`, which is the parent of all task cgroups, below the launcher's own cgroup in
+    /// each hierarchy.
     pub(crate) fn prepare(hierarchies: &[CgroupHierarchy], name: &str) -> io::Result<CgroupSet> {
         let mut groups = Vec::new();
         for hierarchy in hierarchies {

@@ -97,7 +97,8 @@ pub(crate) struct SandboxedCommand<'a> {
     pub filters: &'a SeccompFilters,
     /// The descriptors for stdin, stdout and stderr.
     pub streams: [BorrowedFd<'a>; 3],
-    /// Whether the streams are one terminal, which becomes the controlling terminal.
+    /// Whether stdin, stdout and stderr all refer to one terminal. If so, that terminal becomes the command's
+    /// controlling terminal.
     pub terminal: bool,
     /// A copy operation to run instead of executing the command.
     pub copy: Option<&'a CopyOperation>,

@@ -13,10 +13,12 @@ use std::io;
 /// The newest Landlock ABI that this code supports.
 const TARGET_ABI: ABI = ABI::V6;
 
-/// The processes that a command may signal, and whose abstract sockets it may connect to.
+/// The set of processes that a sandboxed command may send signals to, or connect to through abstract Unix
+/// sockets.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum IpcScope {
-    /// The command may signal, and connect to the abstract sockets of, only its own descendants.
+    /// The command may send signals only to its own descendants, and may connect only to their abstract Unix
+    /// sockets.
     Descendants,
     /// An exec command may signal every process in its task, because exec is commonly used to make the main
     /// process reload its configuration. Landlock adds no restriction; the task's namespaces isolate it.

@@ -55,7 +55,8 @@ impl LayerStore {
         self.known.contains_key(diff_id)
     }
 
-    /// Removes a layer from the index. Its directory remains until a job removes it.
+    /// Removes an image layer from the layer store's index. The layer's directory stays on disk until a
+    /// background job deletes it.
     pub(crate) fn forget(&mut self, diff_id: &DiffId) {
         self.known.remove(diff_id);
         self.verified.remove(diff_id);
@@ -86,7 +87,8 @@ impl LayerStore {
         Some(directories)
     }
 
-    /// Returns the directory that a job operates on, and creates it for an unpack job.
+    /// Returns the directory of the image layer that a job operates on. For an unpack job, creates the
+    /// directory first.
     pub(crate) fn prepare(&self, diff_id: &DiffId, job: &LayerJob) -> io::Result<PathBuf> {
         if !matches!(job, LayerJob::Unpack(_)) {
             return Ok(self.path(diff_id));
@@ -167,7 +169,8 @@ impl LayerStore {
     }
 }
 
-/// Removes a partially unpacked layer. The unpacker has emptied it unless it was killed.
+/// Removes the directory of a partially unpacked layer. The directory is normally empty already, unless the
+/// unpacking process was killed.
 fn discard(path: &Path) {
     if let Err(error) = safe_fs::remove_all(path) {
         tracing::warn!(%error, "could not remove an unfinished layer");

@@ -27,7 +27,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::sync::OnceLock;
 
-/// The uid of all test workers. It need not be unique, because they share no directory.
+/// The uid of all test workers. Tests can share one uid because their workers use separate directories.
 const WORKER_UID: u32 = 0x6fff_fe00;
 
 /// The first Landlock ABI version with scopes (Linux 6.12). Older versions cannot hide the host's abstract
@@ -325,7 +325,8 @@ impl Node {
         self.unpack_as(&tar, diff_id(&tar), LayerCompression::None)
     }
 
-    /// Unpacks `layers` and returns a spec that runs the probe from them.
+    /// Unpacks the image layers `layers`, and returns the spec of a task that runs the test program from
+    /// those layers.
     pub fn spec(&mut self, name: &str, layers: Vec<Layer>, arguments: &[&str]) -> TaskSpec {
         let layers = layers
             .into_iter()
@@ -437,7 +438,7 @@ impl Node {
         (exit, output, error)
     }
 
-    /// Runs the probe and returns its report from inside the sandbox.
+    /// Runs the test program as a task, and returns the program's report of what it sees inside the sandbox.
     pub fn inspect_inside(&mut self, spec: &TaskSpec) -> serde_json::Value {
         let (exit, output, error) = self.run(spec);
         serde_json::from_str(&output).unwrap_or_else(|_| panic!("{exit:?} {output} {error}"))
@@ -572,7 +573,8 @@ pub fn launcher_groups(data: &Path) -> Vec<PathBuf> {
     found
 }
 
-/// Returns the state that a launcher keeps outside its data directory: cgroups and id claims.
+/// Returns the state that a launcher keeps outside its data directory: cgroups and the files that reserve uid
+/// ranges.
 pub fn host_state_of(data: &Path) -> Vec<PathBuf> {
     let claims = fs::read_dir("/run/bulkhead/id-ranges")
         .into_iter()

@@ -31,7 +31,8 @@ const ANONYMOUS_LOOPBACK_SOURCE: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 2);
 /// The origin of a connection into a task.
 #[derive(Debug, Clone, Copy)]
 pub enum ClientKind {
-    /// A health check by this node. It appears to come from inside the task.
+    /// The connection is a health check from this node. To the application, it appears to come from inside
+    /// the task.
     HealthCheck,
     /// An external client on a published port of any node.
     External {
@@ -410,7 +411,7 @@ mod tests {
         );
     }
 
-    /// The transfer is larger than what one poll of the runtime can move.
+    /// Checks that the TCP relay completes a transfer that is too large to finish in one poll of its future.
     #[tokio::test]
     async fn tcp_relay_completes_a_transfer_that_needs_several_async_polls() {
         const BYTES: usize = 64 << 20;

@@ -64,7 +64,7 @@ impl EgressResolver {
         Some(at)
     }
 
-    /// Returns the name that has this virtual address in the task.
+    /// Returns the DNS name that resolves to the virtual IP address `at` for the task.
     pub(super) fn name(&self, routes: &TaskRoutes, at: Ipv4Addr) -> Option<String> {
         let known = routes.name_at(at).cloned();
         known.or_else(|| lock(&self.0).names.get(&at).cloned())

@@ -78,7 +78,7 @@ impl LogTailer {
         }
     }
 
-    /// Reads new lines round-robin. Returns them, and whether more are available.
+    /// Reads new lines from all task logs, round-robin. Returns the lines, and whether more are available.
     pub(super) async fn read(&mut self, runtime: &LauncherClient) -> (Vec<LogEntry>, bool) {
         let after = self.last.map_or(Bound::Unbounded, Bound::Excluded);
         let first = self.all.range((after, Bound::Unbounded));
@@ -121,7 +121,7 @@ impl LogTailer {
 }
 
 impl TailedLog {
-    /// Reads one chunk. Returns its lines, and whether more are available.
+    /// Reads one chunk of a task's log. Returns the lines in the chunk, and whether more are available.
     async fn read(&mut self, runtime: &LauncherClient) -> Result<(Vec<LogLine>, bool), LogError> {
         self.reader.ensure_open(runtime, self.source.task).await?;
         let (step, mut lines) = self.reader.read()?;

@@ -27,6 +27,6 @@ pub struct LayerRecord {
     pub entries: u64,
     /// Sum of the file sizes.
     pub bytes: u64,
-    /// Whether the layer hides entries of those below it (whiteouts).
+    /// Whether the image layer has whiteouts, which hide files of lower layers.
     pub masks: bool,
 }

@@ -194,7 +194,7 @@ pub struct SecretFile {
     pub name: String,
     /// The length in bytes of the secret's value, which is sent separately over a stream socket.
     pub size: u32,
-    /// The absolute path of the file, if it is not in `/run/secrets`.
+    /// The absolute path of a secret or config file in the task, if the file is not in `/run/secrets`.
     pub path: String,
     /// The owner and mode of a secret or config file. By default only the task's user can read a file in
     /// `/run/secrets`, and every user in the task can read a file elsewhere.

@@ -52,7 +52,8 @@ pub struct ExitRecord {
     pub stopped_by_host: bool,
     /// The exit time, in milliseconds since the Unix epoch.
     pub ended_at_ms: u64,
-    /// A message for users. If a limit caused the exit, it names the flag to raise.
+    /// A message that explains the task's exit to users. If a resource limit caused the exit, the message
+    /// names the CLI flag that raises the limit.
     pub message: String,
 }
 

@@ -7,7 +7,7 @@
 use super::*;
 use crate::sandbox::namespaces::{NOBODY, host_mapping};
 
-/// The maximum number of devices in one directory tree, and its maximum depth.
+/// The limits on a directory of host devices that a task requests, as (number of devices, directory depth).
 const DEVICE_LIMITS: (usize, usize) = (256, 4);
 
 /// The bind mounts and devices of one task.

@@ -16,7 +16,8 @@ pub(crate) enum WritableLayer {
     Tmpfs,
     /// An ext4 file system of half the task's memory limit, stored in an unlinked file in the data directory.
     LoopDevice,
-    /// The anonymous volume with this name. It has no size limit.
+    /// The task's changes to its root file system are stored in the anonymous volume with this name, without
+    /// a size limit.
     Volume(String),
 }
 

@@ -265,9 +265,11 @@ fn emit_count_denied(asm: &mut BpfAssembler<JumpLabel>, policy_map: BorrowedFd<'
 /// Emits code that assigns the traffic to the proxy's socket for its protocol, or jumps to `Drop` if the map
 /// has no such socket.
 fn emit_assign_socket(asm: &mut BpfAssembler<JumpLabel>, socket_map: BorrowedFd<'_>) {
-    /// The offset of the map key on the stack. The lookup takes its key by pointer.
+    /// The stack offset at which the BPF program stores a map key. The key must be in memory, because a map
+    /// lookup takes a pointer to it.
     const KEY_OFFSET: i16 = -4;
-    /// The register that holds the socket across calls. It replaces [`PROTOCOL`].
+    /// The BPF register that keeps the socket pointer across helper calls. The same register holds
+    /// [`PROTOCOL`] earlier in the program.
     const SOCKET: BpfRegister = R7;
 
     asm.mov64(R1, Imm(TCP_SOCKET_KEY));

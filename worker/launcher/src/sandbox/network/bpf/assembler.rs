@@ -253,7 +253,7 @@ impl<L: PartialEq> BpfAssembler<L> {
         self.emit_map_load(destination, BPF_PSEUDO_MAP_FD, map);
     }
 
-    /// Loads the address of the value of an array map that has one entry.
+    /// Emits a BPF instruction that loads the address of the only value in a single-entry array map.
     pub(super) fn load_map_value(&mut self, destination: BpfRegister, map: BorrowedFd<'_>) {
         self.emit_map_load(destination, BPF_PSEUDO_MAP_VALUE, map);
     }
