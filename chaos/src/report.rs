@@ -391,7 +391,7 @@ mod tests {
     }
 
     #[test]
-    fn run_with_insufficient_fault_coverage_does_not_pass() {
+    fn simulation_fails_if_it_injected_too_few_kinds_of_faults() {
         let covered = |required| {
             vec![EventCoverage {
                 label: "kills",

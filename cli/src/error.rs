@@ -181,7 +181,7 @@ mod tests {
     }
 
     #[test]
-    fn empty_unimplemented_status_gets_a_default_reason() {
+    fn grpc_unimplemented_error_without_a_message_is_shown_with_a_default_message() {
         let error = from_status(&Status::unimplemented(""), "cluster status").to_string();
         assert!(error.contains("does not support this request"), "{error}");
         assert!(error.contains("bulkhead health"), "{error}");

@@ -352,7 +352,7 @@ mod tests {
     }
 
     #[test]
-    fn inspect_prints_json_unless_on_a_terminal() {
+    fn inspect_prints_json_when_stdout_is_not_a_terminal() {
         let value = [
             json!({ "id": "x", "none": null, "list": [{ "a": 1, "b": 2 }, "s"], "map": { "k": "v\u{1b}" } }),
         ];

@@ -147,7 +147,7 @@ fn malformed_and_hostile_stack_files_are_rejected_quickly() {
 }
 
 #[test]
-fn all_sandbox_violations_are_denied_and_listed() {
+fn every_stack_file_setting_that_would_weaken_the_sandbox_is_denied_and_listed() {
     let text = "\
 services:
   a:
@@ -228,7 +228,7 @@ services:
 }
 
 #[test]
-fn overrides_extends_and_includes_are_merged() {
+fn stack_file_is_merged_with_its_override_extended_and_included_files() {
     let stack = "\
 include: [tools/compose.yml]
 services:
@@ -387,7 +387,7 @@ fn dollar_sign_in_env_file_value_is_kept_literally_or_reported_as_a_problem() {
 }
 
 #[test]
-fn included_files_have_their_own_directory_and_variables() {
+fn included_stack_file_resolves_paths_and_variables_in_its_own_scope() {
     let files = [
         ("stack.yml", "include: [{path: sub/stack.yml}]\n"),
         (
@@ -464,7 +464,7 @@ fn stack_file_values_of_the_wrong_type_are_reported() {
 }
 
 #[test]
-fn dependency_that_must_complete_becomes_a_job_and_empty_entrypoint_is_ignored() {
+fn service_that_another_waits_on_to_complete_becomes_a_job_and_empty_entrypoint_is_ignored() {
     let text = "\
 services:
   migrate: {image: \"a:1\", entrypoint: \"\", command: up}
@@ -491,7 +491,7 @@ services:
 }
 
 #[test]
-fn grantable_bind_mount_does_not_make_other_denied_settings_grantable() {
+fn privileged_mode_is_reported_as_never_allowed_even_next_to_a_grantable_bind_mount() {
     let text = "services:\n  a: &a {image: \"a:1\", volumes: [\"/srv:/srv\"], privileged: true}\n  b: *a\n";
     let application = crate::loader::read_document(text);
     let never: Vec<&str> = application

@@ -77,7 +77,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn events_are_filtered_by_query() {
+    fn docker_api_events_are_filtered_by_the_query_parameters() {
         let event = EventMessage {
             kind: "service",
             action: "update",

@@ -167,7 +167,7 @@ mod tests {
     }
 
     #[test]
-    fn selector_matches_name_or_unique_id_prefix() {
+    fn docker_api_finds_an_object_by_name_or_unique_id_prefix() {
         let services = [
             replicated_service("abcd", "shop_web"),
             replicated_service("abff", "shop_db"),

@@ -442,7 +442,7 @@ mod tests {
     }
 
     #[test]
-    fn backup_chunk_at_other_position_or_under_other_header_is_rejected() {
+    fn backup_chunk_that_was_reordered_or_copied_from_another_backup_is_rejected() {
         let (mut sealer, head) = BackupEncryptor::begin(&header(1), &SystemEntropy).expect("sealed");
         let (one, two) = (sealer.chunk(b"one", false), sealer.chunk(b"two", true));
         let join = |parts: &[&Vec<u8>]| {

@@ -420,7 +420,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn unlock_key_file_errors_are_distinguished() {
+    fn each_problem_with_the_unlock_key_file_produces_a_different_error() {
         let directory = tempfile::tempdir().expect("a temporary directory");
         let path = directory.path().join("key");
         let why = |text: Option<&str>| {

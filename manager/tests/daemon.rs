@@ -140,7 +140,7 @@ async fn single_node_cluster_survives_restart() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn init_completes_when_its_client_disconnects() {
+async fn cluster_init_completes_even_if_the_client_disconnects() {
     let directory = tempfile::tempdir().expect("a temporary directory");
     let manager = start(directory.path());
     manager
@@ -312,7 +312,7 @@ async fn three_managers_join_with_tokens_and_one_leaves() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn invalid_init_or_join_is_rejected_before_writing() {
+async fn invalid_cluster_init_or_join_request_is_rejected_before_anything_is_written_to_disk() {
     let directory = tempfile::tempdir().expect("a temporary directory");
     let manager = start(directory.path());
     manager

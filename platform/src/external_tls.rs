@@ -180,7 +180,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn external_service_url_requires_https_host_port_and_plain_path() {
+    fn external_service_url_must_use_https_and_have_a_host_a_port_and_a_simple_path() {
         let long = format!(
             "https://signer.example:1/{}",
             "a".repeat(limits::MAX_SIGNER_URL_CHARS)
@@ -215,7 +215,7 @@ mod tests {
     }
 
     #[test]
-    fn trust_anchor_must_be_one_certificate() {
+    fn ca_file_for_an_external_service_must_contain_exactly_one_certificate() {
         let key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P384_SHA384).expect("a key");
         let certificate = rcgen::CertificateParams::default()
             .self_signed(&key)

@@ -185,7 +185,7 @@ mod tests {
     }
 
     #[test]
-    fn grpc_message_end_is_found_at_any_frame_split() {
+    fn end_of_a_grpc_message_is_detected_however_it_is_split_across_http2_frames() {
         let message = [0, 0, 0, 1, 2].into_iter().chain([7; 258]).collect::<Vec<u8>>();
         for cut in 0..message.len() {
             let mut read = MessageProgress::default();

@@ -277,7 +277,7 @@ mod tests {
     }
 
     #[test]
-    fn shared_value_in_locked_memory_is_dropped_once() {
+    fn reference_counted_value_in_locked_memory_is_dropped_exactly_once() {
         struct DropCounter(Arc<AtomicUsize>);
         impl Drop for DropCounter {
             fn drop(&mut self) {

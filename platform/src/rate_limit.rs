@@ -161,7 +161,7 @@ mod tests {
     }
 
     #[test]
-    fn overspending_token_bucket_delays_the_next_request() {
+    fn taking_more_tokens_than_the_bucket_holds_delays_the_next_request() {
         let mut bucket = TokenBucket::new(Rate::bytes(100, 100));
         bucket.spend(100, SECOND);
         assert!(bucket.allows(SECOND));
@@ -170,7 +170,7 @@ mod tests {
     }
 
     #[test]
-    fn rate_limiter_keys_beyond_maximum_share_one_overflow_bucket() {
+    fn rate_limiter_puts_new_clients_in_one_shared_bucket_once_its_table_is_full() {
         let mut limiter = KeyedRateLimiter::new(Rate::events(1, SECOND), MAX_KEYS);
         (0..MAX_KEYS).for_each(|key| limiter.spend(key, 1, Duration::ZERO));
         limiter.spend(usize::MAX, 1, Duration::ZERO);

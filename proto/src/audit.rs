@@ -223,7 +223,7 @@ mod tests {
     }
 
     #[test]
-    fn verifying_appended_audit_records_yields_the_same_chain_head() {
+    fn audit_log_verification_computes_the_same_final_hash_as_appending_did() {
         let (records, head) = log(5);
         assert_eq!(check(&records), Ok(head));
         assert_eq!(head.sequence, 5);
@@ -280,7 +280,7 @@ mod tests {
     }
 
     #[test]
-    fn malformed_audit_chain_head_is_rejected() {
+    fn audit_log_hash_in_malformed_text_form_is_rejected() {
         let whole = AuditChainHead::default().to_string();
         for text in [
             "",

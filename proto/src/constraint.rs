@@ -393,7 +393,7 @@ mod tests {
     }
 
     #[test]
-    fn constraint_splits_at_first_operator_and_round_trips() {
+    fn placement_constraint_is_split_at_its_first_comparison_operator_and_round_trips() {
         for text in [
             "node.labels.a==b!=c",
             "node.labels.a!=b==c",

@@ -98,7 +98,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn device_cannot_replace_default_dev_entry() {
+    fn host_device_cannot_be_mapped_over_a_default_device_in_the_container() {
         for (path, can) in [
             ("/dev/fuse", true),
             ("/dev/net/tun", true),
@@ -113,7 +113,7 @@ mod tests {
     }
 
     #[test]
-    fn host_access_grant_covers_only_its_scope_path_and_mode() {
+    fn host_access_grant_applies_only_to_the_services_path_and_access_mode_that_it_names() {
         let grant = |directory: &str, read_only, stack: &str, service: &str| Grant {
             host_path: directory.into(),
             read_only,

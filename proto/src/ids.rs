@@ -335,7 +335,7 @@ mod tests {
     }
 
     #[test]
-    fn only_lower_case_sha256_is_a_digest() {
+    fn digest_parser_accepts_only_lowercase_sha256() {
         let text = Digest::of(b"x").to_string();
         assert_eq!(text.parse::<Digest>(), Ok(Digest::of(b"x")));
         for bad in [

@@ -220,7 +220,7 @@ mod tests {
     }
 
     #[test]
-    fn only_enrollment_allows_anonymous_callers() {
+    fn only_the_node_enrollment_rpcs_allow_callers_without_a_certificate() {
         let open: Vec<_> = Method::ALL
             .iter()
             .filter(|m| m.callers().contains(Caller::Anonymous))

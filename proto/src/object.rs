@@ -602,7 +602,7 @@ mod tests {
     }
 
     #[test]
-    fn redaction_removes_encrypted_and_hashed_values() {
+    fn redacting_an_object_removes_its_encrypted_and_hashed_values() {
         let canary = b"canary-51c0".to_vec();
         let sealed = || {
             Some(Sealed {

@@ -476,7 +476,7 @@ mod tests {
     }
 
     #[test]
-    fn request_without_permission_is_denied() {
+    fn access_policy_denies_a_request_that_no_permission_matches() {
         let say = example_policy(&[], false);
         for (caller, method, path, by) in [
             ("web", "GET", "/user", Some(0)),
@@ -542,7 +542,7 @@ mod tests {
     }
 
     #[test]
-    fn policy_patterns_are_anchored_and_cannot_escape_their_regex_group() {
+    fn policy_path_regex_must_match_the_whole_path_and_cannot_break_out_of_its_anchors() {
         assert!(check("GET", "/user|/group").is_ok());
         let either = compile("/user|/group").expect("an expression");
         assert!(either.is_match(b"/group") && !either.is_match(b"/user/7") && !either.is_match(b"/x/group"));
@@ -594,7 +594,7 @@ mod tests {
     }
 
     #[test]
-    fn route_template_replaces_ids_in_http_path() {
+    fn ids_in_an_http_path_are_replaced_by_placeholders_to_form_a_route() {
         for (resource, like) in [
             ("/user/7", "/user/*"),
             (

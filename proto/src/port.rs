@@ -105,7 +105,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn tcp_and_udp_ports_are_distinct() {
+    fn tcp_port_and_udp_port_with_the_same_number_are_different_ports() {
         let port = |udp| PublishedPort {
             host: 53,
             target: 53,

@@ -169,7 +169,7 @@ mod tests {
     }
 
     #[test]
-    fn selector_with_full_id_does_not_match_object_named_like_that_id() {
+    fn lookup_by_full_id_does_not_match_an_object_whose_name_equals_that_id() {
         let (whole, other) = (NodeId::from_bytes(VICTIM).to_string(), 7);
         let hex = "a5".repeat(ID_BYTES);
         for text in [&whole, &hex, &hex.to_uppercase()] {
@@ -198,7 +198,7 @@ mod tests {
     }
 
     #[test]
-    fn selector_with_non_canonical_id_matches_no_object() {
+    fn lookup_by_an_id_in_non_canonical_form_matches_no_object() {
         let mut twin = NodeId::from_bytes([0; ID_BYTES]).to_string();
         twin.pop();
         twin.push('b'); // differs only in the trailing bits
@@ -242,7 +242,7 @@ mod tests {
     }
 
     #[test]
-    fn object_names_are_dns_labels_and_not_ids() {
+    fn object_name_must_be_a_dns_label_and_must_not_look_like_an_id() {
         for good in [
             "web",
             "db1",

@@ -164,7 +164,7 @@ mod tests {
     }
 
     #[test]
-    fn printable_lines_keeps_line_breaks() {
+    fn escaping_multiline_text_for_the_terminal_keeps_its_line_breaks() {
         assert_eq!(printable_lines("a\n\tb\u{1b}c\r\n"), "a\n\tb\\u{1b}c\\r\n");
     }
 }

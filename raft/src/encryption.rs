@@ -298,7 +298,7 @@ mod tests {
     }
 
     #[test]
-    fn encrypted_frame_decrypts_only_with_same_store_file_type_and_key() {
+    fn encrypted_raft_data_decrypts_only_with_the_same_key_store_and_file_type() {
         let frame = encrypt_frame(&cipher_with_key(1), b"entry");
         assert_eq!(
             decrypt_frame(&cipher_with_key(1), RaftStoreSection::Log, &frame),
@@ -368,7 +368,7 @@ mod tests {
     }
 
     #[test]
-    fn previous_data_key_decrypts_raft_store_until_it_is_dropped() {
+    fn raft_store_stays_readable_with_the_previous_encryption_key_until_that_key_is_discarded() {
         let both = cipher_with_key(1);
         let old = encrypt_frame(&both, b"entry");
         assert!(both.keys.rotate(&[2; 32]));

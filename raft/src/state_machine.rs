@@ -401,7 +401,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn snapshot_is_due_when_log_grows_by_last_snapshot_size() {
+    async fn snapshot_is_taken_once_the_log_has_grown_by_the_size_of_the_previous_snapshot() {
         let store = store(&SimFileSystem::new(), "/raft", 1, 1);
         store
             .fs

@@ -300,7 +300,7 @@ mod tests {
     }
 
     #[test]
-    fn blob_expires_only_after_full_unused_grace_period() {
+    fn image_blob_is_deleted_only_after_being_unused_for_the_whole_grace_period() {
         let grace = i64::try_from(limits::BLOB_GRACE.as_millis()).expect("fits");
         let (digest, none) = (Digest::of(b"a"), BTreeSet::new());
         let here = BTreeSet::from([digest]);

@@ -222,7 +222,7 @@ async fn gap_in_assignment_sequence_starts_new_session_with_full_state() {
 }
 
 #[tokio::test]
-async fn worker_rejects_a_manager_that_is_behind_and_tries_another() {
+async fn worker_rejects_a_manager_with_outdated_state_and_connects_to_another() {
     let cluster = Cluster::new();
     let (mut old, mut new) = (Manager::start(&cluster).await, Manager::start(&cluster).await);
     let known = AgentSummary {
@@ -262,7 +262,7 @@ async fn worker_rejects_a_manager_that_is_behind_and_tries_another() {
 }
 
 #[tokio::test]
-async fn worker_rejects_welcome_message_addressed_to_another_node() {
+async fn worker_rejects_a_managers_session_greeting_that_is_addressed_to_another_node() {
     let cluster = Cluster::new();
     let mut manager = Manager::start(&cluster).await;
     let mut worker = WorkerUnderTest::start(&cluster, &[&manager], AgentSummary::default());

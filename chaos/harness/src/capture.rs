@@ -230,7 +230,7 @@ mod tests {
     }
 
     #[test]
-    fn truncated_or_non_ipv4_frame_is_described_by_length() {
+    fn packet_capture_describes_truncated_or_non_ipv4_frame_by_its_length() {
         for frame in [&[0; 60][..], &[0; 3], &[]] {
             assert_eq!(describe_endpoints(frame), format!("of {} bytes", frame.len()));
         }

@@ -216,7 +216,7 @@ mod tests {
     /// Checks that the wall clock of another process can be skewed and restored. The test reads the time with
     /// Bash and with `date`. Depending on its version, Bash may use any of the three patched vDSO functions.
     #[test]
-    fn wall_clock_of_another_process_is_skewed_and_restored() {
+    fn fault_injector_can_skew_and_restore_the_wall_clock_of_another_process() {
         let mut shell = ShellProcess::spawn("printf '%(%s)T\\n' -1");
         let pid = shell.pid();
         let mut difference =

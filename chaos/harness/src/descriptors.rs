@@ -50,7 +50,7 @@ mod tests {
     use crate::testing::ShellProcess;
 
     #[test]
-    fn open_file_limit_of_a_process_is_exhausted_and_restored() {
+    fn fault_injector_can_exhaust_and_restore_the_open_file_limit_of_a_process() {
         let mut shell = ShellProcess::spawn("exec 9</dev/null && echo opened || echo failed; exec 9<&-");
         let pid = shell.pid();
         let mut try_open = || shell.run_once();

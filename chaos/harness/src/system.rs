@@ -182,7 +182,7 @@ mod tests {
     }
 
     #[test]
-    fn memory_mapping_has_range_and_optional_name() {
+    fn proc_maps_line_is_parsed_into_address_range_and_optional_name() {
         let vdso = parse_mapping("7ff8-7ffa r-xp 0 00:00 0 [vdso]").expect("the line is valid");
         assert_eq!((vdso.range, &*vdso.name), (0x7ff8..0x7ffa, "[vdso]"));
         assert_eq!(

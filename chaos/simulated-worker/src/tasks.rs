@@ -55,7 +55,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn simulated_task_runs_until_no_longer_desired() {
+    fn task_on_a_simulated_worker_runs_until_the_manager_stops_it() {
         let assignments_for = |desired: DesiredState| Assignments {
             put: vec![AssignedTask {
                 task: Some(Task {

@@ -176,7 +176,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn untrusted_certificate_is_distinguished_from_trusted_one() {
+    async fn attack_client_detects_whether_a_certificate_is_trusted() {
         let (root, other) = (
             Authority::generate(CLUSTER, now_ms()).expect("a root"),
             Authority::generate(CLUSTER, now_ms()).expect("a root"),

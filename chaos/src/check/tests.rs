@@ -136,7 +136,7 @@ fn linearizability_check_is_inconclusive_when_its_budget_runs_out() {
 }
 
 #[test]
-fn log_order_check_rejects_indexes_that_contradict_responses_or_real_time() {
+fn history_check_rejects_raft_log_indexes_that_contradict_responses_or_request_order() {
     let written = at_index(5, swap(0, 1, None, 1));
     assert_eq!(order(&[written, at_index(5, read(2, 3, Some(1)))]), Ok(()));
     assert_eq!(order(&[written, at_index(4, read(0, 3, None))]), Ok(()));

@@ -135,7 +135,7 @@ mod tests {
     use crate::attack::AttackRejection;
 
     #[test]
-    fn attack_run_passes_only_if_every_rejection_is_the_expected_one() {
+    fn attack_suite_passes_only_if_every_attack_fails_with_its_expected_error() {
         let case = &ATTACKS[0];
         let by = |rejection| Ok(AttackOutcome::Blocked(rejection));
         let success = || Ok(AttackOutcome::Succeeded("an effect".into()));
@@ -157,7 +157,7 @@ mod tests {
     }
 
     #[test]
-    fn attacks_are_selected_by_exact_name() {
+    fn attack_command_selects_attacks_by_exact_name() {
         for case in ATTACKS {
             let found = select_attacks(&[case.name.to_owned()]).expect("the attack exists");
             assert_eq!(found.len(), 1, "{} is unique", case.name);

@@ -273,7 +273,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn replay_command_includes_all_overrides() {
+    fn printed_command_to_replay_a_simulation_includes_all_overridden_settings() {
         let plan = SimulationPlan::for_core(7);
         assert_eq!(replay_command(&plan), "bulkhead-chaos sim --replay 7");
         let plan = SimulationPlan {

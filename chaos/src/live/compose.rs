@@ -273,7 +273,7 @@ mod tests {
     }
 
     #[test]
-    fn container_role_follows_from_its_command() {
+    fn node_role_of_a_compose_container_is_derived_from_its_command() {
         let manager = container("bulkhead-manager --data /data/manager").expect("a node");
         assert!(manager.manager && manager.healthy);
         assert_eq!(

@@ -293,7 +293,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn unknown_target_node_is_rejected() {
+    fn fault_that_targets_an_unknown_node_is_rejected() {
         let scheduled = |target| ScheduledFault {
             at: std::time::Duration::ZERO,
             fault: LiveFault::named("kill").expect("the fault exists"),

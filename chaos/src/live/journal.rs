@@ -338,7 +338,7 @@ mod tests {
     }
 
     #[test]
-    fn cleanup_reverts_changes_of_dead_fault_injector_once() {
+    fn cleanup_reverts_each_change_left_by_a_killed_fault_injector_exactly_once() {
         let (directory, cluster) = temp_cluster();
         let state = directory.path().join("state");
         let mut journal = FaultUndoJournal::begin(&state).expect("a journal");
@@ -375,7 +375,7 @@ mod tests {
     }
 
     #[test]
-    fn ending_the_undo_log_reverts_every_recorded_change() {
+    fn closing_the_fault_injectors_undo_log_reverts_every_recorded_change() {
         let (directory, cluster) = temp_cluster();
         let mut journal = FaultUndoJournal::begin(&directory.path().join("state")).expect("a journal");
         journal
@@ -389,7 +389,7 @@ mod tests {
     }
 
     #[test]
-    fn failed_revert_stays_in_the_undo_log_and_other_changes_are_still_reverted() {
+    fn fault_that_cannot_be_reverted_stays_in_the_undo_log_while_others_are_reverted() {
         let (directory, cluster) = temp_cluster();
         let others = directory.path().join("others");
         fs::create_dir(&others).expect("create the path");
@@ -415,7 +415,7 @@ mod tests {
     }
 
     #[test]
-    fn world_writable_journal_directory_is_rejected() {
+    fn fault_injector_rejects_a_world_writable_directory_for_its_undo_log() {
         let directory = tempfile::tempdir().expect("create a temporary directory");
         let state = directory.path().join("state");
         fs::create_dir(&state).expect("create the path");
@@ -429,7 +429,7 @@ mod tests {
     }
 
     #[test]
-    fn undo_resumes_stopped_process() {
+    fn reverting_a_pause_fault_resumes_the_stopped_process() {
         let mut child = std::process::Command::new("sleep")
             .arg("60")
             .spawn()

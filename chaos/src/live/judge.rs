@@ -312,7 +312,7 @@ mod tests {
     }
 
     #[test]
-    fn stopped_task_is_a_violation_unless_a_fault_affected_its_node() {
+    fn chaos_run_fails_if_a_task_stops_on_a_node_without_an_injected_fault() {
         let (mut run, history) = (LiveRunResult::default(), ClientHistoryData::default());
         let task = TaskRun {
             service: "web".into(),
@@ -333,7 +333,7 @@ mod tests {
     }
 
     #[test]
-    fn unreachable_cluster_is_a_violation() {
+    fn chaos_run_fails_if_the_cluster_is_unreachable() {
         let mut run = LiveRunResult::default();
         run.check_invariants(&ClientHistoryData::default(), Err(anyhow::anyhow!("no response")));
         assert_eq!(run.violations[0].rule, InvariantRule::WritesResume);
@@ -341,7 +341,7 @@ mod tests {
     }
 
     #[test]
-    fn daemon_exit_is_a_violation_unless_a_fault_blocked_its_writes() {
+    fn chaos_run_fails_if_a_daemon_exits_unless_a_fault_blocked_its_writes() {
         let (mut run, history) = (LiveRunResult::default(), ClientHistoryData::default());
         for (at_us, reason) in [
             (10, "killed"),
@@ -376,7 +376,7 @@ mod tests {
     }
 
     #[test]
-    fn split_brain_divergence_and_stale_read_are_detected() {
+    fn chaos_run_detects_split_brain_diverged_replicas_and_stale_reads() {
         let mut run = LiveRunResult::default();
         run.observed.leaders.insert(3, BTreeSet::from([1, 2]));
         run.observed.leaders.insert(4, BTreeSet::from([2]));
@@ -401,7 +401,7 @@ mod tests {
     }
 
     #[test]
-    fn scenario_expectations_are_checked_against_observations() {
+    fn chaos_run_checks_observed_behavior_against_the_expectations_in_the_scenario() {
         let mut run = LiveRunResult::default();
         run.counts.count(RunEventCounter::Requests, 1_000);
         run.counts.count(RunEventCounter::FailedRequests, 11);
@@ -431,7 +431,7 @@ mod tests {
     }
 
     #[test]
-    fn longest_gap_between_acknowledged_writes_includes_fault_injection_time() {
+    fn measured_write_outage_includes_the_time_spent_injecting_the_fault() {
         for (struck, answers, wanted) in [
             (10, &[5, 31, 90][..], Some(21)),
             // Injected at 25: earlier acknowledgments do not count as recovery.

@@ -246,7 +246,7 @@ mod tests {
     }
 
     #[test]
-    fn partition_bridge_node_reaches_both_sides_and_ring_nodes_reach_neighbors() {
+    fn bridge_and_ring_partitions_leave_only_the_expected_nodes_connected() {
         for target in 0..3 {
             let bridge = at(bridge, target, 3, 3);
             assert_eq!(bridge.connected_to(target, 3), [(target + 1) % 3]);

@@ -168,7 +168,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn fault_schedule_is_deterministic_and_respects_quiet_periods() {
+    fn fault_schedule_is_deterministic_and_injects_no_fault_during_quiet_periods() {
         let length = Duration::from_secs(120);
         for plan in RandomFaultPlan::value_variants() {
             let schedule = plan.schedule(7, length);

@@ -106,7 +106,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn corrupting_relay_changes_only_a_few_bytes() {
+    async fn relay_that_injects_corruption_changes_only_a_few_bytes() {
         let (sent, got) = through(TrafficImpairment::Corrupt(2)).await;
         assert_eq!(sent.len(), got.len());
         let differ = sent.iter().zip(&got).filter(|(one, other)| one != other).count();

@@ -400,7 +400,7 @@ mod tests {
     }
 
     #[test]
-    fn timeline_lane_shows_uptime_task_count_and_failed_requests() {
+    fn chaos_report_timeline_shows_uptime_task_count_and_failed_requests() {
         let mut run = LiveRunResult::default();
         for name in ["worker-1", "worker-2"] {
             run.nodes.push(LiveNode {

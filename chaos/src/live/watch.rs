@@ -161,7 +161,7 @@ mod tests {
     }
 
     #[test]
-    fn task_is_marked_gone_when_no_longer_listed() {
+    fn chaos_observer_marks_a_task_as_gone_when_the_cluster_stops_listing_it() {
         let mut observed = ClusterObservations::default();
         record_running(&mut observed, &[summary(1), summary(2)], 10);
         record_running(&mut observed, &[summary(2)], 20);

@@ -131,7 +131,7 @@ mod tests {
     }
 
     #[test]
-    fn svg_and_png_have_the_same_rectangles() {
+    fn svg_and_png_versions_of_a_report_image_contain_the_same_rectangles() {
         let svg = example().svg();
         assert!(
             svg.contains("<rect x=\"2\" y=\"3\" width=\"10\" height=\"5\" fill=\"#c80a14\"/>"),

@@ -251,7 +251,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn timeline_lane_has_separate_bars_for_uptime_and_leadership() {
+    fn report_timeline_draws_separate_bars_for_a_nodes_uptime_and_leadership() {
         let mut lane = TimelineRow::default();
         lane.begin(10, RUNS);
         lane.begin(20, LEADS);

@@ -387,7 +387,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_simulated_fault_has_one_table_entry_and_can_be_chosen_at_random() {
+    fn every_kind_of_simulated_fault_is_listed_once_and_can_be_chosen_at_random() {
         for kind in KINDS {
             let entries = KINDS.iter().filter(|other| other.fault == kind.fault);
             assert_eq!(entries.count(), 1, "{:?}", kind.fault);

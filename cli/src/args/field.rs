@@ -237,7 +237,7 @@ mod tests {
     }
 
     #[test]
-    fn label_requires_a_valid_key() {
+    fn label_flag_with_an_invalid_key_is_rejected() {
         assert_eq!(
             label("a=b=c"),
             Ok(Label {

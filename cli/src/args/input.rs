@@ -79,7 +79,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn oversized_file_is_rejected_not_truncated() {
+    fn cli_rejects_an_oversized_input_file_instead_of_truncating_it() {
         let file = tempfile::NamedTempFile::new().expect("a file");
         std::fs::write(file.path(), "1234").expect("the file is writable");
         assert_eq!(read_required(file.path(), 4).as_deref(), Ok(&b"1234"[..]));

@@ -69,7 +69,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn numeric_user_must_be_in_range() {
+    fn user_flag_with_an_out_of_range_numeric_id_is_rejected() {
         for good in ["0", "65535", "1000:1000"] {
             assert!(numeric_user(good).is_ok(), "{good}");
         }

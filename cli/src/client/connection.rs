@@ -692,7 +692,7 @@ mod tests {
     }
 
     #[test]
-    fn failed_request_reports_unknown_outcome_only_if_it_was_a_write_that_was_sent() {
+    fn cli_reports_an_unknown_outcome_only_for_a_write_that_failed_after_being_sent() {
         let last = || CliError::new(Code::NoQuorum, "x", "no leader", "wait");
         assert_eq!(
             give_up(RequestSideEffect::Change, true, "x", last()).code(),

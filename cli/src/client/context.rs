@@ -204,7 +204,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn context_is_created_selected_and_removed() {
+    fn cli_context_can_be_created_selected_and_removed() {
         let directory = tempfile::tempdir().expect("a temporary directory");
         let contexts = CliContextStore::under(&directory.path().join("bulkhead"));
         assert_eq!(
@@ -245,7 +245,7 @@ mod tests {
     }
 
     #[test]
-    fn saved_manager_addresses_list_responder_first_and_drop_removed_managers() {
+    fn cli_context_lists_the_responding_manager_first_and_drops_removed_managers() {
         let list = |text: &str| text.split_whitespace().map(str::to_owned).collect::<Vec<_>>();
         for (kept, answered, members, want) in [
             ("a b c", 1, "a b d", Some("b a d")),

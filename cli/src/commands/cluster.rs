@@ -397,7 +397,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn manager_address_flags_get_default_port_or_are_rejected() {
+    fn manager_address_flags_add_the_default_port_and_reject_invalid_addresses() {
         for (text, want) in [
             ("10.0.0.1", Some("10.0.0.1:7443")),
             ("10.0.0.1:99", Some("10.0.0.1:99")),
@@ -414,7 +414,7 @@ mod tests {
     }
 
     #[test]
-    fn wildcard_listen_address_requires_advertise() {
+    fn wildcard_listen_address_is_rejected_without_an_advertise_address() {
         let some = |text: &str| Some(text.to_owned());
         let addresses = |listen, advertise| ManagerAddressArgs { listen, advertise }.resolve();
         assert_eq!(addresses(None, None).map_err(|e| e.code()), Err(Code::BadField));

@@ -290,7 +290,7 @@ mod tests {
     }
 
     #[test]
-    fn unpack_rejects_overwrite_truncation_and_symlink_escape() {
+    fn cp_refuses_to_overwrite_files_or_unpack_truncated_archives_or_escape_through_symlinks() {
         let directory = tempfile::tempdir().expect("a directory");
         let target = directory.path().join("in");
         std::fs::create_dir(&target).expect("the path is writable");

@@ -120,7 +120,7 @@ mod tests {
     use bulkhead_proto::wire::{Meta, Object, ObjectRef, Secret};
 
     #[test]
-    fn event_shows_change_time_and_actor() {
+    fn events_command_shows_the_time_and_actor_of_each_change() {
         let event = |change| Event {
             index: 7,
             at: 1_000,

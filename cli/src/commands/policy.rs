@@ -472,7 +472,7 @@ mod tests {
     }
 
     #[test]
-    fn policy_round_trips_and_evaluates_requests() {
+    fn access_policy_survives_a_round_trip_and_allows_or_denies_requests() {
         let permissions = parse("policy.json", SLIDE).expect("permissions");
         assert_eq!(
             parse("again", &format_policy_file(&permissions)).expect("permissions"),
@@ -517,7 +517,7 @@ mod tests {
     }
 
     #[test]
-    fn connect_permission_applies_only_to_its_port() {
+    fn policy_permission_for_http_connect_applies_only_to_the_port_it_names() {
         let text = SLIDE.replacen(
             "} ]",
             r#"}, {"permission": {"method": "CONNECT", "resource": "tcp/5432"}, "allow": ["web"]}]"#,

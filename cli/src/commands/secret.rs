@@ -266,7 +266,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn secret_value_is_read_verbatim_within_its_size_limit() {
+    fn secret_value_is_read_unmodified_and_must_fit_the_size_limit() {
         let file = tempfile::NamedTempFile::new().expect("a file");
         let read = |bytes: &[u8]| {
             std::fs::write(&file, bytes).expect("the file is writable");

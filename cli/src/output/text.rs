@@ -126,7 +126,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn sizes_times_and_ids_are_formatted() {
+    fn sizes_times_and_ids_are_formatted_for_human_readers() {
         for (value, want) in [
             (0, "0B"),
             (1023, "1023B"),

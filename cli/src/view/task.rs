@@ -157,7 +157,7 @@ mod tests {
     }
 
     #[test]
-    fn reason_shown_for_a_task_depends_on_its_state() {
+    fn task_listing_picks_the_explanation_to_show_based_on_the_task_state() {
         let status = |state: TaskState| TaskStatus {
             state: state.into(),
             ..Default::default()

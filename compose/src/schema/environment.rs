@@ -167,7 +167,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn passwords_are_detected_by_name_or_url() {
+    fn passwords_in_environment_variables_are_detected_by_variable_name_or_url_syntax() {
         for (name, value, is) in [
             ("DB_PASSWORD", "x", true),
             ("db_pass", "x", true),

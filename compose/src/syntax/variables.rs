@@ -301,7 +301,7 @@ mod tests {
     }
 
     #[test]
-    fn all_interpolation_forms_are_supported() {
+    fn stack_file_supports_every_form_of_variable_interpolation() {
         for (text, expanded, errors) in [
             ("$A ${A} $$A", "one one $A", 0),
             ("${A:-x} ${EMPTY:-x} ${EMPTY-x} ${NONE-x}", "one x  x", 0),

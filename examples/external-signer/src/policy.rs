@@ -109,7 +109,7 @@ mod tests {
     }
 
     #[test]
-    fn signer_policy_allows_only_configured_requests() {
+    fn example_external_signer_signs_only_requests_that_its_policy_allows() {
         let (authority, next) = (root(7), root(7));
         let id = root_of(&authority).key_id().to_string();
         let usual = SigningPolicy {

@@ -214,7 +214,7 @@ mod tests {
     use bulkhead_proto::Role;
 
     #[test]
-    fn reenrollment_challenge_is_valid_only_at_its_issuer_and_until_expiry() {
+    fn reenrollment_challenge_is_accepted_only_by_the_manager_that_issued_it_until_it_expires() {
         let (ours, others) = (
             ChallengeIssuer::new().expect("random"),
             ChallengeIssuer::new().expect("random"),
@@ -234,7 +234,7 @@ mod tests {
     }
 
     #[test]
-    fn proof_of_key_possession_is_bound_to_key_challenge_and_purpose() {
+    fn proof_of_key_possession_fails_for_a_different_key_challenge_or_purpose() {
         let authority = authority();
         let (mine, others) = (
             credentials(&authority, Role::Worker, 1),

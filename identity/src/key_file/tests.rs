@@ -89,7 +89,7 @@ fn locked_key_file_has_no_plaintext_key_and_needs_unlock_key() {
 }
 
 #[test]
-fn locked_key_file_authenticates_its_unencrypted_part() {
+fn tampering_with_the_unencrypted_part_of_a_locked_key_file_is_detected() {
     let directory = tempfile::tempdir().expect("a directory");
     let path = directory.path().join("node.keys");
     let mut file = key_file();
@@ -114,7 +114,7 @@ fn decode(bytes: &[u8]) -> Result<KeyFile, StoreError> {
 }
 
 #[test]
-fn key_file_round_trips_with_private_mode() {
+fn key_file_round_trips_and_is_accessible_only_to_its_owner() {
     let directory = tempfile::tempdir().expect("a directory");
     let path = directory.path().join("node.keys");
     assert!(matches!(KeyFile::load(&path), Err(StoreError::Missing(_))));

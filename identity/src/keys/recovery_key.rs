@@ -179,7 +179,7 @@ mod tests {
     }
 
     #[test]
-    fn small_order_or_short_public_recovery_key_is_rejected() {
+    fn recovery_public_key_that_is_too_short_or_a_low_order_point_is_rejected() {
         assert!(is_valid_public_key(&key(1).public()));
         for bad in [vec![0; 32], vec![1; 31], Vec::new()] {
             assert!(!is_valid_public_key(&bad), "{bad:?}");

@@ -200,7 +200,7 @@ mod tests {
     }
 
     #[test]
-    fn unlock_key_decryption_requires_same_key_and_context() {
+    fn data_encrypted_with_an_unlock_key_decrypts_only_with_the_same_key_and_associated_data() {
         let content = || Zeroizing::new(b"a data key".to_vec());
         let sealed = key(1).seal(b"here", &content(), &SystemEntropy).expect("sealed");
         assert_eq!(key(1).open(b"here", &sealed).expect("its own"), content());

@@ -338,7 +338,7 @@ mod tests {
     }
 
     #[test]
-    fn uninitialized_managers_do_not_count_toward_discovery_quorum() {
+    fn managers_without_cluster_state_do_not_count_toward_the_majority_in_manager_discovery() {
         let known = list(&FIVE);
         let judged = |new| {
             let responses = DiscoveryResponses {
@@ -385,7 +385,7 @@ mod tests {
     }
 
     #[test]
-    fn manager_discovery_uses_stale_lists_only_if_none_is_up_to_date() {
+    fn manager_discovery_prefers_up_to_date_manager_lists_and_falls_back_to_stale_ones() {
         let (before, now) = (&FIVE[..3], [(1, 1), (2, 2), (4, 4)]);
         let (fresh, stale) = (response_from(2, true, &now), response_from(3, false, before));
         assert_eq!(trusted(before, &[fresh, stale.clone()]), Ok(now.to_vec()));
@@ -397,14 +397,14 @@ mod tests {
     }
 
     #[test]
-    fn manager_discovery_ignores_key_that_only_its_owner_reports() {
+    fn manager_discovery_ignores_a_managers_key_unless_another_manager_confirms_it() {
         let known = &FIVE[..3];
         let answer = response_from(2, true, &[(1, 1), (2, 9), (3, 3)]);
         assert_eq!(trusted(known, &[answer]), Ok(known.to_vec()));
     }
 
     #[test]
-    fn manager_discovery_does_not_drop_key_pinning_if_all_keys_are_rejected() {
+    fn manager_discovery_fails_if_the_responses_confirm_none_of_the_pinned_manager_keys() {
         let known = list(&FIVE[..3]);
         let without = |by: u8| ManagerList {
             managers: known

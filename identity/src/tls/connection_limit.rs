@@ -268,7 +268,7 @@ mod tests {
     }
 
     #[test]
-    fn connection_limiter_evicts_longest_idle_connection_of_client_with_most_connections() {
+    fn connection_limiter_evicts_an_idle_connection_of_the_client_with_the_most_connections() {
         let check = |guests: &[(u8, u64)], goes: Option<usize>| {
             let guests: Vec<_> = guests
                 .iter()
@@ -287,7 +287,7 @@ mod tests {
     }
 
     #[test]
-    fn connection_limiter_counts_ipv6_64_prefix_as_one_client() {
+    fn connection_limiter_treats_all_addresses_in_one_ipv6_subnet_as_one_client() {
         let at = |text: &str| ConnectionOwner::from_address(text.parse().expect("an address"));
         assert_eq!(at("2001:db8:1:2::1"), at("2001:db8:1:2:ffff::"));
         assert_ne!(at("2001:db8:1:2::1"), at("2001:db8:1:3::1"));
@@ -327,7 +327,7 @@ mod tests {
     }
 
     #[test]
-    fn only_unauthenticated_connections_time_out() {
+    fn connection_limiter_times_out_only_unauthenticated_connections() {
         let authority = authority();
         let shown = Some(Arc::new(credentials(&authority, Role::Worker, 1).certificate));
         let mut limiter = ConnectionLimiter::new(LIMITS);
@@ -350,7 +350,7 @@ mod tests {
     }
 
     #[test]
-    fn unauthenticated_connection_counts_as_node_once_its_key_is_registered() {
+    fn connection_limiter_reclassifies_a_connection_as_a_node_once_its_key_is_registered() {
         let authority = authority();
         let shown = Some(Arc::new(credentials(&authority, Role::Worker, 1).certificate));
         let mut limiter = ConnectionLimiter::new(LIMITS);

@@ -542,7 +542,7 @@ impl RotationFixture {
 }
 
 #[tokio::test]
-async fn nodes_at_all_root_ca_rotation_stages_connect_until_old_ca_is_retired() {
+async fn nodes_in_different_phases_of_a_root_ca_rotation_can_connect_until_the_old_ca_is_retired() {
     use RotationStage::{After, Away, Renewed, TrustsBoth};
     let rotating = RotationFixture::new();
     let stands = |stand, role, node| rotating.credentials_at(stand, role, node);

@@ -90,7 +90,7 @@ mod tests {
     }
 
     #[test]
-    fn peer_key_history_follows_chain_of_signed_key_rollovers() {
+    fn peers_new_key_is_trusted_through_a_chain_of_signatures_by_its_earlier_keys() {
         let [first, second, third, other] = keys();
         let ids = |keys: &[&Key]| keys.iter().map(|key| key.key_id()).collect::<Vec<_>>();
         let all = signed_notes(&[(&first, &second), (&second, &third)]);
@@ -111,7 +111,7 @@ mod tests {
     }
 
     #[test]
-    fn peer_key_history_terminates_on_cyclic_and_long_rollover_chains() {
+    fn following_signed_key_replacements_terminates_on_cyclic_or_very_long_chains() {
         let [one, two] = keys();
         let circle = signed_notes(&[(&one, &two), (&two, &one)]);
         assert_eq!(

@@ -421,7 +421,7 @@ mod tests {
     }
 
     #[test]
-    fn spiffe_id_round_trips_and_malformed_is_rejected() {
+    fn valid_spiffe_id_round_trips_and_malformed_spiffe_id_is_rejected() {
         let name = workload("shop.web", 2);
         let text = name.to_string();
         assert_eq!(text.parse(), Ok(name));
@@ -448,7 +448,7 @@ mod tests {
     }
 
     #[test]
-    fn workload_ca_is_derived_deterministically_from_epoch_and_secret() {
+    fn workload_ca_derived_from_the_same_secret_and_key_version_is_identical() {
         assert_eq!(issuer(1).der(), issuer(1).der());
         assert_ne!(issuer(1).der(), issuer(2).der());
         let other = WorkloadCertIssuer::derive(CLUSTER, 1, &[8; 32]).expect("derived");

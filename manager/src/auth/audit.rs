@@ -268,7 +268,7 @@ mod tests {
     }
 
     #[test]
-    fn identical_denials_are_aggregated_and_counted_once() {
+    fn identical_denied_requests_are_aggregated_in_the_audit_log_without_double_counting() {
         let mut pending = pending(&[(1, "join"), (1, "join"), (2, "join"), (1, "call"), (1, "join")]);
         let expected = |all: &[(&str, u64)]| -> Vec<(String, u64)> {
             all.iter()
@@ -342,7 +342,7 @@ mod tests {
     }
 
     #[test]
-    fn manager_unlock_is_audited_even_if_denial_buffer_is_full() {
+    fn manager_unlock_is_audited_even_if_denied_requests_have_filled_the_audit_buffer() {
         let mut pending = pending(&[]);
         for n in 0..2 * MAX_DISTINCT_NOTES {
             pending.add(denial(&format!("worker/{n}"), "", "rpc: denied"));

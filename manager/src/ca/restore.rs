@@ -102,7 +102,7 @@ mod tests {
     }
 
     #[test]
-    fn restore_during_rotation_away_from_external_signer_uses_new_root_ca() {
+    fn restoring_a_backup_taken_while_migrating_off_an_external_signer_uses_the_new_root_ca() {
         let (initial, cluster, external_root) = initial();
         let away = Cluster {
             root_certificate: external_root.root_der().to_vec(),

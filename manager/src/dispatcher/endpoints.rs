@@ -674,7 +674,7 @@ mod tests {
     }
 
     #[test]
-    fn check_of_denied_upstream_service_reports_reason_and_fix() {
+    fn connectivity_check_explains_why_an_upstream_service_is_denied_and_how_to_allow_it() {
         let state = fixture();
         let (_, web) = service_by_name(&state, "web").expect("the service exists");
         let checks: Vec<_> = check_upstreams(&state, web)
@@ -739,7 +739,7 @@ mod tests {
     }
 
     #[test]
-    fn node_gets_certificates_only_for_its_own_tasks_and_ingress_identity() {
+    fn node_gets_workload_certificates_only_for_its_own_tasks_and_its_own_ingress_proxy() {
         let (state, node) = (fixture(), NodeId::from_bytes([2; 16]));
         let identity = |task_id: &[u8], for_application| {
             let task_key = TaskKey {

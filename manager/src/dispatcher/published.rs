@@ -235,7 +235,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn published_port_list_has_serving_tasks_and_its_rebuilds_are_rate_limited() {
+    async fn published_port_list_names_the_serving_tasks_and_is_rebuilt_at_a_limited_rate() {
         let mut state = State::default();
         commit(
             &mut state,
@@ -277,7 +277,7 @@ mod tests {
     }
 
     #[test]
-    fn published_port_list_has_ports_per_spec_version_and_node_addresses_for_egress() {
+    fn published_port_list_includes_the_ports_of_each_spec_version_and_all_node_addresses() {
         let mut web = publishing(11, "web", PublishMode::Unspecified);
         let mut newer = web.versions[0].clone();
         let spec = newer.spec.as_mut().expect("one");

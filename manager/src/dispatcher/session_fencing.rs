@@ -89,7 +89,7 @@ mod tests {
     }
 
     #[test]
-    fn worker_session_is_current_from_its_commit_until_another_replaces_it() {
+    fn worker_session_is_valid_from_its_raft_commit_until_a_newer_session_replaces_it() {
         let committed = |session: Option<WorkerSession>| {
             let node = Node {
                 id: WORKER.to_wire(),
@@ -113,7 +113,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn replaced_session_indicates_duplicate_worker_only_if_it_sends_after_grace_period() {
+    async fn duplicate_worker_is_detected_if_its_old_session_keeps_sending_after_a_grace_period() {
         let worker_stream = |after: Vec<u64>, ends: bool| {
             let messages = stream::iter(after).then(|millis| async move {
                 sleep(Duration::from_millis(millis)).await;

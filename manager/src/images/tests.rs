@@ -81,7 +81,7 @@ fn files(manager: &TestRegistryManager) -> Vec<String> {
 }
 
 #[tokio::test]
-async fn pushed_blob_is_deduplicated_and_reads_back() {
+async fn pushed_blob_is_stored_only_once_and_can_be_read_back() {
     let manager = manager();
     let digest = Digest::of(b"hello world");
     for existed in [false, true] {
@@ -293,7 +293,7 @@ fn join(manager: &TestRegistryManager, member: u64, channel: Channel) {
 }
 
 #[tokio::test]
-async fn image_is_replicated_to_majority_and_fetched_by_the_rest() {
+async fn image_is_pushed_to_a_majority_of_managers_and_the_other_managers_fetch_it() {
     let (one, two, three) = (manager(), manager(), manager());
     let large: Vec<u8> = (0..limits::CHUNK_BYTES * 3 + 7)
         .map(|n| u8::try_from(n % 251).expect("below 251"))

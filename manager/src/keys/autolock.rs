@@ -187,7 +187,7 @@ mod tests {
     }
 
     #[test]
-    fn unlock_keys_are_unique_and_readable_while_retained() {
+    fn each_generated_unlock_key_is_unique_and_can_be_read_until_the_cluster_discards_it() {
         let mut cluster = cluster();
         assert!(
             active_key(&cluster, &ring())
@@ -255,7 +255,7 @@ mod tests {
     }
 
     #[test]
-    fn unlock_key_rotation_fails_at_limit_of_retained_keys() {
+    fn unlock_key_rotation_fails_if_too_many_old_unlock_keys_are_still_needed() {
         let mut cluster = cluster();
         for _ in 0..KEYS {
             renew(&mut cluster);

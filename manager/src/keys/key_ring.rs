@@ -367,7 +367,7 @@ mod tests {
     }
 
     #[test]
-    fn second_manager_decrypts_only_after_key_ring_key_is_wrapped_for_it() {
+    fn new_manager_can_decrypt_values_only_after_the_cluster_key_is_encrypted_to_it() {
         let first = ring(1);
         let mut cluster = cluster(&first);
         let sealed = first.seal(&cluster, SECRET, b"hunter2").expect("encrypted");
@@ -388,7 +388,7 @@ mod tests {
     }
 
     #[test]
-    fn exported_key_ring_keys_let_another_manager_decrypt_values() {
+    fn another_manager_can_decrypt_values_with_keys_exported_from_the_key_ring() {
         let first = ring(1);
         let mut cluster = cluster(&first);
         let sealed = first.seal(&cluster, SECRET, b"hunter2").expect("encrypted");
@@ -432,7 +432,7 @@ mod tests {
     }
 
     #[test]
-    fn wrapped_key_ring_key_is_bound_to_node_epoch_and_cluster() {
+    fn cluster_key_encrypted_to_a_manager_is_unusable_for_another_node_version_or_cluster() {
         let cluster = cluster(&ring(1));
         let change = |change: &dyn Fn(&mut Cluster)| {
             let mut changed = cluster.clone();

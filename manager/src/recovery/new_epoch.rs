@@ -278,7 +278,7 @@ mod tests {
     }
 
     #[test]
-    fn recovery_keeps_one_manager_with_new_member_id() {
+    fn quorum_recovery_keeps_one_manager_and_gives_it_a_new_raft_member_id() {
         let initial = fixture();
         let outcome = recovered(&initial, &[]).expect("recovered");
         let cluster = outcome.state.cluster().expect("a cluster");
@@ -317,7 +317,7 @@ mod tests {
     }
 
     #[test]
-    fn recovery_removes_excluded_nodes_and_marks_their_tasks_lost() {
+    fn quorum_recovery_removes_excluded_nodes_and_marks_their_tasks_as_lost() {
         let initial = fixture();
         let outcome = recovered(&initial, &["worker-2", "admin", "manager-2"]).expect("recovered");
         let names: Vec<&str> = outcome.state.nodes().map(|node| node.name.as_str()).collect();
@@ -351,7 +351,7 @@ mod tests {
     }
 
     #[test]
-    fn restore_replaces_all_managers() {
+    fn restoring_from_a_backup_replaces_all_previous_managers() {
         let initial = fixture();
         let outcome = start_new_epoch(
             &initial.state,

@@ -129,12 +129,12 @@ mod tests {
     }
 
     #[test]
-    fn new_raft_replica_counts_as_out_of_date() {
+    fn raft_replica_is_not_considered_up_to_date_immediately_after_startup() {
         assert!(!ReplicaFreshnessTracker::new(FRESH_FOR).is_fresh(ms(0)));
     }
 
     #[test]
-    fn period_in_which_raft_replica_counts_as_up_to_date_starts_when_read_index_is_requested() {
+    fn raft_replica_counts_as_up_to_date_for_a_fixed_time_after_it_requested_a_read_index() {
         let mut freshness = ReplicaFreshnessTracker::new(FRESH_FOR);
         freshness.record_applied(7);
         freshness.record_read_index(ms(100), 7);
@@ -153,7 +153,7 @@ mod tests {
     }
 
     #[test]
-    fn lagging_raft_replica_counts_as_up_to_date_under_steady_writes() {
+    fn raft_replica_that_lags_slightly_under_continuous_writes_still_counts_as_up_to_date() {
         let mut freshness = ReplicaFreshnessTracker::new(FRESH_FOR);
         freshness.record_read_index(ms(100), 10);
         freshness.record_read_index(ms(250), 20);
@@ -162,7 +162,7 @@ mod tests {
     }
 
     #[test]
-    fn out_of_order_read_index_response_does_not_shorten_up_to_date_window() {
+    fn late_response_to_an_older_read_index_request_does_not_make_a_replica_stale_sooner() {
         let mut freshness = ReplicaFreshnessTracker::new(FRESH_FOR);
         freshness.record_read_index(ms(250), 0);
         freshness.record_read_index(ms(100), 0);
@@ -170,7 +170,7 @@ mod tests {
     }
 
     #[test]
-    fn period_in_which_raft_replica_was_out_of_date_is_remembered_briefly() {
+    fn raft_replica_reports_how_long_it_was_stale_for_a_short_time_after_catching_up() {
         let mut freshness = ReplicaFreshnessTracker::new(FRESH_FOR);
         assert_eq!(freshness.stale_duration(ms(10)), Duration::MAX);
         freshness.record_read_index(ms(100), 0);
@@ -198,7 +198,7 @@ mod tests {
     }
 
     #[test]
-    fn pending_read_indexes_are_bounded() {
+    fn number_of_read_indexes_that_a_replica_waits_to_apply_is_limited() {
         let mut freshness = ReplicaFreshnessTracker::new(FRESH_FOR);
         for n in 0..1000 {
             freshness.record_read_index(ms(n), 1);

@@ -380,7 +380,7 @@ mod tests {
     }
 
     #[test]
-    fn readmitted_manager_replaces_its_old_raft_member() {
+    fn manager_that_rejoins_after_losing_its_data_replaces_its_old_raft_member() {
         let three = || state(&[1, 2, 3], &[(1, 1), (2, 1), (3, 1)]);
         let try_readmit = |state: &State, node: u8, store: &[u8], alive: &[u64]| {
             readmit(state, &[node; 16], store, &alive.iter().copied().collect())

@@ -124,7 +124,7 @@ fn invalid_layer_entry_is_rejected_with_its_name_in_the_error() {
 }
 
 #[test]
-fn total_name_length_and_entry_count_are_limited() {
+fn image_layer_with_too_many_entries_or_too_many_bytes_of_file_names_is_rejected() {
     let archive = archive(&["s a 0123456789", "s b 0123456789"]);
     let read_with = |limits: LayerLimits| {
         let mut layer = LayerReader::open(

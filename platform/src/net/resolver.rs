@@ -132,7 +132,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn name_resolves_with_search_list_even_if_other_dns_servers_are_down_or_return_nxdomain() {
+    async fn dns_lookup_with_search_domains_succeeds_if_only_one_server_has_the_answer() {
         let silent = UdpSocket::bind("127.0.0.1:0").await.expect("a port");
         let dead = silent.local_addr().expect("an address").port();
         let unaware = start_server("other.example.").await;

@@ -114,7 +114,7 @@ fn names(fs: &SimFileSystem) -> Vec<String> {
 }
 
 #[tokio::test]
-async fn missing_raft_store_is_not_recreated() {
+async fn opening_a_missing_raft_store_fails_instead_of_creating_an_empty_one() {
     let fs = SimFileSystem::new();
     let again = || {
         let mut store = store(&fs, sealing());

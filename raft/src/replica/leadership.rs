@@ -127,7 +127,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn acting_as_raft_leader_requires_quorum_and_applied_entry_of_own_term() {
+    fn raft_leader_acts_only_with_a_quorum_and_after_applying_an_entry_from_its_own_term() {
         let leads = LeadershipInputs {
             term: 3,
             leader: Some(1),

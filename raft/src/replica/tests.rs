@@ -9,7 +9,7 @@ use crate::log_store::FlushMode;
 use crate::store::tests::{me, secret, start, start_with, store, wait_until_leading};
 
 #[tokio::test(start_paused = true)]
-async fn drain_proposals_waits_for_pending_proposals() {
+async fn draining_a_raft_replica_waits_until_its_pending_proposals_finish() {
     let mut slow = store(&SimFileSystem::new(), "/raft", 1, 1);
     slow.log.flushing = FlushMode::Delayed(Arc::new(|| {
         tokio::time::sleep(Duration::from_millis(300)).boxed()
@@ -38,7 +38,7 @@ async fn drain_proposals_waits_for_pending_proposals() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn large_entries_trigger_snapshot_and_purge_by_size() {
+async fn large_raft_entries_trigger_a_snapshot_and_log_purge_based_on_their_size() {
     let timing = RaftTiming {
         snapshot_bytes: 2_000,
         ..RaftTiming::default()

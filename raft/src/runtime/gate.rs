@@ -98,7 +98,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn closed_pause_gate_suspends_async_tasks_while_time_passes() {
+    async fn pausing_a_simulated_process_suspends_its_async_tasks_while_the_clock_keeps_running() {
         let gate = PauseGate::default();
         let start = Instant::now();
         let held = gate.clone().hold(async move {
@@ -121,7 +121,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn task_spawned_without_pause_gate_runs_normally() {
+    async fn async_task_outside_any_pausable_simulated_process_runs_normally() {
         assert_eq!(spawn(async { 7 }).await.expect("no panic"), 7);
     }
 }

@@ -140,7 +140,7 @@ fn flipped_bit_or_truncation_in_snapshot_is_detected() {
 }
 
 #[test]
-fn snapshot_with_misplaced_encrypted_frame_is_rejected() {
+fn snapshot_with_an_encrypted_block_at_the_wrong_position_is_rejected() {
     let fs = disk();
     store_on(&fs)
         .save_snapshot(&meta(3), &state(3))

@@ -136,7 +136,7 @@ fn failed_or_malformed_precondition_rejects_transaction() {
 }
 
 #[test]
-fn transaction_from_another_term_is_rejected() {
+fn transaction_planned_in_a_different_raft_term_is_rejected() {
     // Term 0 marks a client's request, which is not tied to a term.
     for (term, expected) in [
         (0, None),
@@ -546,7 +546,7 @@ fn node_role_changes_only_at_operator_request() {
 }
 
 #[test]
-fn request_retry_is_recognized_after_secret_reencryption() {
+fn retried_request_is_recognized_as_a_duplicate_after_its_secret_was_reencrypted() {
     let secret = |epoch, size| {
         object(Any::Secret(Box::new(Secret {
             id: vec![1; 16],
@@ -585,7 +585,7 @@ fn request_retry_is_recognized_after_secret_reencryption() {
 }
 
 #[test]
-fn request_retry_is_recognized_after_leader_updates_cluster_object() {
+fn retried_request_is_recognized_as_a_duplicate_after_the_leader_updates_the_cluster() {
     let step = |state: &mut State, request: u8, term: u64, reseal: u32| {
         let cluster = object(Any::Cluster(Box::new(Cluster {
             id: vec![1; 16],

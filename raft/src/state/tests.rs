@@ -361,7 +361,7 @@ fn task_state_only_advances_and_only_assigned_node_may_report_it() {
 }
 
 #[test]
-fn unknown_feature_version_is_fatal_and_changes_nothing() {
+fn raft_entry_with_an_unknown_feature_version_is_a_fatal_error_and_changes_no_state() {
     let mut state = State::default();
     let bytes = Transaction {
         feature_version: 2,
@@ -546,7 +546,7 @@ proptest! {
     }
 
     #[test]
-    fn state_never_panics_on_arbitrary_bytes(bytes in prop::collection::vec(any::<u8>(), 0..200)) {
+    fn cluster_state_machine_never_panics_on_arbitrary_bytes(bytes in prop::collection::vec(any::<u8>(), 0..200)) {
         let _applied_or_fatal = State::default().apply(1, 1, &bytes);
     }
 }

@@ -152,7 +152,7 @@ async fn purged_raft_log_without_snapshot_is_reported_as_data_loss() {
 }
 
 #[tokio::test]
-async fn raft_store_contents_carry_over_to_next_cluster_epoch() {
+async fn raft_store_keeps_its_contents_through_quorum_recovery() {
     let fs = SimFileSystem::new();
     let old = store(&fs, "/raft", 1, 1);
     let replica = start(&old).await;
@@ -196,7 +196,7 @@ async fn raft_store_contents_carry_over_to_next_cluster_epoch() {
 /// An older version could store a Raft vote with the maximum term. No election is possible after that, so
 /// recovery must be able to reset the term.
 #[tokio::test]
-async fn raft_store_at_maximum_term_recovers_in_next_cluster_epoch() {
+async fn quorum_recovery_works_on_a_raft_store_that_reached_the_maximum_term() {
     let fs = SimFileSystem::new();
     let old = store(&fs, "/raft", 1, 1);
     let replica = start(&old).await;
@@ -225,7 +225,7 @@ async fn raft_store_at_maximum_term_recovers_in_next_cluster_epoch() {
 }
 
 #[tokio::test]
-async fn offline_access_rejects_foreign_raft_store_and_occupied_directory() {
+async fn offline_raft_tools_reject_another_members_store_and_a_directory_that_has_a_log() {
     let fs = SimFileSystem::new();
     let recovered = store(&fs, "/raft", 2, 5);
     recovered

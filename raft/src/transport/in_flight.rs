@@ -240,7 +240,7 @@ mod tests {
     }
 
     #[test]
-    fn raft_append_response_is_delayed_until_empty_append_with_same_index_is_answered() {
+    fn pipelined_raft_appends_that_end_at_the_same_index_yield_only_the_last_response() {
         let in_flight = sent(&[(3, 5), (5, 5), (5, 5), (5, 8)]);
         let delivered = [5, 5, 5, 8].map(|matching| {
             in_flight.on_response_polled();

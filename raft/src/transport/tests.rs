@@ -308,7 +308,7 @@ async fn misaddressed_or_spoofed_raft_message_is_rejected() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn member_with_rolled_back_store_rejects_all_raft_messages_and_reports_rollback() {
+async fn raft_member_whose_store_was_reverted_to_an_old_copy_reports_it_and_rejects_messages() {
     let store = |last_index| {
         let (fs, directory) = (SimFileSystem::new(), Path::new("/data"));
         fs.create_directory(directory).expect("the directory is created");
@@ -428,7 +428,7 @@ async fn implausible_term_or_index_is_rejected_and_not_stored() {
 
 /// A leader may continue a stream after it has purged the next entries.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn append_with_gap_is_rejected_and_replica_keeps_running() {
+async fn raft_append_with_non_contiguous_entries_is_rejected_and_the_replica_keeps_running() {
     let manager = TestRaftMember::start(1, timing()).await;
     let channel = PlaintextDialer.channel(1, &manager.member).expect("an address");
     let mut client = raft_client::RaftClient::new(channel);
@@ -532,7 +532,7 @@ async fn entry_with_newer_feature_version_stops_replica() {
 }
 
 #[tokio::test]
-async fn append_stream_reads_its_requests_before_dialing_unreachable_raft_peer() {
+async fn raft_append_stream_to_an_unreachable_peer_is_polled_so_that_openraft_backs_off() {
     // openraft backs off inside its request stream, so there is no backoff unless the stream is polled.
     let polled = Arc::new(AtomicBool::new(false));
     let seen = polled.clone();

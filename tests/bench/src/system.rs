@@ -218,7 +218,7 @@ mod tests {
     }
 
     #[test]
-    fn own_process_is_in_parent_tree_and_uses_memory() {
+    fn benchmark_finds_its_own_process_among_its_parents_descendants_with_nonzero_memory() {
         let own = std::process::id();
         assert!(tree(nix::unistd::getppid().as_raw().cast_unsigned()).contains(&own));
         let memory = memory(own).expect("its own");

@@ -150,7 +150,7 @@ fn locked_managers_wait_for_the_unlock_key_and_then_catch_up_with_the_cluster() 
 }
 
 #[test]
-fn disk_holds_no_plaintext_after_crash_at_any_time() {
+fn autolocked_manager_leaves_no_plaintext_on_disk_whenever_it_crashes() {
     if !may_run() {
         return;
     }

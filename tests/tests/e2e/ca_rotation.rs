@@ -133,7 +133,7 @@ pub(crate) fn managers(cluster: &TestCluster) -> Vec<String> {
 /// Checks the nodes' certificates with OpenSSL in each phase of a root CA rotation. The test pauses the
 /// rotation in each phase by preventing one worker from writing its key file.
 #[test]
-fn openssl_verifies_each_rotation_phase() {
+fn openssl_accepts_the_certificates_in_each_phase_of_a_root_ca_rotation() {
     if !may_run() {
         return;
     }

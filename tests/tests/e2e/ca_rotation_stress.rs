@@ -10,7 +10,7 @@ const PORT: u16 = 8080;
 
 #[test]
 #[ignore = "takes minutes: make test-rotation"]
-fn ten_rotations_under_load_fail_no_request_and_restart_no_task() {
+fn ten_root_ca_rotations_under_load_cause_no_failed_request_or_task_restart() {
     assert!(may_run(), "this test requires root");
     let cluster = TestCluster::up(3, 2);
     cluster.pack("web:1");

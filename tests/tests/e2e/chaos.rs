@@ -24,7 +24,7 @@ fn campaign(directory: &std::path::Path, line: &str) -> Command {
 }
 
 #[test]
-fn short_run_with_mixed_faults_passes_and_leaks_no_resources() {
+fn short_chaos_run_with_mixed_faults_passes_and_leaks_no_resources() {
     if !may_run() {
         return;
     }

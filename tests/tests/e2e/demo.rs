@@ -6,7 +6,7 @@ use std::process::Command;
 use bulkhead_tests::{TestCluster, bin_dir, may_run};
 
 #[test]
-fn demo_succeeds_and_leaks_nothing() {
+fn demo_succeeds_and_leaves_nothing_behind_on_the_host() {
     if !may_run() {
         return;
     }

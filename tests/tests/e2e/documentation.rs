@@ -17,7 +17,7 @@ use nix::unistd::Pid;
 const NETWORK: &str = "127.77.0";
 
 #[test]
-fn documented_commands_run() {
+fn shell_commands_in_the_documentation_run_successfully() {
     if !may_run() {
         return;
     }

@@ -69,7 +69,7 @@ fn exec_and_cp_work_through_any_manager() {
 }
 
 #[test]
-fn service_runs_once_health_check_passes() {
+fn task_is_reported_as_running_only_after_its_health_check_passes() {
     if !may_run() {
         return;
     }

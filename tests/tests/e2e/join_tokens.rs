@@ -58,7 +58,7 @@ fn invalid_join_token_is_rejected_with_a_reason() {
 }
 
 #[test]
-fn join_token_is_not_sent_to_another_cluster_and_that_clusters_operator_is_denied() {
+fn joining_node_withholds_its_token_from_the_wrong_cluster_and_foreign_operators_are_denied() {
     if !may_run() {
         return;
     }

@@ -105,7 +105,7 @@ fn init_writes_join_tokens() {
 }
 
 #[test]
-fn init_if_needed_writes_missing_join_tokens() {
+fn cluster_init_with_if_needed_flag_writes_the_join_token_files_that_are_missing() {
     let manager = UninitializedManager::start(None);
     let join_tokens = manager.directory.path().join("tokens");
     let to = join_tokens.to_string_lossy().into_owned();
@@ -128,7 +128,7 @@ fn init_if_needed_writes_missing_join_tokens() {
 }
 
 #[test]
-fn root_without_cap_dac_override_can_check_health_by_switching_to_the_daemon_user() {
+fn health_check_run_as_root_without_cap_dac_override_switches_to_the_daemon_user() {
     if !nix::unistd::geteuid().is_root() {
         eprintln!("skipped: requires root");
         return;

@@ -108,7 +108,7 @@ fn connections_between_services_require_permission_from_the_destination() {
 /// service `api` from two client services: `near` runs on the same node as `api`, and `far` runs on another
 /// node.
 #[test]
-fn each_request_is_authorized_by_upstream_policy() {
+fn each_http_request_between_services_is_checked_against_the_destinations_policy() {
     if !may_run() {
         return;
     }

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use bulkhead_tests::{TestCluster, eventually, may_run, text};
 
 #[test]
-fn promotion_and_demotion_under_load_fail_no_write() {
+fn node_promotion_and_demotion_under_load_cause_no_failed_write() {
     if !may_run() {
         return;
     }

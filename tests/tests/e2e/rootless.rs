@@ -5,7 +5,7 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
 #[test]
-fn rootless_cluster_works_and_reports_its_limits() {
+fn rootless_cluster_runs_tasks_and_reports_which_features_are_unavailable() {
     // Root is needed to create the non-root user.
     if !may_run() || !installed("newuidmap") {
         return;

@@ -42,7 +42,7 @@ fn wait_for_response(cluster: &TestCluster, target: &str, expected: &str) {
 }
 
 #[test]
-fn stacks_deploy_atomically_connect_and_roll_back() {
+fn stacks_are_deployed_atomically_and_their_services_can_connect_and_roll_back() {
     if !may_run() {
         return;
     }

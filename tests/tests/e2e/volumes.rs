@@ -102,7 +102,7 @@ fn volume_persists_until_removed() {
 }
 
 #[test]
-fn slot_template_gives_each_replica_its_own_volume() {
+fn slot_placeholder_in_a_volume_name_gives_each_replica_its_own_volume() {
     if !may_run() {
         return;
     }

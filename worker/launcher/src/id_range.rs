@@ -236,7 +236,7 @@ mod tests {
     }
 
     #[test]
-    fn freed_uid_range_is_reused_last() {
+    fn launcher_allocates_unused_uid_ranges_before_reusing_a_freed_one() {
         let dir = tempfile::tempdir().expect("temporary directory");
         let mut ranges = open(&dir.path().join("claims"), dir.path(), &[]);
         let first = ranges.allocate().expect("range");
@@ -268,7 +268,7 @@ mod tests {
     }
 
     #[test]
-    fn launcher_releases_only_its_own_uid_range_claims() {
+    fn launcher_does_not_release_uid_ranges_reserved_by_another_launcher() {
         let dir = tempfile::tempdir().expect("temporary directory");
         let (a, b) = (dir.path().join("a"), dir.path().join("b"));
         fs::create_dir(&a).expect("a");

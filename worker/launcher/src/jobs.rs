@@ -183,7 +183,7 @@ mod tests {
     }
 
     #[test]
-    fn postponed_unpacker_job_does_not_block_the_job_queue() {
+    fn postponed_layer_unpacking_job_does_not_block_other_launcher_jobs() {
         let mut jobs = JobQueue::default();
         for name in ["stuck", "next"] {
             jobs.submit(removal(name)).expect("the queue is not full");

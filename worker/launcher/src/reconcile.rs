@@ -74,7 +74,7 @@ mod tests {
     use bulkhead_launcher_protocol::message::TaskId;
 
     #[test]
-    fn task_is_adopted_only_if_its_supervisor_is_the_same_process_in_the_same_boot() {
+    fn restarted_launcher_adopts_a_task_only_if_its_original_supervisor_is_still_running() {
         let supervisor = ProcessId {
             pid: 10,
             started: 100,

@@ -94,7 +94,7 @@ fn writable_root_is_limited_to_half_of_the_memory_limit() {
 }
 
 #[test]
-fn supervisor_has_a_process_name() {
+fn task_supervisor_sets_its_own_process_name() {
     if !is_root() {
         return;
     }
@@ -121,7 +121,7 @@ fn startup_sandbox_check_passes_and_cleans_up_after_itself() {
 }
 
 #[test]
-fn sandbox_check_reports_a_data_directory_without_id_mapped_mounts() {
+fn startup_check_reports_a_data_directory_that_does_not_support_idmapped_mounts() {
     if !is_root() {
         return;
     }

@@ -17,7 +17,7 @@ fn tests_in_this_file_also_pass_with_a_rootless_launcher() {
         "decompression_bomb_is_rejected",
         "layer_digest_is_verified_for_every_compression",
         "tampered_layer_is_detected_and_not_used",
-        "upper_layers_override_and_white_out_lower_layers",
+        "upper_image_layers_can_override_and_delete_files_of_lower_layers",
         "blob_with_wrong_size_is_rejected",
     ]);
 }
@@ -312,7 +312,7 @@ fn tampered_layer_is_detected_and_not_used() {
 }
 
 #[test]
-fn upper_layers_override_and_white_out_lower_layers() {
+fn upper_image_layers_can_override_and_delete_files_of_lower_layers() {
     if !is_root() {
         return;
     }

@@ -159,7 +159,7 @@ fn sigterm_to_a_supervisor_stops_its_task_with_the_stop_signal() {
 }
 
 #[test]
-fn task_that_exits_before_its_supervisor_reads_sigterm_counts_as_stopped_by_the_host() {
+fn task_that_exits_just_after_its_supervisor_gets_sigterm_counts_as_stopped_by_the_host() {
     if !is_root() {
         return;
     }

@@ -20,12 +20,12 @@ fn tests_in_this_file_also_pass_with_a_rootless_launcher() {
         "task_starts_with_exactly_the_specified_environment",
         "mounts_and_devices_leak_no_host_path",
         "only_declared_paths_are_writable",
-        "root_in_baseline_sandbox_has_privileges_only_inside_its_task",
+        "root_user_in_a_baseline_sandbox_has_no_privileges_outside_its_container",
         "dangerous_system_calls_are_denied_in_every_sandbox",
         "secrets_are_read_only_files_owned_by_task_user",
         "configs_are_mounted_read_only_at_requested_paths",
-        "secret_stream_of_wrong_length_fails_the_start",
-        "image_symlinks_at_mount_points_are_hidden",
+        "task_fails_to_start_if_the_launcher_receives_secret_data_of_the_wrong_length",
+        "mounts_cover_symlinks_that_the_image_has_at_their_mount_points",
         "user_or_working_directory_that_would_escape_the_sandbox_is_rejected",
         "memory_and_pids_limits_are_enforced_and_the_exit_message_names_the_flag_to_raise",
         "task_can_reopen_its_standard_streams_and_its_log_stays_within_the_size_limit",
@@ -202,7 +202,7 @@ fn assert_isolated(report: &Value, writable: &[&str]) {
 }
 
 #[test]
-fn root_in_baseline_sandbox_has_privileges_only_inside_its_task() {
+fn root_user_in_a_baseline_sandbox_has_no_privileges_outside_its_container() {
     if !is_root() {
         return;
     }
@@ -373,7 +373,7 @@ fn configs_are_mounted_read_only_at_requested_paths() {
 }
 
 #[test]
-fn secret_stream_of_wrong_length_fails_the_start() {
+fn task_fails_to_start_if_the_launcher_receives_secret_data_of_the_wrong_length() {
     if !is_root() {
         return;
     }
@@ -399,7 +399,7 @@ fn secret_stream_of_wrong_length_fails_the_start() {
 }
 
 #[test]
-fn image_symlinks_at_mount_points_are_hidden() {
+fn mounts_cover_symlinks_that_the_image_has_at_their_mount_points() {
     if !is_root() {
         return;
     }

@@ -264,7 +264,7 @@ fn image_symlink_cannot_redirect_volume_over_sandbox_mounts() {
 }
 
 #[test]
-fn sized_volume_is_limited_encrypted_and_persistent() {
+fn volume_with_a_size_enforces_that_size_is_encrypted_and_keeps_its_data() {
     if !is_root() {
         return;
     }
@@ -329,7 +329,7 @@ fn sized_volume_is_limited_encrypted_and_persistent() {
 }
 
 #[test]
-fn bind_mount_follows_allowlist_and_maps_owner() {
+fn bind_mount_requires_an_allowlisted_path_and_maps_file_ownership_into_the_task() {
     if !is_root() {
         return;
     }

@@ -111,7 +111,7 @@ mod tests {
     }
 
     #[test]
-    fn least_loaded_replica_is_picked_and_ties_rotate() {
+    fn load_balancer_picks_the_least_loaded_replica_and_breaks_ties_round_robin() {
         let mut balancer = Balancer::default();
         assert_eq!(balancer.acquire(&[]), None);
         balancer.set(&[backend(1), backend(2), backend(3)]);

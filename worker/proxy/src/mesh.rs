@@ -335,7 +335,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn mesh_loop_wakes_at_its_earliest_deadline_but_keeps_a_minimum_interval() {
+    fn proxy_timer_fires_at_the_earliest_deadline_but_not_sooner_than_the_retry_interval() {
         let now = Instant::now();
         let in_time = |time| Some(now + time);
         assert_eq!(

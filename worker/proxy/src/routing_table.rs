@@ -567,7 +567,7 @@ mod tests {
     }
 
     #[test]
-    fn connection_needs_upstream_on_source_service_and_allow_rule_on_destination() {
+    fn connection_is_allowed_only_if_the_client_declares_it_and_the_destination_allows_it() {
         let table = table();
         let web = &table.local_tasks[&task(1)];
         let peer = |name: &str, port| {
@@ -653,7 +653,7 @@ mod tests {
     }
 
     #[test]
-    fn task_accepts_allowed_services_and_external_clients() {
+    fn task_accepts_connections_only_from_the_services_and_external_clients_that_it_allows() {
         let table = table();
         for (caller, peer, access) in [
             ("web", 2, PortAccess::Any),

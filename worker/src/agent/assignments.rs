@@ -356,7 +356,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn manager_that_is_behind_the_last_seen_assignments_is_rejected() {
+    fn worker_rejects_assignments_that_are_older_than_those_it_has_already_seen() {
         let mut assignments = with_one_task();
         let seen = assignments.seen;
         for got in [
@@ -399,7 +399,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn manager_session_must_start_with_the_full_set_of_assignments() {
+    fn first_assignment_update_of_a_session_must_contain_all_assignments() {
         let mut assignments = with_one_task();
         assignments
             .start_session(ClusterPosition { epoch: 1, index: 9 })
@@ -413,7 +413,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn secret_is_dropped_when_its_last_task_stops() {
+    fn worker_discards_a_secret_when_the_last_task_that_uses_it_stops() {
         let mut assignments = with_one_task();
         assert_eq!(
             assignments.secrets.get(SecretId::from_bytes([5; 16])),

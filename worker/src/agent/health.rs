@@ -191,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn task_is_unhealthy_after_consecutive_failures_or_failed_start() {
+    fn task_is_unhealthy_after_consecutive_failed_health_checks_or_a_failed_startup() {
         let check = resolve(
             health_check(|health| {
                 health.tcp_port = 80;

@@ -170,7 +170,7 @@ mod tests {
     }
 
     #[test]
-    fn task_start_marker_survives_the_loss_of_the_status_database() {
+    fn worker_remembers_that_it_started_a_task_even_if_its_status_database_is_lost() {
         let directory = tempfile::tempdir().expect("directory");
         let task = TaskId::from_bytes([1; 16]);
         let status = |state: State| Observed {

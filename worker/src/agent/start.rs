@@ -407,7 +407,7 @@ mod tests {
     }
 
     #[test]
-    fn service_env_overrides_image_env_in_place() {
+    fn service_environment_overrides_image_variables_without_reordering_them() {
         let service = wire::ServiceSpec {
             command: words("/x"),
             environment: words("B=2=3 C="),

@@ -162,7 +162,7 @@ mod tests {
     }
 
     #[test]
-    fn task_stopped_by_the_host_is_shut_down_whatever_its_exit_code() {
+    fn task_stopped_by_the_host_is_reported_as_shut_down_regardless_of_its_exit_code() {
         for cause in [ExitCause::Code(0), ExitCause::Code(1), ExitCause::Signal(9)] {
             let exit = ExitRecord {
                 stopped_by_host: true,

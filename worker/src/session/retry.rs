@@ -94,7 +94,7 @@ mod tests {
     }
 
     #[test]
-    fn reconnect_policy_can_retry_the_last_manager() {
+    fn worker_can_be_told_to_reconnect_to_the_manager_that_it_tried_last() {
         let managers: Vec<String> = ["a", "b", "c"].map(String::from).into();
         for seed in 0..9 {
             let mut retry = ReconnectPolicy::new(seed);
@@ -127,7 +127,7 @@ mod tests {
     }
 
     #[test]
-    fn reconnect_backoff_grows_per_round_of_managers_and_resets_after_a_session() {
+    fn reconnect_delay_grows_after_trying_all_managers_and_resets_after_a_successful_session() {
         for seed in 0..50 {
             let mut retry = ReconnectPolicy::new(seed);
             let first: Vec<_> = (0..2).map(|_| retry.next_delay(false, 3)).collect();

@@ -110,7 +110,7 @@ async fn requests_to_a_published_port_keep_succeeding_during_a_launcher_restart(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn requests_keep_succeeding_during_a_proxy_upgrade_and_proxy_exits_when_unused() {
+async fn proxy_upgrade_causes_no_failed_request_and_the_proxy_exits_once_it_is_unused() {
     if !is_root() {
         return;
     }

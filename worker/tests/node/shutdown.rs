@@ -3,7 +3,7 @@
 use super::*;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn host_shutdown_marks_the_node_not_ready_and_reports_its_task_before_the_exit() {
+async fn worker_reports_itself_not_ready_and_its_task_stopped_before_the_host_shuts_down() {
     if !is_root() {
         return;
     }

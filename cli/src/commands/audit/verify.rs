@@ -412,7 +412,7 @@ mod tests {
     }
 
     #[test]
-    fn audit_verification_reports_managers_whose_chain_head_cannot_be_compared() {
+    fn audit_verification_reports_managers_whose_latest_record_hash_cannot_be_compared() {
         let (log, heads) = log(6, 2);
         let silent = ReportedAuditChainHead {
             who: "manager-2".into(),
@@ -429,7 +429,7 @@ mod tests {
     }
 
     #[test]
-    fn audit_chain_head_is_parsed_from_argument_or_file() {
+    fn expected_audit_log_hash_is_parsed_from_an_argument_or_a_file() {
         let (_, heads) = log(2, 2);
         let text = heads[2].to_string();
         assert_eq!(parse_head(&text), Ok(heads[2]));

@@ -80,7 +80,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn invalid_join_token_is_rejected_locally() {
+    fn cli_rejects_a_malformed_join_token_without_contacting_a_manager() {
         let directory = tempfile::tempdir().expect("a temporary directory");
         let path = directory.path().join("t");
         std::fs::write(&path, "BULKHEAD-1-hunter2").expect("writable");

@@ -448,7 +448,7 @@ mod tests {
     }
 
     #[test]
-    fn dev_cluster_directory_round_trips_and_unrelated_directories_are_rejected() {
+    fn dev_cluster_can_be_reloaded_from_its_directory_but_not_from_an_unrelated_one() {
         let temp = tempfile::tempdir().expect("a directory");
         let directory = ClusterDir::at(&temp.path().join("dev")).expect("short enough");
         assert_eq!(directory.cluster().map_err(|e| e.code()), Err(Code::DevAbsent));

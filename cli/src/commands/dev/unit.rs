@@ -219,7 +219,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn daemon_is_restarted_unless_exit_is_clean_or_fatal() {
+    fn dev_cluster_restarts_a_daemon_unless_it_exited_cleanly_or_with_a_fatal_error() {
         let exited = |code: i32| ExitStatus::from_raw(code << 8);
         let (short, long, wait) = (
             Duration::from_millis(5),

@@ -109,7 +109,7 @@ mod tests {
     }
 
     #[test]
-    fn docker_socket_mount_is_rejected_with_stack_file_error() {
+    fn docker_api_rejects_mounting_the_docker_socket_with_the_same_error_as_a_stack_file() {
         let mut spec = web_service_request();
         spec["TaskTemplate"]["ContainerSpec"]["Mounts"] =
             json!([{ "Type": "bind", "Source": "/var/run/docker.sock", "Target": "/x" }]);

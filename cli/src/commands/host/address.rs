@@ -117,7 +117,7 @@ mod tests {
     }
 
     #[test]
-    fn ambiguous_address_error_lists_the_candidates() {
+    fn advertise_address_detection_fails_and_lists_candidates_if_there_are_several() {
         let error = choose_from(&[("eth0", "192.0.2.1"), ("eth1", "198.51.100.1")]).expect_err("ambiguous");
         assert!(
             error.reason().contains("192.0.2.1 (eth0), 198.51.100.1 (eth1)"),

@@ -90,7 +90,7 @@ mod tests {
     }
 
     #[test]
-    fn packed_image_is_read_from_tar_and_directory() {
+    fn image_built_by_image_pack_can_be_read_from_a_tar_file_or_a_directory() {
         let image = read(&packed(), None).expect("the packed image is valid");
         assert_eq!(image.reference.as_deref(), Some("web:1"));
         assert_eq!(image.layers.len(), 1);
@@ -211,7 +211,7 @@ mod tests {
     }
 
     #[test]
-    fn nested_index_resolves_to_supported_platform_within_depth_limit() {
+    fn nested_image_index_resolves_to_the_supported_platform_unless_nested_too_deeply() {
         assert!(nested(&["arm64", "amd64"], 1).is_ok());
         assert!(nested(&["amd64"], limits::MAX_INDEX_DEPTH).is_ok());
         assert_eq!(

@@ -451,7 +451,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn paused_or_running_update_has_not_converged() {
+    async fn service_does_not_count_as_converged_while_its_update_is_running_or_paused() {
         let up = [task(1, 1, TaskState::Running, "a")];
         let paused = service(spec("a", 1), UpdateState::Paused);
         assert_eq!(

@@ -218,7 +218,7 @@ mod tests {
     }
 
     #[test]
-    fn repeated_exits_are_a_crash_loop() {
+    fn repeated_task_exits_are_detected_as_a_crash_loop() {
         use RestartCondition::{Any, None, OnFailure};
         use TaskState::{Assigned, Complete, Failed, Lost, Rejected, Running, Shutdown};
         check(Any, 0, &[Failed, Failed, Running], "open");

@@ -117,7 +117,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn diff_lists_changed_fields_without_variable_values() {
+    fn service_diff_lists_changed_fields_but_hides_environment_variable_values() {
         let old = ServiceSpec {
             name: "web".into(),
             image_name: "web:1".into(),

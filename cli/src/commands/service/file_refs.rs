@@ -94,7 +94,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn secret_target_is_a_file_name_or_a_path() {
+    fn target_option_of_the_secret_flag_accepts_a_file_name_or_a_path() {
         for (text, source, name, path) in [
             ("db", "", "db", ""),
             ("db,target=password", "db", "password", ""),
@@ -128,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn config_target_defaults_to_the_root_directory() {
+    fn config_without_a_target_path_is_mounted_in_the_root_directory() {
         let target_path = |text: &str| config(text).map(|reference| reference.path);
         assert_eq!(target_path("site.conf"), Ok("/site.conf".into()));
         assert_eq!(

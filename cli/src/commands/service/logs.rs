@@ -213,7 +213,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn task_is_selected_by_slot_name_or_id() {
+    fn logs_command_selects_a_task_by_replica_name_or_task_id() {
         let title = "shop_web.2@w1".to_owned();
         let id = text::id(&[7; 16]);
         for (wanted, expected) in [

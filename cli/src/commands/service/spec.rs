@@ -505,7 +505,7 @@ mod tests {
     }
 
     #[test]
-    fn explicit_zero_duration_does_not_select_the_default() {
+    fn duration_flag_set_to_zero_is_not_replaced_by_its_default() {
         let spec = created("--name web web:1 --stop-grace-period 0s --update-monitor 0s")
             .expect("the command line is valid");
         assert_eq!(

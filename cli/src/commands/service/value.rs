@@ -147,7 +147,7 @@ mod tests {
     }
 
     #[test]
-    fn health_command_is_shell_or_exec_form() {
+    fn health_check_command_is_parsed_in_shell_form_or_exec_form() {
         assert_eq!(
             health_command("a b"),
             Ok(vec!["/bin/sh".into(), "-c".into(), "a b".into()])
@@ -166,7 +166,7 @@ mod tests {
     }
 
     #[test]
-    fn scale_requires_service_and_count() {
+    fn scale_argument_must_contain_a_service_name_and_a_replica_count() {
         assert_eq!(scale("web=3"), Ok(("web".into(), 3)));
         for bad in ["web", "=3", "web=-1", "web=x", "web=100001"] {
             assert!(scale(bad).is_err(), "{bad}");

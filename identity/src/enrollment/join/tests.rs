@@ -172,7 +172,7 @@ async fn join_succeeds_if_a_root_ca_rotation_ends_during_the_request() {
 }
 
 #[tokio::test]
-async fn worker_join_reports_each_step() {
+async fn joining_worker_reports_progress_for_each_step() {
     let manager = FakeManager::new(Role::Worker);
     let (address, _server) = manager.serve().await;
     let (outcome, steps) = join(&[&address], manager.join_token()).await;
@@ -229,7 +229,7 @@ async fn join_retried_after_lost_response_does_not_create_second_node() {
 }
 
 #[tokio::test]
-async fn join_retry_after_rejection_uses_new_key() {
+async fn node_generates_a_new_key_when_it_retries_a_rejected_join() {
     let mut manager = FakeManager::new(Role::Worker);
     manager.failure = Some((tonic::Code::PermissionDenied, Code::JoinTokenRejected));
     let (address, _server) = manager.serve().await;

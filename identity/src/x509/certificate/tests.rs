@@ -358,7 +358,7 @@ fn certificate_with_unsupported_key_or_signature_algorithm_is_rejected() {
 }
 
 #[test]
-fn reloaded_ca_signs_only_for_its_cluster() {
+fn ca_loaded_from_storage_signs_certificates_only_for_its_own_cluster() {
     let authority = authority();
     let again = Authority::from_parts(authority.root_der(), authority.key_pkcs8()).expect("our own root");
     let key = Key::generate().expect("a key");

@@ -43,7 +43,7 @@ fn with(
 }
 
 #[test]
-fn each_mismatch_between_certificate_and_template_is_reported() {
+fn each_difference_between_an_issued_certificate_and_the_requested_one_is_reported() {
     use TemplateMismatchError as D;
     let signer = named("a root");
     let (root, key) = (root(&signer), public(&Key::generate().expect("a key")));
@@ -118,7 +118,7 @@ fn each_mismatch_between_certificate_and_template_is_reported() {
 }
 
 #[test]
-fn cross_certificate_must_match_name_key_and_path_length() {
+fn cross_certificate_is_rejected_if_its_name_key_or_path_length_is_not_as_requested() {
     use TemplateMismatchError as D;
     let (signer, next) = (authority(), authority());
     let (root, next_root) = (root(&signer), self::root(&next));

@@ -348,7 +348,7 @@ mod tests {
     }
 
     #[test]
-    fn retried_cluster_update_is_noop_even_after_later_updates() {
+    fn retrying_an_applied_cluster_update_changes_nothing_even_after_later_updates() {
         let mut state = state([]);
         let raise = |old: &Cluster| {
             Ok(Cluster {
@@ -366,7 +366,7 @@ mod tests {
     }
 
     #[test]
-    fn certificate_validity_is_bounded() {
+    fn certificate_validity_period_outside_the_allowed_range_is_rejected() {
         let update = |validity: Duration| {
             let request = UpdateClusterRequest {
                 node_certificate_validity_ms: u64::try_from(validity.as_millis()).expect("small"),
@@ -500,7 +500,7 @@ mod tests {
     }
 
     #[test]
-    fn external_signer_requires_valid_address_and_no_key() {
+    fn external_signer_setting_is_rejected_with_an_invalid_address_or_with_a_ca_private_key() {
         let (cluster, _) = cluster_with_root();
         let external = cluster_with_root().1;
         let request = |signer| RotateRootRequest {
@@ -547,7 +547,7 @@ mod tests {
     }
 
     #[test]
-    fn signer_address_can_change_only_if_signer_exists() {
+    fn external_signer_address_can_be_changed_only_if_the_cluster_uses_an_external_signer() {
         let here = signer("https://signer.example:8443");
         let status = validate_signer_update(&cluster(), Some(&here)).expect_err("there is none");
         assert_error(&status, Code::Conflict, "no external signer", "ca rotate");
@@ -564,7 +564,7 @@ mod tests {
     }
 
     #[test]
-    fn ca_rotation_can_be_cancelled_only_while_old_root_ca_signs() {
+    fn ca_rotation_can_be_canceled_only_until_the_new_root_ca_starts_signing() {
         let status = cancel(&cluster(), || false).expect_err("no rotation is in progress");
         assert_error(&status, Code::Conflict, "no root rotation", "nothing to cancel");
         let rotating = |phase: RotationPhase, exposed| Cluster {

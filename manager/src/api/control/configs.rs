@@ -61,7 +61,7 @@ mod tests {
     }
 
     #[test]
-    fn replacement_config_takes_over_name_and_old_value_is_kept() {
+    fn replacing_a_config_moves_its_name_to_the_new_config_and_keeps_the_old_value() {
         let mut state = state([]);
         let first = request(1, "a");
         let planned = plan(create(&state, &first).expect("good"));

@@ -163,7 +163,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn discovery_api_requires_service_opt_in_and_call_from_node_of_task() {
+    fn task_may_use_discovery_api_only_if_its_service_enables_it_and_its_own_node_calls() {
         let placed = |id: u8, service: u8| {
             task(id, service, |task| {
                 task.node_id = vec![1; 16];

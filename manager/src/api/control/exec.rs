@@ -234,7 +234,7 @@ mod tests {
     }
 
     #[test]
-    fn task_is_selected_by_service_slot_or_id() {
+    fn exec_selects_a_task_by_service_name_replica_number_or_task_id() {
         let state = fixture();
         let id = id_text(&[22; 16]);
         for (selector, expected) in [

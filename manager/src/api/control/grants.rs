@@ -121,7 +121,7 @@ mod tests {
     }
 
     #[test]
-    fn host_access_requires_grant() {
+    fn service_that_accesses_host_resources_is_rejected_unless_an_operator_granted_access() {
         let directory = BindMount {
             source: "/srv/media/films".into(),
             path: "/films".into(),
@@ -150,7 +150,7 @@ mod tests {
     }
 
     #[test]
-    fn invalid_grants_are_rejected() {
+    fn invalid_host_access_grants_are_rejected() {
         let state = state([node(1, "m1", Role::Manager)]);
         let assert_rejected = |edit: fn(&mut CreateGrantRequest, &mut Grant), message: &str| {
             let status = create(&state, &request(edit), 7).expect_err(message);

@@ -131,7 +131,7 @@ mod tests {
     }
 
     #[test]
-    fn image_is_found_without_latest_tag() {
+    fn image_tagged_latest_is_found_by_its_name_alone() {
         let state = state([image(1, "web:latest"), image(2, "db:1")]);
         for (selector, id) in [("web", 1), ("web:latest", 1), ("db:1", 2)] {
             assert_eq!(find::<Image>(&state, selector).expect(selector).id, [id; 16]);
@@ -140,7 +140,7 @@ mod tests {
     }
 
     #[test]
-    fn image_name_cannot_shadow_an_id() {
+    fn image_name_cannot_take_precedence_over_the_id_of_another_image() {
         let id = bulkhead_proto::ImageId::from_bytes([2; 16]);
         let state_with_name = |name: String| state([image(1, &format!("{name}:latest")), image(2, "db:1")]);
         let found =

@@ -188,7 +188,7 @@ mod tests {
     }
 
     #[test]
-    fn join_token_has_defaults_and_stores_secret_hash() {
+    fn new_join_token_gets_default_settings_and_only_the_hash_of_its_secret_is_stored() {
         let mut state = state([]);
         let plan = create(&state, &request(), &secret(1), "", 1_000).expect("planned");
         apply_plan(&mut state, &request().request_id, plan);

@@ -164,7 +164,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn idle_or_backdated_task_log_does_not_block_merging_of_other_logs() {
+    async fn task_log_that_is_idle_or_has_old_timestamps_does_not_block_merging_of_other_logs() {
         let every = |ms, times: &'static [i64]| {
             stream::unfold((), move |()| async move {
                 tokio::time::sleep(Duration::from_millis(ms)).await;

@@ -331,7 +331,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn followed_log_resumes_after_worker_reconnects_until_task_stops() {
+    async fn following_a_task_log_resumes_after_the_worker_reconnects_and_ends_when_the_task_stops() {
         let worker = ReconnectingWorker::default();
         let one = LogsRequest {
             task: id_text(&[20; 16]),

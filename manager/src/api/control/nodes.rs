@@ -480,7 +480,7 @@ mod tests {
     }
 
     #[test]
-    fn role_change_can_be_requested_and_cancelled() {
+    fn node_promotion_or_demotion_can_be_requested_and_canceled() {
         let mut state = cluster_of(&[(1, NodeStatus::Ready), (2, NodeStatus::Ready)]);
         let step = |state: &mut State, id: u8, decided: Result<Plan, Status>| {
             apply_plan(state, &[id; 16], plan(decided.expect("planned")));
@@ -562,7 +562,7 @@ mod tests {
     }
 
     #[test]
-    fn clone_alarm_can_be_cleared_only_for_manager() {
+    fn alarm_about_a_copied_node_key_can_be_cleared_only_for_a_manager() {
         let mut state = state([
             with_clone(node(1, "one", Role::Worker), 7),
             with_clone(node(2, "boss", Role::Manager), 8),
@@ -585,7 +585,7 @@ mod tests {
     }
 
     #[test]
-    fn quarantine_revokes_keys_and_is_permanent() {
+    fn quarantining_a_node_revokes_its_keys_and_cannot_be_undone() {
         let mut state = state([
             with_key(node(1, "one", Role::Worker)),
             with_key(node(2, "boss", Role::Manager)),
@@ -621,7 +621,7 @@ mod tests {
     }
 
     #[test]
-    fn node_removal_does_not_break_quorum_and_does_not_apply_to_operators() {
+    fn node_removal_is_rejected_if_it_would_break_quorum_or_targets_an_operator() {
         let state = state([
             with_key(node(1, "boss", Role::Manager)),
             node(2, "ops", Role::Operator),

@@ -284,7 +284,7 @@ mod tests {
     }
 
     #[test]
-    fn node_name_cannot_shadow_an_id() {
+    fn node_name_cannot_take_precedence_over_the_id_of_another_node() {
         let id = NodeId::from_bytes([0xAA; 16]).to_string();
         let short = &id[..SHORT_ID_CHARS];
         let named = |name: &str| state([node(0xAA, "victim", Role::Worker), node(1, name, Role::Worker)]);
@@ -297,7 +297,7 @@ mod tests {
     }
 
     #[test]
-    fn object_named_like_an_id_is_found_by_its_own_id() {
+    fn object_whose_name_looks_like_an_id_is_still_found_by_its_real_id() {
         let name = "a".repeat(26);
         let state = state([node(1, &name, Role::Worker)]);
         let own = NodeId::from_bytes([1; 16]).to_string();

@@ -476,7 +476,7 @@ mod tests {
     }
 
     #[test]
-    fn removing_service_marks_it_for_removal_and_is_idempotent() {
+    fn removing_a_service_only_marks_it_for_deletion_and_can_be_repeated() {
         let mut state = state([
             image(1, "web:1"),
             service(9, "shop", 2, |spec| spec.image_id = vec![1; 16]),

@@ -284,7 +284,7 @@ mod tests {
     }
 
     #[test]
-    fn invalid_service_rejects_whole_stack() {
+    fn stack_deploy_is_rejected_entirely_if_one_service_is_invalid() {
         let state = state([
             image(1, "web:1"),
             service(9, "other", 1, |spec| {

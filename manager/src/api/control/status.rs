@@ -123,7 +123,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn failure_tolerance_counts_voters_above_quorum() {
+    fn number_of_tolerated_manager_failures_is_the_number_of_voters_beyond_quorum() {
         let check = |voters: u64, down: &[u64], expected| {
             let voters: BTreeSet<u64> = (1..=voters).collect();
             assert_eq!(

@@ -159,7 +159,7 @@ mod tests {
     }
 
     #[test]
-    fn task_list_has_names_and_hides_terminated_tasks_by_default() {
+    fn task_list_includes_task_names_and_hides_terminated_tasks_by_default() {
         let state = fixture();
         let query = |service: &str, node: &str, all| ListRequest {
             service: service.into(),

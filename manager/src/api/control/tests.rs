@@ -265,7 +265,7 @@ async fn retried_join_token_creation_returns_valid_token_whose_secret_is_not_sto
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn issued_operator_is_authorized_until_revoked() {
+async fn operator_certificate_is_authorized_from_issuance_until_revocation() {
     let manager = Manager::start().await;
     let mut client = client(&manager);
     let (key, _) = generate_key();

@@ -149,7 +149,7 @@ mod tests {
     }
 
     #[test]
-    fn volume_key_is_created_and_deleted_with_volume() {
+    fn volume_encryption_key_is_created_and_deleted_together_with_its_volume() {
         let mut state = state([]);
         let request = CreateVolumeRequest {
             request_id: vec![5; 16],

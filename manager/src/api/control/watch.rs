@@ -130,7 +130,7 @@ mod tests {
     }
 
     #[test]
-    fn watch_batches_filter_events_by_object_kind_and_advance_log_index() {
+    fn watch_stream_filters_events_by_object_kind_and_still_advances_its_log_index() {
         let service = put(4, Service::default());
         let messages = batches(&[secret(3, 1), service], &[Kind::Service], 9);
         assert_eq!(
@@ -145,7 +145,7 @@ mod tests {
     }
 
     #[test]
-    fn watch_batch_that_ends_within_transaction_reports_previous_log_index() {
+    fn watch_message_with_only_part_of_a_transaction_reports_the_previous_log_index() {
         let large = MAX_BATCH_BYTES / 2 + 1;
         let messages = batches(&[secret(5, large), secret(5, large), secret(6, large)], &[], 6);
         let indexes: Vec<u64> = messages.iter().map(|message| message.index).collect();

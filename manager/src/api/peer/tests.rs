@@ -26,7 +26,7 @@ fn transaction(change: impl FnOnce(&mut Transaction)) -> Vec<u8> {
 }
 
 #[test]
-fn only_valid_client_transactions_are_forwarded() {
+fn leader_accepts_a_forwarded_transaction_only_if_it_is_a_valid_client_transaction() {
     assert_eq!(check_forwarded(&transaction(|tx| tx.at = 7)), Ok(7));
     let rejected = [
         transaction(|tx| tx.term = 3),
@@ -71,7 +71,7 @@ async fn enroll_manager(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn joining_manager_gets_key_ring_only_for_its_own_key() {
+async fn joining_manager_receives_the_key_ring_encrypted_only_to_its_own_public_key() {
     let manager = Manager::start().await;
     let enrolled = Box::pin(enroll_manager(&manager, WireRole::Manager)).await;
     assert!(enrolled.member.is_some_and(|member| member > MemberId(1)));

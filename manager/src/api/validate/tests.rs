@@ -111,7 +111,7 @@ fn all_service_spec_errors_are_reported_with_hints() {
 }
 
 #[test]
-fn tls_requires_published_port_and_one_certificate() {
+fn service_with_tls_must_publish_a_port_and_have_exactly_one_certificate() {
     let site = |name: &str, tls_port| SecretReference {
         tls_port,
         ..secret(name)
@@ -215,7 +215,7 @@ fn image_command_environment_and_user_are_validated() {
 }
 
 #[test]
-fn errors_never_contain_environment_values() {
+fn service_spec_validation_errors_never_contain_environment_variable_values() {
     let mut invalid = valid_spec();
     invalid.environment = words(&["A=1", "A=canary-5", "bad name=canary-5", "canary-5"]);
     let errors = format!("{:?}", validate_spec(&invalid).expect_err("wrong"));
@@ -352,7 +352,7 @@ fn out_of_range_numbers_in_service_spec_are_rejected() {
 }
 
 #[test]
-fn spec_size_and_error_count_are_bounded() {
+fn service_spec_size_and_number_of_reported_validation_errors_are_limited() {
     check(
         |spec| spec.environment = (0..3).map(|n| format!("A{n}={}", "x".repeat(30 << 10))).collect(),
         &["spec"],
@@ -365,7 +365,7 @@ fn spec_size_and_error_count_are_bounded() {
 /// A port is bound to the worker's configured address unless the spec gives one valid address. Malformed
 /// addresses are rejected.
 #[test]
-fn publish_address_must_be_canonical_or_absent() {
+fn bind_address_of_a_published_port_must_be_in_canonical_form_if_set() {
     let accepted = |address_v6: &[u8], address: u32| {
         let mut request = valid_spec();
         request.ports = vec![PublishedPort {

@@ -117,7 +117,7 @@ mod tests {
     }
 
     #[test]
-    fn unknown_key_is_never_allowed_for_method_that_requires_known_key() {
+    fn caller_with_an_unregistered_key_is_denied_by_every_rpc_that_requires_registration() {
         each(|method, caller, key, age, got| {
             let listed = matches!(
                 method.key_check(),
@@ -135,7 +135,7 @@ mod tests {
     }
 
     #[test]
-    fn stale_raft_replica_does_not_authorize_callers_from_its_node_keys() {
+    fn manager_with_stale_state_does_not_use_its_list_of_node_keys_to_authorize_callers() {
         each(|method, caller, key, age, got| {
             let applies = method.callers().contains(caller) && method.key_check() == CallerKeyCheck::Listed;
             if applies && age == RaftReplicaFreshness::Stale {
@@ -150,7 +150,7 @@ mod tests {
     }
 
     #[test]
-    fn only_up_to_date_raft_replica_reports_cloned_node() {
+    fn manager_reports_a_copied_node_key_only_if_its_state_is_up_to_date() {
         each(|method, caller, key, age, got| {
             let listed = matches!(
                 method.key_check(),
@@ -168,7 +168,7 @@ mod tests {
     }
 
     #[test]
-    fn up_to_date_raft_replica_allows_permitted_caller_with_known_key() {
+    fn manager_with_up_to_date_state_allows_a_caller_with_a_registered_key_and_permitted_role() {
         each(|method, caller, key, age, got| {
             let called_rightly = method.callers().contains(caller);
             let proven = key == CallerKeyStatus::Listed || caller == Caller::Local;

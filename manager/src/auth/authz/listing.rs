@@ -136,7 +136,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_standby_key_stays_listed_during_role_change() {
+    fn after_a_role_change_the_certificate_for_the_old_role_stays_valid_only_for_a_standby() {
         let key = KeyId::from_bytes([7; 32]);
         let check = |record: WireRole, role: Role, want: CallerKeyStatus| {
             let node = Node {

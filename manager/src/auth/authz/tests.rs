@@ -73,7 +73,7 @@ fn peer(identity: &bulkhead_identity::Identity) -> Peer {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn every_method_allows_only_its_listed_callers() {
+async fn every_rpc_method_allows_only_the_caller_roles_declared_for_it() {
     let manager = Manager::start().await;
     let worker = manager.add_node(Role::Worker, "worker-1").await;
     let layer = |fresh| AuthzLayer(authorizer(&manager, fresh, &manager.stop));
@@ -146,7 +146,7 @@ impl http_body::Body for PendingBody {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn shutdown_closes_every_open_stream() {
+async fn manager_shutdown_closes_every_open_grpc_stream() {
     let manager = Manager::start().await;
     let stop = CancellationToken::new();
     let layer = AuthzLayer(authorizer(&manager, manager.fresh.clone(), &stop));
@@ -195,7 +195,7 @@ impl Clock for HourLaterClock {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn shutdown_delivers_completed_response_and_reports_unknown_outcome_for_withheld_one() {
+async fn manager_shutdown_delivers_finished_responses_and_reports_unknown_outcome_for_the_rest() {
     let done = || {
         let mut trailers = http::HeaderMap::new();
         tonic::Status::ok("").add_header(&mut trailers).expect("a status");
@@ -302,7 +302,7 @@ fn audit_count(manager: &Manager, action: AuditAction) -> usize {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn superseded_key_is_denied_and_audited_once() {
+async fn request_with_a_replaced_node_key_is_denied_and_audited_once() {
     let manager = Manager::start().await;
     let worker = manager.add_node(Role::Worker, "worker-1").await;
     let grace = i64::try_from(limits::SUPERSEDED_GRACE.as_millis()).expect("short");
@@ -379,7 +379,7 @@ async fn superseded_key_is_denied_and_audited_once() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn reenrollment_with_replaced_key_raises_clone_alarm_only_if_signed() {
+async fn reenrollment_with_a_replaced_key_raises_an_alarm_only_if_the_caller_proves_possession() {
     let manager = Manager::start().await;
     let worker = manager.add_node(Role::Worker, "worker-1").await;
     let grace = i64::try_from(limits::SUPERSEDED_GRACE.as_millis()).expect("short");

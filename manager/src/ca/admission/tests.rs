@@ -98,7 +98,7 @@ fn admit(state: &mut State, request: EnrollRequest) -> NodeId {
 }
 
 #[test]
-fn role_and_labels_come_from_join_token() {
+fn joining_node_gets_its_role_and_labels_from_the_join_token() {
     let mut state = state();
     let node = admit(&mut state, request(1, WireRole::Worker, csr()));
     let node = state.node(node).expect("admitted");
@@ -131,7 +131,7 @@ fn managers_get_distinct_member_ids_and_names() {
 }
 
 #[test]
-fn test_cluster_accepts_simulated_workers() {
+fn cluster_in_test_mode_allows_simulated_workers_to_join() {
     let mut state = state();
     let test_cluster = Cluster {
         allow_fault_injection: true,
@@ -270,7 +270,7 @@ fn join_is_pending_until_approved() {
 }
 
 #[test]
-fn admitted_node_can_retry_after_token_is_deleted() {
+fn admitted_node_can_repeat_its_join_request_after_the_join_token_is_deleted() {
     let mut state = state();
     let csr = csr();
     let join_request = |role| request(1, role, csr.clone());
@@ -328,7 +328,7 @@ fn join_with_key_that_operator_rejected_is_denied() {
 }
 
 #[test]
-fn advertise_address_must_be_dialable() {
+fn join_is_rejected_if_other_nodes_could_not_connect_to_the_advertise_address() {
     for good in [
         "10.0.0.1:7443",
         "manager-1.example.org:1",
@@ -354,7 +354,7 @@ fn advertise_address_must_be_dialable() {
 }
 
 #[test]
-fn node_description_is_truncated_and_escaped() {
+fn description_sent_by_a_joining_node_is_truncated_and_escaped() {
     let description = sanitize_description(NodeDescription {
         hostname: "x\n".repeat(1_000),
         features: vec![Default::default(); 1_000],
@@ -392,7 +392,7 @@ fn machine_with_two_roles() -> (State, NodeId, NodeId) {
 }
 
 #[test]
-fn node_added_to_existing_machine_gets_name_and_labels_of_existing_node() {
+fn worker_that_joins_on_a_managers_machine_shares_the_managers_name_and_labels() {
     let (state, manager, worker) = machine_with_two_roles();
     let named = state.named::<Node>("web").expect("the machine");
     assert_eq!(named.id, worker.to_wire());
@@ -403,7 +403,7 @@ fn node_added_to_existing_machine_gets_name_and_labels_of_existing_node() {
 }
 
 #[test]
-fn removing_one_role_of_two_role_machine_leaves_other_node_with_the_name() {
+fn machine_that_is_manager_and_worker_keeps_its_name_when_either_role_is_removed() {
     let (state, manager, worker) = machine_with_two_roles();
     for (removed, role) in [(manager, WireRole::Worker), (worker, WireRole::Manager)] {
         let mut state = state.clone();
@@ -417,7 +417,7 @@ fn removing_one_role_of_two_role_machine_leaves_other_node_with_the_name() {
 }
 
 #[test]
-fn worker_cannot_claim_the_machine_of_a_manager() {
+fn ordinary_worker_cannot_join_under_the_name_of_an_existing_manager() {
     let mut state = state();
     admit(&mut state, request(2, WireRole::Manager, csr()));
     let exact = EnrollRequest {

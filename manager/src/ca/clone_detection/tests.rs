@@ -37,7 +37,7 @@ fn id(key: &NodeKey) -> KeyId {
 }
 
 #[test]
-fn using_new_node_key_supersedes_older_keys_of_same_role() {
+fn first_use_of_a_new_node_key_invalidates_the_nodes_older_keys_for_that_role() {
     const W: Role = Role::Worker;
     const M: Role = Role::Manager;
     const S: Role = Role::Standby;
@@ -119,7 +119,7 @@ fn list_of_replaced_node_keys_has_size_limit_and_its_entries_expire() {
 }
 
 #[test]
-fn replaced_key_indicates_cloned_node_only_if_connection_opened_after_grace_period() {
+fn connection_with_a_replaced_key_raises_a_key_copy_alarm_only_after_the_grace_period() {
     let grace = millis(limits::SUPERSEDED_GRACE);
     let key = SupersededKey {
         at: AT,
@@ -168,7 +168,7 @@ fn cloned(role: WireRole) -> (State, CloneReport) {
 }
 
 #[test]
-fn cloned_worker_is_quarantined_and_cloned_manager_only_reported() {
+fn copied_key_quarantines_a_worker_but_only_raises_an_alarm_for_a_manager() {
     for (role, quarantined) in [
         (WireRole::Worker, true),
         (WireRole::Standby, true),
@@ -203,7 +203,7 @@ fn cloned_worker_is_quarantined_and_cloned_manager_only_reported() {
 }
 
 #[test]
-fn clone_report_not_confirmed_by_cluster_state_raises_no_alarm() {
+fn report_of_a_copied_node_key_is_ignored_unless_the_cluster_state_confirms_it() {
     let (state, report) = cloned(WireRole::Worker);
     let raises_alarm = |state: &State, report: CloneReport| alarm(state, &report, AT + HOUR).is_some();
     assert!(raises_alarm(&state, report.clone()));

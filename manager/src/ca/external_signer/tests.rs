@@ -360,7 +360,7 @@ async fn malformed_external_signer_response_is_rejected() {
 }
 
 #[tokio::test]
-async fn unresponsive_signer_times_out_and_recovers() {
+async fn request_to_an_unresponsive_external_signer_times_out_and_a_later_request_succeeds() {
     let (cluster, external_root, key) = (root(), root(), public());
     let wanted = worker_template(&key);
     let silent = FakeSignerServer::start(&cluster, |_, _| None).await;
@@ -424,7 +424,7 @@ async fn signer_and_manager_authenticate_each_other() {
 }
 
 #[test]
-fn signer_is_probed_periodically_and_sooner_while_failing() {
+fn external_signer_is_probed_periodically_and_more_often_while_it_is_failing() {
     let check = super::super::millis(limits::SIGNER_CHECK_INTERVAL);
     let retry = super::super::millis(limits::SIGNER_RETRY_INTERVAL);
     let mut health = ExternalSignerHealth::default();

@@ -84,7 +84,7 @@ mod tests {
     }
 
     #[test]
-    fn small_plan_steps_are_batched_into_one_transaction_with_shared_preconditions() {
+    fn leader_batches_small_planned_changes_into_one_transaction_with_shared_preconditions() {
         let batches = pack((0..100).map(|n| step(n, 10)).collect());
         let sizes: Vec<_> = batches
             .iter()
@@ -94,7 +94,7 @@ mod tests {
     }
 
     #[test]
-    fn packed_transactions_stay_within_transaction_limits() {
+    fn transactions_batched_by_the_leader_stay_within_the_size_limits() {
         let many = (0..=MAX_CHANGES).map(|_| step(1, 10)).collect();
         let large = (0..30).map(|n| step(n, 100 << 10)).collect();
         for steps in [many, large] {
@@ -119,7 +119,7 @@ mod tests {
     }
 
     #[test]
-    fn plan_steps_without_changes_produce_no_transaction() {
+    fn leader_proposes_no_transaction_if_its_plan_contains_no_changes() {
         assert_eq!(pack(Vec::new()), []);
         assert_eq!(pack(vec![Step::default()]), []);
     }

@@ -196,7 +196,7 @@ fn assigned(harness: &TestLeader, count: usize) -> bool {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn hundred_tasks_are_assigned_in_few_commits() {
+async fn leader_assigns_a_hundred_tasks_using_only_a_few_raft_commits() {
     let harness = TestLeader::start().await;
     let worker = harness.worker(1).await;
     harness.send_heartbeats(&[worker]);
@@ -219,7 +219,7 @@ async fn hundred_tasks_are_assigned_in_few_commits() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn tasks_move_off_down_worker_and_a_heartbeat_makes_the_worker_ready_again() {
+async fn tasks_are_rescheduled_when_a_worker_goes_down_and_a_heartbeat_makes_it_ready_again() {
     let harness = TestLeader::start().await;
     let (one, two) = (harness.worker(1).await, harness.worker(2).await);
     harness.send_heartbeats(&[one, two]);
@@ -262,7 +262,7 @@ async fn tasks_move_off_down_worker_and_a_heartbeat_makes_the_worker_ready_again
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn failed_task_report_triggers_replacement() {
+async fn task_is_replaced_when_its_worker_reports_that_it_failed() {
     let harness = TestLeader::start().await;
     let worker = harness.worker(1).await;
     harness.send_heartbeats(&[worker]);

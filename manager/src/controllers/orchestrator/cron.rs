@@ -223,7 +223,7 @@ mod tests {
     }
 
     #[test]
-    fn cron_run_starts_once_and_respects_overlap_policy() {
+    fn cron_service_starts_once_per_scheduled_time_and_respects_its_overlap_policy() {
         let due = |overlap| DueCronRuns {
             run_at: Some(100_000),
             manual_run: None,

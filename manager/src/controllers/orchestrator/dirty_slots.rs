@@ -65,7 +65,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_slot_marked_for_reconciliation_is_returned_once() {
+    fn replica_slot_queued_for_reconciliation_is_dequeued_only_once() {
         let mut dirty = DirtySlots::default();
         assert!(dirty.is_empty());
         [7, 2, 9, 2].into_iter().for_each(|slot| dirty.add(slot));

@@ -295,7 +295,7 @@ mod tests {
     }
 
     #[test]
-    fn restarting_worker_is_down_after_three_timeouts() {
+    fn worker_that_announced_a_restart_is_marked_down_only_after_three_heartbeat_timeouts() {
         let mut liveness = with_workers(2);
         for number in 0..2 {
             liveness.record_heartbeat(id(number), Duration::ZERO, millis(10_000));
@@ -306,7 +306,7 @@ mod tests {
     }
 
     #[test]
-    fn restarted_worker_stays_up_until_its_first_heartbeat_arrives() {
+    fn restarted_worker_is_not_marked_down_between_reconnecting_and_its_first_heartbeat() {
         let mut liveness = with_workers(1);
         liveness.record_heartbeat(id(0), Duration::ZERO, millis(10_000));
         // The new session clears the announcement after the ordinary deadline.
@@ -316,7 +316,7 @@ mod tests {
     }
 
     #[test]
-    fn restarting_workers_count_toward_a_mass_failure() {
+    fn restarting_workers_are_counted_when_detecting_that_many_workers_failed_at_once() {
         let mut liveness = with_workers(10);
         for number in 0..10 {
             let at = if number < 6 { 10_000 } else { 20_000 };
@@ -391,7 +391,7 @@ mod tests {
     }
 
     #[test]
-    fn worker_deadline_extensions_for_a_lost_manager_do_not_accumulate() {
+    fn repeated_manager_failures_do_not_keep_extending_a_workers_heartbeat_deadline() {
         let mut liveness = with_workers(2);
         liveness.reporter_lost([id(0)], millis(2_000));
         liveness.reporter_lost([id(0)], millis(2_000));
@@ -406,7 +406,7 @@ mod tests {
     }
 
     #[test]
-    fn mass_worker_failure_detection_uses_percentage_and_counts_imminent_timeouts() {
+    fn mass_failure_threshold_is_a_percentage_of_workers_including_those_about_to_time_out() {
         let with_silent = |silent: u8| {
             let mut liveness = with_workers(30);
             (silent..30)

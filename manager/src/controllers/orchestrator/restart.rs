@@ -129,7 +129,7 @@ mod tests {
     }
 
     #[test]
-    fn restart_condition_applies_only_to_application_exits() {
+    fn restart_policy_condition_applies_only_if_the_application_itself_exited() {
         use RestartCondition::{Any, None, OnFailure, Unspecified};
         use TaskState::{Complete, Failed, Lost, Rejected, Shutdown};
         for (condition, state, expected) in [
@@ -150,7 +150,7 @@ mod tests {
     }
 
     #[test]
-    fn task_stopped_by_its_host_is_replaced_under_any_condition_without_counting_an_attempt() {
+    fn task_stopped_by_its_host_is_always_replaced_and_uses_up_no_restart_attempt() {
         for condition in [
             RestartCondition::Any,
             RestartCondition::OnFailure,

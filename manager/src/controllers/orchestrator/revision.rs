@@ -142,7 +142,7 @@ mod tests {
     }
 
     #[test]
-    fn scaling_a_service_changes_latest_spec_version_in_place() {
+    fn scaling_a_service_modifies_its_current_spec_version_instead_of_adding_one() {
         let scaled = revise(&service(), spec("web", 9, "a:1"), 6).expect("revised");
         assert_eq!((numbers(&scaled), scaled.update), (vec![1], None));
         assert_eq!(scaled.versions[0].spec, Some(spec("web", 9, "a:1")));

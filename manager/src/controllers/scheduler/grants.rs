@@ -77,7 +77,7 @@ mod tests {
     }
 
     #[test]
-    fn host_path_requires_grant_and_allowlist_entry() {
+    fn task_that_mounts_a_host_path_needs_an_operator_grant_and_a_node_that_allows_the_path() {
         let directory = BindMount {
             source: "/srv/media/films".into(),
             ..Default::default()
@@ -108,7 +108,7 @@ mod tests {
     }
 
     #[test]
-    fn allowlisted_directory_does_not_allow_host_network() {
+    fn node_that_allows_a_host_directory_does_not_thereby_allow_host_networking() {
         let request = HostAccessRequest {
             resource: HostAccess::Network,
             granted_on: vec![vec![]],

@@ -72,7 +72,7 @@ pub(super) fn pending(service: u8, slot: u8) -> wire::Task {
 
 /// A rootless node is rejected only for unsupported features that the service requests.
 #[test]
-fn rootless_node_is_rejected_for_privileged_ports_and_limits() {
+fn scheduler_skips_rootless_nodes_for_tasks_that_need_privileged_ports_or_resource_limits() {
     let mut rootless = node(1, 1_000);
     let description = rootless.description.as_mut().expect("a description");
     (
@@ -251,7 +251,7 @@ fn replicas_are_spread_over_zones_first_and_then_over_nodes() {
 }
 
 #[test]
-fn task_without_free_memory_stays_pending_with_reason() {
+fn task_stays_pending_with_a_reason_if_no_node_has_enough_free_memory() {
     let tasks = (1..=3).map(|slot| pending(9, slot)).collect();
     let cluster = ClusterFixture {
         nodes: vec![node(1, 700)],
@@ -289,7 +289,7 @@ fn stopping_task_keeps_its_reservation_until_it_exits() {
 }
 
 #[test]
-fn host_port_is_shared_by_replicas_but_not_by_services() {
+fn replicas_of_one_service_can_share_a_host_port_but_different_services_cannot() {
     let cluster = ClusterFixture {
         nodes: vec![node(1, 400)],
         services: vec![service(8, 1, &[80]), service(9, 1, &[80])],
@@ -351,7 +351,7 @@ fn ready_node_that_reports_a_shutdown_gets_no_task() {
 }
 
 #[test]
-fn hostname_constraint_cannot_place_service_with_secrets() {
+fn hostname_constraint_matches_no_node_if_the_service_uses_secrets() {
     let mut claimant = node(1, 400);
     claimant.description.as_mut().expect("described").hostname = "vault".into();
     let mut wanted = service(9, 1, &[]);
@@ -620,7 +620,7 @@ fn scheduling_pass_places_limited_number_of_tasks_and_next_pass_continues() {
 
 /// Many older unschedulable tasks do not delay a task that fits, and all of them eventually get reasons.
 #[test]
-fn reasons_for_many_unschedulable_tasks_are_written_over_several_scheduling_passes() {
+fn scheduler_spreads_status_updates_for_many_unschedulable_tasks_over_several_passes() {
     const WAITING: usize = PLACEMENTS_PER_PASS + 5;
     let mut cluster = ClusterFixture {
         nodes: vec![node(1, 4_096), node(2, 4_096)],
@@ -768,7 +768,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 256, failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn placements_match_reference_scheduler(
+    fn scheduler_places_tasks_like_a_simple_reference_implementation(
         nodes in proptest::collection::vec((0u64..12, any::<bool>(), 0u8..8), 5),
         services in proptest::collection::vec(arbitrary_service(), 1..5),
     ) {

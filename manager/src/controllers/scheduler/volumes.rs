@@ -253,7 +253,7 @@ mod tests {
     }
 
     #[test]
-    fn shared_volume_colocates_replicas_and_per_slot_volumes_do_not() {
+    fn replicas_run_on_one_node_if_they_share_a_volume_but_not_if_each_has_its_own() {
         let mut shared = cluster_with_pending_tasks(&["data"], 4);
         run_pass(&mut shared);
         assert_eq!(nodes(&shared), [Some(1); 4]);
@@ -298,7 +298,7 @@ mod tests {
 
     /// The transactions of a plan are proposed concurrently, and each may be rejected.
     #[test]
-    fn task_and_volume_share_a_node_even_if_scheduling_plan_commits_partly() {
+    fn task_and_its_volume_get_the_same_node_even_if_only_part_of_the_schedule_is_committed() {
         let mut state = cluster_with_pending_tasks(&["data"], 3);
         let volume = Volume {
             id: vec![7; 16],

@@ -38,7 +38,7 @@ async fn certificate_renewal_does_not_extend_operator_expiry() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn worker_reenrolls_after_restore_with_key_newer_than_backup() {
+async fn worker_whose_key_is_newer_than_the_backup_can_reenroll_in_the_restored_cluster() {
     let manager = Manager::start().await;
     let one = manager.add_node(Role::Worker, "one").await;
     let listed = one.current().certificate.clone();
@@ -107,7 +107,7 @@ async fn worker_reenrolls_after_restore_with_key_newer_than_backup() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn reenrollment_requires_the_nodes_committed_key() {
+async fn reenrollment_is_denied_unless_the_node_presents_its_key_from_the_cluster_state() {
     let manager = Manager::start().await;
     let (one, two) = (
         manager.add_node(Role::Worker, "one").await,
@@ -171,7 +171,7 @@ fn is_rejected_with(error: &RenewError, wanted: &str) -> bool {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn single_use_join_token_admits_one_key_idempotently() {
+async fn single_use_join_token_admits_only_one_key_but_allows_that_key_to_retry() {
     let manager = Manager::start().await;
     let join_token = manager.join_token(WireRole::Worker, 1).await;
     let mut client = EnrollmentClient::new(manager.anonymous());

@@ -73,7 +73,7 @@ async fn push_log_lines(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn worker_cannot_forge_log_lines_of_foreign_task() {
+async fn worker_cannot_forge_log_lines_of_another_workers_task() {
     let (manager, attacker, _) = start_cluster().await;
     let parts = vec![
         vec![line(ATTACKER_TASK, 1)],
@@ -139,7 +139,7 @@ async fn worker_cannot_advertise_another_workers_address() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn only_the_tasks_worker_can_serve_exec() {
+async fn exec_stream_is_accepted_only_from_the_worker_that_runs_the_task() {
     let (manager, other, owner) = start_cluster().await;
     let mut worker = TestWorkerClient::connect(&manager, &owner).await;
     worker.assignments().await;

@@ -99,7 +99,7 @@ async fn import(remote: RemoteRegistry) -> Result<(Digest, u64), RemoteRegistryE
 }
 
 #[tokio::test]
-async fn pull_uses_scoped_token_and_resumes_truncated_blobs() {
+async fn image_pull_uses_a_scoped_bearer_token_and_resumes_interrupted_blob_downloads() {
     let broken = Arc::new(Mutex::new(0));
     let (remote, serving) = serve(move |address, request| {
         let path = request

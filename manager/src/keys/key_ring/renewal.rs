@@ -318,7 +318,7 @@ mod tests {
     }
 
     #[test]
-    fn expired_key_ring_key_is_rotated_without_data_loss() {
+    fn key_ring_replaces_an_expired_encryption_key_without_losing_data() {
         let mut state = state(12);
         let age = i64::try_from(limits::KEY_ROTATION_INTERVAL.as_millis()).expect("small");
         assert_eq!(settle(&mut state, NOW + age - 1), Vec::<&str>::new());
@@ -340,7 +340,7 @@ mod tests {
     }
 
     #[test]
-    fn former_manager_cannot_decrypt_new_values() {
+    fn removed_manager_cannot_decrypt_values_encrypted_after_its_removal() {
         let away =
             |state: &mut State, change: One| commit(state, Vec::new(), vec![Change { change: Some(change) }]);
         let mut third = manager(3);

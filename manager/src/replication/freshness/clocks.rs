@@ -229,7 +229,7 @@ mod tests {
     }
 
     #[test]
-    fn leader_with_skewed_clock_transfers_leadership_once_per_interval() {
+    fn leader_with_a_skewed_clock_tries_to_transfer_leadership_at_a_limited_rate() {
         let now = Duration::from_secs(100);
         let check = |managers: usize, offsets: &[i64], expected: Option<i64>| {
             let clocks = ClockMonitor::default();
@@ -269,7 +269,7 @@ mod tests {
     }
 
     #[test]
-    fn expired_clock_sample_is_ignored() {
+    fn clock_skew_detection_ignores_clock_samples_that_are_too_old() {
         let clocks = ClockMonitor::default();
         let record = |n, at| {
             clocks
@@ -402,7 +402,7 @@ mod tests {
     }
 
     #[test]
-    fn without_other_clock_samples_only_a_clock_matching_the_local_one_is_accepted() {
+    fn clock_skew_is_unknown_without_peer_samples_unless_the_clock_matches_the_local_one() {
         let clocks = ClockMonitor::default();
         let now = Duration::from_secs(100);
         assert_eq!(clocks.ahead_of_median_ms(60_000, now), None);
@@ -410,7 +410,7 @@ mod tests {
     }
 
     #[test]
-    fn clock_offsets_are_relative_to_median_and_ignore_delayed_samples() {
+    fn clock_skew_is_measured_against_the_median_clock_and_ignores_delayed_samples() {
         let clocks = ClockMonitor::default();
         let now = Duration::from_secs(100);
         let managers = || [1, 2, 9].map(node).into();

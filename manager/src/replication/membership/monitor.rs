@@ -146,7 +146,7 @@ mod tests {
     }
 
     #[test]
-    fn demoted_manager_is_evicted_after_deadline() {
+    fn demoted_manager_that_does_not_leave_raft_by_the_deadline_is_removed() {
         let (demoted, all) = (state(Role::Standby), members(&[1, 2, 3]));
         let mut monitor = ManagerMonitor::default();
         for _ in 1..MAX_DEMOTION_CHECKS {

@@ -401,7 +401,7 @@ fn raft_log_write_recovered_after_process_kill_survives_power_loss() {
 }
 
 #[test]
-fn write_failure_stops_log_and_restart_keeps_acknowledged_data() {
+fn disk_write_failure_stops_the_raft_log_and_acknowledged_entries_survive_a_restart() {
     for fault in [Fault::Full, Fault::WriteError] {
         let mut failures = 0;
         for changes in 20..90 {
@@ -566,7 +566,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 60, failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn log_store_matches_model_after_random_operations(operations in steps(), end in 0..400_u64, seed in any::<u64>()) {
+    fn raft_log_store_matches_an_in_memory_model_after_random_operations(operations in steps(), end in 0..400_u64, seed in any::<u64>()) {
         let fs = SimFileSystem::new();
         fs.create_directory(&directory()).expect("a directory");
         fs.set_fault_after(end, Fault::WriteError);

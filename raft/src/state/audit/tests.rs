@@ -512,7 +512,7 @@ fn secret_access_changes_produce_one_audit_record_each() {
 }
 
 #[test]
-fn unaudited_changes_produce_no_audit_record() {
+fn changes_that_are_exempt_from_auditing_produce_no_audit_record() {
     let worker = |edit: fn(&mut Node)| {
         let mut node = test_node(WORKER, Role::Worker);
         edit(&mut node);
@@ -699,7 +699,7 @@ fn note(action: Action, count: u64) -> Step {
 }
 
 #[test]
-fn audit_notes_are_deduplicated_truncated_and_validated() {
+fn audit_events_submitted_by_managers_are_deduplicated_truncated_and_validated() {
     let mut state = initial_state();
     let before = state.audit().head().sequence;
     assert_eq!(apply(&mut state, 70, 1_000, vec![note(Action::Deny, 3)]), None);

@@ -29,7 +29,7 @@ fn head(last: Option<LogId>, membership: Option<LogId>) -> SnapshotMeta {
 }
 
 #[test]
-fn valid_raft_messages_pass_plausibility_checks_at_any_clock_time() {
+fn valid_raft_messages_pass_the_term_and_index_limits_at_any_wall_clock_time() {
     let (asks, leads) = (Vote::new(7, 2), Vote::new_committed(7, 2));
     let last = Some(log_id(6, 900));
     for wall_ms in [0, NOW_MS, u64::MAX] {
@@ -65,7 +65,7 @@ fn valid_raft_messages_pass_plausibility_checks_at_any_clock_time() {
 }
 
 #[test]
-fn implausible_raft_messages_are_rejected() {
+fn raft_messages_that_no_honest_member_would_send_are_rejected() {
     let bounds = PlausibilityLimits::at(NOW_MS);
     let (asks, leads) = (Vote::new(7, 2), Vote::new_committed(7, 2));
     let last = Some(log_id(6, 900));
@@ -138,7 +138,7 @@ fn implausible_raft_messages_are_rejected() {
 /// Checks that a Raft member cannot block elections by repeatedly raising the term to the highest accepted
 /// value. The next election's term must still be accepted, even by members that were offline.
 #[test]
-fn plausibility_limits_always_allow_next_raft_term_and_index() {
+fn limits_on_incoming_raft_messages_always_allow_the_next_term_and_index() {
     let mut now_ms = NOW_MS;
     for _ in 0..1_000 {
         let highest = PlausibilityLimits::at(now_ms);

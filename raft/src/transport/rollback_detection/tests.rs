@@ -62,7 +62,7 @@ fn relayed_watermarks(detector: &RollbackDetector) -> Vec<Watermark> {
 }
 
 #[test]
-fn raft_store_rollback_is_detected_from_direct_and_relayed_log_positions() {
+fn raft_store_reverted_to_an_old_copy_is_detected_from_log_positions_reported_by_peers() {
     let (leader, _) = member(1, 5, (5, 900));
     let (follower, _) = member(2, 5, (5, 900));
     let (other, _) = member(3, 5, (5, 900));
@@ -101,7 +101,7 @@ fn raft_store_rollback_is_detected_from_direct_and_relayed_log_positions() {
 /// If a member trusted forged reports of its own log position, one malicious manager could make all other
 /// managers discard their Raft stores as rolled back.
 #[test]
-fn rollback_detector_ignores_forged_log_positions() {
+fn detection_of_reverted_raft_stores_ignores_forged_log_positions() {
     let (victim, _) = member(2, 5, (5, 900));
     let ahead = mark(2, 9, (9, 1_000));
     let (earlier, later) = (key(2), mark(2, 5, (5, 901)));
@@ -162,7 +162,7 @@ fn rollback_detector_ignores_forged_log_positions() {
 }
 
 #[test]
-fn forged_log_position_does_not_displace_genuine_ones_in_rollback_detector() {
+fn forged_log_position_does_not_evict_genuine_ones_used_to_detect_reverted_raft_stores() {
     let (leader, _) = member(1, 5, (5, 900));
     let (follower, _) = member(2, 5, (5, 900));
     let (other, _) = member(3, 5, (5, 900));
@@ -212,7 +212,7 @@ fn raft_follower_learns_last_log_index_of_every_other_member() {
 }
 
 #[test]
-fn raft_log_truncation_is_not_reported_as_store_rollback() {
+fn normal_raft_log_truncation_is_not_mistaken_for_a_store_reverted_to_an_old_copy() {
     let (leader, _) = member(1, 5, (5, 900));
     let (follower, durable) = member(2, 5, (3, 1_000));
     leader
@@ -227,7 +227,7 @@ fn raft_log_truncation_is_not_reported_as_store_rollback() {
 }
 
 #[test]
-fn rollback_detector_state_survives_restart_and_corrupt_file_is_reset() {
+fn saved_log_positions_of_raft_peers_survive_restart_and_are_reset_if_corrupt() {
     let fs = SimFileSystem::new();
     let path = Path::new("/data/members");
     fs.create_directory(Path::new("/data"))
@@ -250,7 +250,7 @@ fn rollback_detector_state_survives_restart_and_corrupt_file_is_reset() {
 }
 
 #[test]
-fn rollback_detector_tracks_limited_number_of_members_and_keeps_newest() {
+fn log_positions_are_kept_only_for_a_limited_number_of_the_newest_raft_members() {
     let detector = new_detector(1_000);
     for id in 1..=200 {
         let (other, _) = member(id, u64::MAX, (u64::MAX, u64::MAX));
@@ -269,7 +269,7 @@ fn rollback_detector_tracks_limited_number_of_members_and_keeps_newest() {
 }
 
 #[test]
-fn rollback_detector_never_evicts_active_member() {
+fn saved_log_position_of_an_active_raft_member_is_never_evicted() {
     let detector = new_detector(1_000);
     for id in 2..=200 {
         for (who, entry) in [(1, id), (id, id - 1)] {

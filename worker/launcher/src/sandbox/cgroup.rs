@@ -404,7 +404,7 @@ mod tests {
     }
 
     #[test]
-    fn supervisors_use_a_leaf_cgroup_only_where_v2_controllers_are_enabled() {
+    fn supervisors_are_placed_in_a_child_cgroup_only_if_cgroup_v2_controllers_are_enabled() {
         let tree = tempfile::tempdir().expect("directory");
         let unit = tree.path().join("bulkhead-tasks.service");
         fs::create_dir(&unit).expect("cgroup");

@@ -136,7 +136,7 @@ mod tests {
     const GROUP: &str = "root:x:0:\nstaff:x:50:web\n";
 
     #[test]
-    fn user_spec_resolves_to_ids_or_is_rejected() {
+    fn container_user_setting_resolves_to_uid_and_gid_or_is_rejected() {
         let check = |text: &str, expected: Option<(u32, u32)>| {
             let found = User::parse(text).and_then(|user| user.resolve(PASSWD, GROUP));
             assert_eq!(

@@ -145,7 +145,7 @@ impl Body for EndlessBody {
 }
 
 #[tokio::test]
-async fn client_that_closes_during_http_detection_is_disconnected() {
+async fn proxy_drops_a_connection_that_the_client_closes_during_protocol_detection() {
     for audit in [false, true] {
         let mut fixture = HttpProxyFixture::new(spawn_echo_server().await, audit).await;
         fixture.send("P").await;
@@ -257,7 +257,7 @@ async fn http2_requests_are_authorized() {
 
 /// gRPC servers send their HTTP/2 preface before the client sends anything.
 #[tokio::test]
-async fn server_may_send_http2_preface_first() {
+async fn proxy_allows_the_server_to_send_its_http2_preface_before_the_client() {
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
     let address = listener.local_addr().expect("an address");
     tokio::spawn(async move {
@@ -353,7 +353,7 @@ async fn websocket_upgrade_is_forwarded_and_h2c_is_stripped() {
 }
 
 #[tokio::test]
-async fn audit_mode_allows_and_counts_all_traffic() {
+async fn policy_in_audit_mode_allows_all_traffic_and_counts_it() {
     let mut fixture = HttpProxyFixture::new(spawn_echo_server().await, true).await;
     fixture.send("DELETE /user/7 HTTP/1.1\r\nhost: api\r\n\r\n").await;
     fixture.read_until("read DELETE /user/7 None.").await;
@@ -431,7 +431,7 @@ async fn multiple_http_upgrade_headers_are_stripped() {
 }
 
 #[tokio::test]
-async fn uninspected_connection_closes_when_audit_mode_ends() {
+async fn proxy_closes_connections_that_it_did_not_inspect_when_a_policy_leaves_audit_mode() {
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
     let mut fixture = HttpProxyFixture::new(listener.local_addr().expect("an address"), true).await;
     let (mut application, _) = listener.accept().await.expect("a connection");

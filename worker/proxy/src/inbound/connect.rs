@@ -363,7 +363,7 @@ mod tests {
     use tokio::net::TcpListener;
 
     #[test]
-    fn loopback_source_is_hidden_unless_node_uses_loopback_address() {
+    fn application_sees_a_loopback_clients_address_only_if_the_node_address_is_loopback() {
         let seen = |from: &str, at: &str| {
             let from = from.parse().expect("an address");
             address::of_client(ExternalClient::new(from, at.parse().expect("a socket address")).address)
@@ -413,7 +413,7 @@ mod tests {
 
     /// Checks that the TCP relay completes a transfer that is too large to finish in one poll of its future.
     #[tokio::test]
-    async fn tcp_relay_completes_a_transfer_that_needs_several_async_polls() {
+    async fn tcp_relay_transfers_a_large_stream_completely() {
         const BYTES: usize = 64 << 20;
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
         let connected = TcpStream::connect(listener.local_addr().expect("an address"));

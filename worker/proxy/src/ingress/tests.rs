@@ -170,7 +170,7 @@ async fn published_port_that_is_in_use_is_reported_and_bind_is_retried() {
 }
 
 #[tokio::test]
-async fn unpublished_port_closes_but_open_connections_continue() {
+async fn unpublishing_a_port_closes_its_listener_but_keeps_existing_connections() {
     let ((one, reached), port) = (replica("one").await, free_port().await);
     let mut proxy = proxy();
     proxy.publish(&[(tcp(port), vec![backend(1, one)])].into()).await;

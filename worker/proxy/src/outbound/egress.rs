@@ -188,7 +188,7 @@ mod tests {
     }
 
     #[test]
-    fn virtual_address_maps_back_to_its_allowed_egress_host() {
+    fn virtual_ip_assigned_to_an_allowed_egress_host_maps_back_to_that_host_name() {
         let (known, web) = (
             EgressResolver::default(),
             routes_with_egress(&["a.org:443", "*.b.org:80", "10.1.2.0/24:5432"]),

@@ -155,7 +155,7 @@ mod tests {
     use tokio::net::TcpListener;
 
     #[test]
-    fn no_proxy_entries_bypass_the_proxy() {
+    fn hosts_listed_in_the_no_proxy_variable_bypass_the_forward_proxy() {
         let forward_proxy = ForwardProxy::new(
             Some("http://me:secret@proxy:3128/"),
             Some("localhost,.corp.org, 10.0.0.0/8"),

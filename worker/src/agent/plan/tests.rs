@@ -128,7 +128,7 @@ fn orphaned_tasks_are_removed_before_any_task_starts() {
 }
 
 #[test]
-fn task_with_stale_fencing_epoch_is_killed() {
+fn worker_kills_a_task_whose_fencing_token_is_outdated() {
     let agent_state = AgentState::with(&[(1, Wanted::Running)])
         .ready()
         .launched(1, 77, TaskState::Running);
@@ -136,7 +136,7 @@ fn task_with_stale_fencing_epoch_is_killed() {
 }
 
 #[test]
-fn no_task_is_killed_before_first_assignments() {
+fn worker_kills_no_task_until_it_has_received_its_first_assignments() {
     let agent_state = AgentState::default().launched(1, 1, TaskState::Running);
     assert_eq!(agent_state.plan(), AgentPlan::default());
 }
@@ -250,7 +250,7 @@ proptest! {
     /// Checks that repeatedly planning and applying the agent's actions converges. Only assigned tasks
     /// remain, and no task starts while an unassigned task still exists.
     #[test]
-    fn repeated_planning_converges_to_only_the_assigned_tasks(
+    fn worker_reconciliation_converges_to_running_only_the_assigned_tasks(
         wanted in prop::collection::btree_map(1..6u8, any_desired_state(), 0..5),
         launched in prop::collection::btree_map(1..6u8, any_launched(), 0..5),
     ) {

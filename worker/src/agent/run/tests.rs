@@ -190,7 +190,7 @@ async fn assigned_task_runs_and_shuts_down() {
 }
 
 #[tokio::test]
-async fn new_cluster_epoch_makes_the_agent_resend_task_statuses() {
+async fn worker_resends_task_statuses_after_the_cluster_is_recovered_or_restored() {
     run_scenario(false, async |inputs, mut outputs| {
         let send = async |input| inputs.send(input).await.expect("the agent runs");
         send(AgentInput::Welcome(ClusterPosition { epoch: 1, index: 1 })).await;
@@ -222,7 +222,7 @@ async fn task_with_malicious_image_layer_is_rejected_with_a_reason() {
 }
 
 #[tokio::test]
-async fn agent_closes_the_session_with_a_manager_that_is_behind() {
+async fn worker_closes_its_session_with_a_manager_whose_state_is_outdated() {
     run_scenario(false, async |inputs, mut outputs| {
         for index in [9, 8] {
             inputs

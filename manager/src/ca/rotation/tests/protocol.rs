@@ -398,7 +398,7 @@ fn handshake_succeeds(caller: &Credentials, manager: &Credentials, ordinary: boo
 }
 
 #[test]
-fn rotation_finishes_and_keeps_nodes_connected_in_every_interleaving() {
+fn root_ca_rotation_finishes_and_keeps_nodes_connected_in_any_order_of_events() {
     let mut tables = TransitionTables::new();
     let first = ModelState::new();
     let mut numbers = BTreeMap::from([(first.packed(), 0_u32)]);

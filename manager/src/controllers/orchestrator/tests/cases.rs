@@ -80,7 +80,7 @@ fn scale_down_stops_highest_slots_and_scale_up_reuses_no_task_attempt_number() {
 }
 
 #[test]
-fn slot_with_failed_task_is_refilled_after_scale_down_and_up() {
+fn failed_replica_gets_a_new_task_after_scaling_down_and_up_again() {
     let spec = |replicas| with_restart(TestCluster::spec(replicas, "good"), RestartCondition::None, 0);
     let mut cluster = TestCluster::with_service(1, spec(1));
     cluster.run(5);
@@ -94,7 +94,7 @@ fn slot_with_failed_task_is_refilled_after_scale_down_and_up() {
 }
 
 #[test]
-fn slots_removed_by_scale_down_do_not_block_service_updates() {
+fn replicas_removed_by_scale_down_do_not_block_service_updates() {
     let many = u32::try_from(limits::MAX_SPEC_VERSIONS).expect("few") + 2;
     let mut cluster = running(1, many);
     for replicas in (1..many).rev() {
@@ -107,7 +107,7 @@ fn slots_removed_by_scale_down_do_not_block_service_updates() {
 }
 
 #[test]
-fn task_history_of_slots_removed_by_scale_down_is_bounded() {
+fn task_history_of_replicas_removed_by_scale_down_has_a_size_limit() {
     let many = u32::try_from(limits::MAX_RETAINED_SLOTS).expect("few") + 3;
     let mut cluster = running(1, many);
     cluster.revise(TestCluster::spec(0, "good"));
@@ -166,7 +166,7 @@ fn failed_task_restarts_after_delay() {
 }
 
 #[test]
-fn completed_task_is_not_restarted_under_on_failure() {
+fn successfully_completed_task_is_not_restarted_if_the_restart_policy_is_on_failure() {
     let spec = with_restart(TestCluster::spec(1, "good"), RestartCondition::OnFailure, 0);
     let mut cluster = TestCluster::with_service(1, spec);
     cluster.run(5);
@@ -248,7 +248,7 @@ fn paused_node_keeps_its_tasks() {
 }
 
 #[test]
-fn task_is_evicted_when_node_loses_label() {
+fn task_is_evicted_when_its_node_loses_a_label_required_by_a_placement_constraint() {
     let label = || Label {
         key: "zone".into(),
         value: "eu".into(),
@@ -345,7 +345,7 @@ fn global_service_runs_one_task_per_eligible_node() {
 }
 
 #[test]
-fn unreferenced_spec_versions_are_dropped() {
+fn service_spec_versions_that_no_task_uses_are_deleted() {
     let mut cluster = running(2, 1);
     for round in 0..12 {
         cluster.revise(TestCluster::spec(1, &format!("good-{round}")));
@@ -361,7 +361,7 @@ fn unreferenced_spec_versions_are_dropped() {
 }
 
 #[test]
-fn node_status_follows_heartbeats() {
+fn node_is_marked_ready_or_down_according_to_its_heartbeats() {
     use super::super::liveness::LivenessVerdict;
     let id = |node: u8| NodeId::from_bytes([node; 16]);
     let mut cluster = TestCluster::new(3);
@@ -404,7 +404,7 @@ fn node_status_follows_heartbeats() {
 }
 
 #[test]
-fn scheduled_service_runs_on_time_with_current_spec() {
+fn cron_service_starts_at_the_scheduled_time_with_its_latest_spec() {
     const HOUR: i64 = 3_600_000;
     let spec = |user: &str| wire::ServiceSpec {
         schedule: Some(wire::Schedule {

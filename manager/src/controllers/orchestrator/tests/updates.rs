@@ -8,7 +8,7 @@ use super::cases::running;
 use super::cluster::{TestCluster, update_state};
 
 #[test]
-fn rolling_update_replaces_one_replica_per_monitor_period() {
+fn rolling_update_monitors_each_new_replica_before_replacing_the_next() {
     let mut cluster = running(3, 3);
     cluster.revise(TestCluster::spec(3, "better"));
     for replaced in 1..=3 {
@@ -59,7 +59,7 @@ fn update_parallelism_limits_replicas_being_replaced_at_once() {
 }
 
 #[test]
-fn update_honors_delay_and_continue_on_failure() {
+fn rolling_update_waits_for_the_configured_delay_and_can_continue_after_a_failure() {
     let mut cluster = running(3, 2);
     let mut spec = TestCluster::spec(2, "bad");
     spec.update = Some(UpdatePolicy {
@@ -145,7 +145,7 @@ fn spec_with_policy(replicas: u32, user: &str, policy: UpdatePolicy) -> wire::Se
 }
 
 #[test]
-fn start_first_stops_old_task_after_monitor_period() {
+fn start_first_update_stops_the_old_task_only_after_monitoring_the_new_one() {
     let mut cluster = running(3, 2);
     let policy = UpdatePolicy {
         start_first: true,
@@ -209,7 +209,7 @@ fn start_first_update_order_also_applies_to_node_drain() {
 }
 
 #[test]
-fn drain_completes_even_if_replacement_keeps_failing() {
+fn node_drain_completes_even_if_the_replacement_task_keeps_failing() {
     let policy = UpdatePolicy {
         start_first: true,
         ..Default::default()
@@ -245,7 +245,7 @@ fn drain_completes_even_if_replacement_keeps_failing() {
 }
 
 #[test]
-fn start_first_with_failing_spec_keeps_old_tasks() {
+fn start_first_update_keeps_the_old_tasks_running_if_the_new_tasks_fail() {
     let mut cluster = running(3, 2);
     let before: Vec<_> = cluster.tasks().into_iter().map(|task| task.id).collect();
     let policy = UpdatePolicy {
@@ -343,7 +343,7 @@ fn start_first_update_continues_after_node_of_new_task_is_lost() {
 }
 
 #[test]
-fn paused_update_restarts_serving_task_with_its_own_spec() {
+fn old_replica_that_fails_during_a_paused_update_is_restarted_with_the_old_spec() {
     let mut cluster = running(3, 1);
     let old = cluster.latest_task(1);
     cluster.revise(spec_with_policy(1, "bad", START_FIRST));
@@ -363,7 +363,7 @@ fn paused_update_restarts_serving_task_with_its_own_spec() {
 }
 
 #[test]
-fn rollback_does_not_restore_revoked_access() {
+fn service_rollback_does_not_allow_a_client_again_whose_access_was_revoked() {
     let rollback_policy = UpdatePolicy {
         failure_action: FailureAction::Rollback.into(),
         ..Default::default()
@@ -391,7 +391,7 @@ fn rollback_does_not_restore_revoked_access() {
 }
 
 #[test]
-fn failing_update_with_continue_policy_stops_old_tasks() {
+fn update_configured_to_continue_on_failure_stops_old_tasks_even_if_new_ones_fail() {
     let mut cluster = running(3, 2);
     let policy = UpdatePolicy {
         failure_action: FailureAction::Continue.into(),
@@ -463,7 +463,7 @@ fn during_paused_update_each_replica_keeps_its_spec_version_after_drain_or_crash
 }
 
 #[test]
-fn rollback_does_not_target_a_failing_spec_that_was_retried() {
+fn rollback_returns_to_the_last_working_spec_even_if_the_failing_spec_was_submitted_again() {
     let rollback_policy = UpdatePolicy {
         failure_action: FailureAction::Rollback.into(),
         ..Default::default()

@@ -109,7 +109,7 @@ mod tests {
     }
 
     #[test]
-    fn hybrid_host_uses_cgroup_v1_for_limits_and_v2_for_killing() {
+    fn host_with_both_cgroup_versions_uses_v1_for_limits_and_v2_for_killing_tasks() {
         let found = discover(HYBRID, HYBRID_MOUNTS, |_| "hugetlb".into());
         assert_eq!(
             summarize(&found),
@@ -124,7 +124,7 @@ mod tests {
     }
 
     #[test]
-    fn cgroup_discovery_in_a_container_uses_the_mount_point_as_own_cgroup() {
+    fn launcher_inside_a_container_treats_the_cgroup_mount_point_as_its_own_cgroup() {
         let cgroup = "4:cpu,cpuacct:/docker/abc\n0::/docker/abc\n";
         let mounts = "\
 50 40 0:26 /docker/abc /sys/fs/cgroup/cpu,cpuacct ro - cgroup cgroup rw,cpu,cpuacct
