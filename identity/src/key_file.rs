@@ -73,7 +73,7 @@ pub struct ManagerKeyFileState {
     pub store_created: bool,
     /// The key that encrypts the log, vote and snapshots.
     pub data_key: LockedMemory<[u8; 32]>,
-    /// The previous data key, kept while data encrypted with it is still on disk.
+    /// The previous encryption key of the Raft store, kept while data encrypted with it is still on disk.
     pub previous_data_key: Option<LockedMemory<[u8; 32]>>,
     /// The X25519 private key that decrypts this manager's copies of the cluster's encryption keys. The key
     /// that detects rollbacks of the Raft store is derived from it. It may therefore change only when the
@@ -101,7 +101,7 @@ pub struct LockedKeyFile {
 /// An error from reading or writing a key file.
 #[derive(Debug, thiserror::Error)]
 pub enum StoreError {
-    /// The file is locked and no unlock key was given.
+    /// The key file is encrypted by autolock, and no unlock key was given.
     #[error("the key file {} is locked with unlock key {}; run `bulkhead cluster unlock`", .0.path.display(), .0.generation)]
     Locked(Box<LockedKeyFile>),
     /// The given unlock key is wrong.

@@ -23,7 +23,7 @@ pub enum RotationAction {
     Renew,
 }
 
-/// Returns the next step for a node with the `current` credentials, if any.
+/// Returns the next step of a root CA rotation for a node with the `current` credentials, if any.
 pub fn next_action(current: &Credentials, announced: &AnnouncedRoots<'_>) -> Option<RotationAction> {
     let bundle = &current.bundle;
     if announced.roots.is_empty() {

@@ -35,7 +35,7 @@ pub const ALPN_ENROLL: &[u8] = b"bulkhead-enroll";
 /// manager also presents the certificates in which each of its old keys signs the next key.
 pub const ALPN_PINNED: &[u8] = b"bulkhead-pinned";
 
-/// Returns the key and the certificates to present for `protocol`.
+/// Returns the private key and the certificate chain that this node presents for an ALPN protocol.
 pub fn presented(credentials: &Credentials, protocol: &[u8]) -> Arc<CertifiedKey> {
     let chain = credentials.presented(protocol);
     let chain = chain.map(|der| CertificateDer::from(der.to_vec())).collect();

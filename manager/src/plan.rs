@@ -7,7 +7,8 @@ use bulkhead_raft::state::{StateObject, create, delete, replace, unchanged};
 /// The changes that one pass of a controller proposes.
 #[derive(Debug, Default)]
 pub struct Plan {
-    /// Independent steps. If only some are committed, the next pass plans the rest again.
+    /// Groups of changes that can be committed independently. The next pass plans any uncommitted group
+    /// again.
     pub steps: Vec<Step>,
     /// Time at which to plan again even if nothing changes, in Unix milliseconds.
     pub wake_at_ms: Option<i64>,

@@ -231,7 +231,7 @@ mod tests {
         assert_eq!(AuditChainHead::from_wire(&head.to_wire()), Some(head));
     }
 
-    /// The encoding is a stable interface: a head stored years ago must still verify.
+    /// The hash encoding must never change, because an audit log hash saved years ago must still verify.
     #[test]
     fn audit_record_hash_matches_known_value() {
         let (_, head) = log(1);

@@ -123,7 +123,7 @@ object_ids! {
     NodeId = "node";
     /// The id of a service.
     ServiceId = "service";
-    /// The id of a task: one attempt to fill one slot of a service.
+    /// The id of a task, which is one attempt to run one replica of a service.
     TaskId = "task";
     /// The id of a secret.
     SecretId = "secret";

@@ -145,7 +145,7 @@ pub const MAX_BACKUP_HEADER_BYTES: usize = 4 << 10;
 /// Maximum number of nodes and operators that one `cluster restore` or `cluster recover` can remove from the
 /// state.
 pub const MAX_FORGET_ENTRIES: usize = 256;
-/// Default time that a root CA rotation waits for nodes.
+/// Default time that a root CA rotation waits for all nodes to renew their certificates.
 pub const ROTATION_DEADLINE: Duration = Duration::from_secs(3_600);
 /// Allowed range for the rotation deadline.
 pub const ROTATION_DEADLINE_RANGE: RangeInclusive<Duration> =
@@ -171,7 +171,8 @@ pub const MAX_CONCURRENT_SIGNER_REQUESTS: usize = 16;
 /// Interval at which each manager requests a throwaway certificate from an external signer, so that operators
 /// learn of a failure before nodes need the signer.
 pub const SIGNER_CHECK_INTERVAL: Duration = Duration::from_secs(300);
-/// The check interval while the signer is failing, so that blocked operations resume soon.
+/// Interval between health checks of a failing external signer. It is short, so that operations that need the
+/// signer resume soon.
 pub const SIGNER_RETRY_INTERVAL: Duration = Duration::from_secs(10);
 /// Maximum size of a PEM file with one certificate or key, including any surrounding text.
 pub const MAX_PEM_BYTES: usize = 64 << 10;
@@ -262,7 +263,7 @@ pub const DEPENDENCY_POLL_INTERVAL: Duration = Duration::from_millis(250);
 pub const MOVE_TIMEOUT: Duration = Duration::from_secs(600);
 /// Default number of replicas that an update replaces concurrently.
 pub const UPDATE_PARALLELISM: u32 = 1;
-/// Number of terminated tasks that are kept per slot.
+/// Number of terminated tasks that are kept for each replica of a service.
 pub const TASK_HISTORY: usize = 5;
 /// Maximum number of a service's scaled-down replicas whose last task is kept, so that its log stays
 /// readable.

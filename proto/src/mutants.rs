@@ -59,9 +59,10 @@ bugs! {
         ForgetsTruncation,
         /// Injected bug: a failed flush to disk is treated as successful.
         IgnoresFailedFlush,
-        /// A snapshot replaces the old one before it is flushed: as hashicorp/raft#229.
+        /// Injected bug: a new Raft snapshot replaces the old one before it is flushed, as in
+        /// hashicorp/raft#229.
         SnapshotBeforeFlush,
-        /// The directory is not flushed after a snapshot replaces the old one: as etcd#22314.
+        /// Injected bug: the directory is not flushed after a Raft snapshot is replaced, as in etcd#22314.
         SkipsDirectoryFlush,
         /// Injected bug: a follower installs a snapshot from the leader but does not save it to disk.
         SkipsSavingSnapshot,
@@ -74,7 +75,8 @@ bugs! {
         UsesStaleReadIndex,
         /// Injected bug: a transaction is applied without checking the object version in its precondition.
         IgnoresPrecondition,
-        /// A retried request is applied twice: as jetcd#1444, after a Jepsen report.
+        /// Injected bug: a retried request is applied twice, as in jetcd#1444, which followed a Jepsen
+        /// report.
         RepeatsRequest,
         /// Injected bug: a transaction has different effects on different Raft replicas.
         AppliesDifferently,
@@ -82,7 +84,7 @@ bugs! {
         SkipsEntry,
         /// A successful write is reported as rejected.
         ReportsSuccessAsRejected,
-        /// A write with an unknown outcome is reported as successful.
+        /// Injected bug: a write with an unknown outcome is reported as successful.
         ReportsUnknownAsSuccess,
         /// Injected bug: a manager that lost its disk rejoins Raft with its old member id and an empty log,
         /// as in rethinkdb#5289. Simulations of only the Raft store inject this bug themselves, because they
@@ -90,58 +92,61 @@ bugs! {
         ReusesMemberId,
         /// Injected bug: the first Raft log entry after a restart is not applied.
         SkipsFirstAfterStart,
-        /// The log purges entries that no snapshot covers.
+        /// Injected bug: the Raft log purges entries that no snapshot covers.
         PurgesAboveSnapshot,
-        /// A truncation leaves one entry too many on disk.
+        /// Injected bug: truncating the Raft log leaves one entry too many on disk.
         TruncatesOneTooFew,
-        /// Truncated entries stay in the in-memory cache: as cockroach#63302.
+        /// Injected bug: truncated Raft log entries stay in the in-memory cache, as in cockroach#63302.
         KeepsTruncatedInCache,
-        /// A snapshot records the membership of the previous snapshot.
+        /// Injected bug: a Raft snapshot records the membership of the previous snapshot.
         SavesOldMembers,
         /// Injected bug: a Raft snapshot is labeled with a later log index than its contents, so entries are
         /// skipped after a restart, as in etcd#13766.
         SavesOldState,
-        /// After a restart, the whole log is treated as committed: as goraft#69.
+        /// Injected bug: after a restart, the whole Raft log is treated as committed, as in goraft#69.
         TreatsLogAsCommitted,
-        /// A voter does not compare the candidate's log with its own: as jgroups-raft#14.
+        /// Injected bug: a Raft voter does not compare the candidate's log with its own, as in
+        /// jgroups-raft#14.
         VotesForStaleLog,
-        /// A candidate counts every response as a granted vote: as jgroups-raft#65.
+        /// Injected bug: a Raft candidate counts every response as a granted vote, as in jgroups-raft#65.
         CountsDeniedVotes,
-        /// A follower serves a read from its local state.
+        /// Injected bug: a Raft follower serves a read from its local state, which may be out of date.
         ReadsAtFollower,
-        /// A read does not wait for the read index to be applied.
+        /// Injected bug: a read does not wait for the Raft read index to be applied.
         ReadsBeforeApplied,
         /// Injected bug: a new Raft leader serves requests before it has applied the entries that previous
         /// leaders acknowledged, as in redisraft#316.
         LeadsBeforeApplied,
         /// A rejected write is reported as successful.
         ReportsRejectedAsSuccess,
-        /// A write with an unknown outcome is reported as rejected.
+        /// Injected bug: a write with an unknown outcome is reported as rejected.
         ReportsUnknownAsRejected,
-        /// The response to a write has the index of the previous entry.
+        /// Injected bug: the response to a write has the index of the previous Raft log entry.
         ReturnsPreviousIndex,
-        /// An updated object keeps its previous version number.
+        /// Injected bug: an updated object keeps its previous version number.
         KeepsVersion,
         /// Injected bug: a write to the Raft log is marked as acknowledged before it is on disk.
         MarksBeforeFlush,
-        /// The directory is not flushed after a log segment is renamed: as etcd#6368.
+        /// Injected bug: the directory is not flushed after a Raft log segment is renamed, as in etcd#6368.
         SkipsSegmentDirectoryFlush,
-        /// A torn write at the end of the log is treated as corruption: as etcd#5230.
+        /// Injected bug: a torn write at the end of the Raft log is treated as corruption, as in etcd#5230.
         TreatsTornWriteAsCorruption,
-        /// A watcher that fell too far behind is not notified: as etcd#17529.
+        /// Injected bug: a watcher that fell too far behind is not told that it missed events, as in
+        /// etcd#17529.
         WatchLosesEvent,
         /// Injected bug: a watch that starts just before the oldest retained event misses the first change,
         /// as in etcd#18089.
         WatchSkipsFirst,
-        /// After a snapshot from the leader, a watch continues without the changes in between.
+        /// Injected bug: after a follower installs a snapshot, a watch silently skips the changes that it
+        /// covers.
         WatchSkipsSnapshot,
-        /// A resumed watch receives the last change again.
+        /// Injected bug: a resumed watch receives the last change again.
         WatchRepeatsEvent,
-        /// A voter is removed before its replacement becomes a voter.
+        /// Injected bug: a Raft voter is removed before its replacement becomes a voter.
         RemovesBeforeAdding,
         /// Injected bug: a Raft member accepts an implausibly high term from another member.
         AcceptsAnyTerm,
-        /// An append response is accepted without validation.
+        /// Injected bug: the Raft leader accepts an `AppendEntries` response without validating it.
         AcceptsAnyAppendResponse,
         /// Injected bug: a Raft member accepts whichever leader a response names, even for a term in which no
         /// election took place.
@@ -150,9 +155,9 @@ bugs! {
     Rotation {
         /// Injected bug: a root CA rotation does not wait for any node.
         RotationSkipsWaiting,
-        /// A rotation continues at its deadline even without a majority of the managers.
+        /// Injected bug: a root CA rotation proceeds at its deadline even if most managers are not ready.
         RotationNeedsNoMajority,
-        /// A rotation waits forever for an unresponsive node: as moby#45027.
+        /// Injected bug: a root CA rotation waits forever for an unresponsive node, as in moby#45027.
         RotationHasNoDeadline,
         /// Injected bug: after a rotation, no cross-certificate links the old root CA to the new one.
         RotationDropsPreviousRoot,
@@ -170,15 +175,15 @@ bugs! {
         AcknowledgesLostReports,
         /// The scheduler cache misses node changes.
         CacheMissesNodeChanges,
-        /// A terminated task's reservation is released twice.
+        /// Injected bug: the scheduler releases a terminated task's reserved resources twice.
         ReleasesReservationTwice,
         /// Injected bug: the scheduler places a task according to the spec of the task that it placed before.
         SchedulesWithPreviousSpec,
     }
     Defenses {
-        /// Any manager certificate is accepted for Raft, without a membership check.
+        /// Injected bug: Raft accepts any manager certificate, without checking that the manager is a member.
         SkipsRaftMembershipCheck,
-        /// Two processes with the same worker key both receive its tasks.
+        /// Injected bug: two processes that use the same worker key both receive that worker's tasks.
         ServesCopiedKeys,
         /// Injected bug: a manager accepts a worker's log lines for any task, even one that is not assigned
         /// to that worker.
@@ -190,9 +195,10 @@ bugs! {
         /// Injected bug: a task accepts connections from any client that has a task certificate, even if its
         /// service does not allow that client.
         SkipsInboundPolicy,
-        /// A Workload API certificate is accepted as the task's own certificate.
+        /// Injected bug: a certificate from the Workload API is accepted in place of a task's mesh
+        /// certificate.
         AcceptsWorkloadCertificateAsTask,
-        /// A node is not notified when a service's endpoints change.
+        /// Injected bug: a worker is not notified when a service's endpoints change.
         KeepsStaleEndpoints,
     }
 }

@@ -22,7 +22,7 @@ impl StateDigest {
         Sha256::digest(object.encode_to_vec()).into()
     }
 
-    /// Adds a hash, or removes it if it was added before.
+    /// Adds an object's hash to the digest, or removes the hash if it was added before.
     pub fn mix(&mut self, hash: &[u8; 32]) {
         for (byte, other) in self.0.iter_mut().zip(hash) {
             *byte ^= other;

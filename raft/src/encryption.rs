@@ -57,7 +57,8 @@ pub(crate) struct FramePosition {
 }
 
 impl FramePosition {
-    /// Returns the position of the first frame of the header, the log or a snapshot.
+    /// Returns the position of the first encrypted block (frame) in a section of the Raft store: its header,
+    /// its log or a snapshot.
     pub(crate) fn first(part: RaftStoreSection) -> Self {
         Self {
             part,

@@ -15,7 +15,7 @@ use crate::Member;
 /// This manager's view of the Raft membership.
 #[derive(Clone, Debug, Default)]
 pub struct Members {
-    /// Voters of all configurations (a joint one has two).
+    /// The Raft voters. During a joint consensus, this includes the voters of both configurations.
     pub voters: BTreeSet<u64>,
     /// Members that do not vote.
     pub learners: BTreeSet<u64>,

@@ -54,7 +54,7 @@ pub struct JoinOptions {
     pub join_token: JoinToken,
     /// Manager addresses (`host:port`) to try in turn. If empty, the token's addresses are used.
     pub addresses: Vec<String>,
-    /// The role of this process. The process cannot use a certificate for another role.
+    /// The node role that this process runs. The cluster must issue the certificate for this role.
     pub role: Role,
     /// The node's self-reported description.
     pub description: NodeDescription,

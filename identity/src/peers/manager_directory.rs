@@ -33,7 +33,7 @@ pub struct TrustedManagers {
 }
 
 impl TrustedManagers {
-    /// Returns an empty set, for a node that cannot determine whom to trust.
+    /// Returns a set that trusts no manager. A node uses it if it cannot determine the current managers.
     pub fn empty() -> Self {
         Self::of(Vec::new())
     }

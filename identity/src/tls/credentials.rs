@@ -130,7 +130,7 @@ impl Identity {
         })
     }
 
-    /// Installs new credentials for the same subject.
+    /// Replaces this node's credentials with new ones that have the same certificate subject.
     ///
     /// # Errors
     /// Fails if they are inconsistent or have another subject. The old credentials then stay in effect.

@@ -182,7 +182,7 @@ pub struct Bundle {
 #[derive(Debug)]
 struct PreviousRoot {
     root: Root,
-    /// Verifiers for all root CAs, including this one.
+    /// Certificate verifiers that trust the previous root CA as well as the current root CAs.
     verifiers: ChainVerifiers,
 }
 
@@ -319,7 +319,8 @@ impl Bundle {
         x509.is_ok_and(|x509| self.roots.iter().any(|root| root.name == x509.issuer().as_raw()))
     }
 
-    /// Checks the certificate of a server: chain, validity, profile, role manager, this cluster.
+    /// Verifies a manager's server certificate. It must chain to a trusted root CA, be valid now, match the
+    /// certificate profile, and name a manager of this cluster.
     ///
     /// # Errors
     /// Fails if any check fails. The error is meant for the handshake and the local log.
@@ -349,7 +350,8 @@ impl Bundle {
         verifiers.verify_manager(certificate, &intermediates, at)
     }
 
-    /// Checks the certificate of a client: chain, validity, profile, this cluster.
+    /// Verifies a client certificate. It must chain to a trusted root CA, be valid now, match the certificate
+    /// profile, and belong to this cluster.
     ///
     /// A manager's certificate may have expired up to [`bulkhead_proto::limits::REENROLL_GRACE`] ago, or come from the
     /// [previous root](Bundle::with_previous_root), because managers that were offline must count toward the

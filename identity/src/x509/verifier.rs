@@ -20,7 +20,7 @@ type ChainCheck =
 /// A rustls verifier. As a client verifier, it also accepts clients without a certificate.
 pub(crate) struct PeerCertVerifier(pub(crate) Box<ChainCheck>);
 
-/// Starts a client configuration that accepts the servers that `check` accepts.
+/// Returns a builder for a TLS client configuration that verifies server certificates with `check`.
 pub(crate) fn verifying_servers(check: Box<ChainCheck>) -> ConfigBuilder<ClientConfig, WantsClientCert> {
     let builder = client_builder().dangerous();
     builder.with_custom_certificate_verifier(Arc::new(PeerCertVerifier(check)))

@@ -161,7 +161,7 @@ pub fn remaining_validity(der: &[u8]) -> Option<Duration> {
     Some(Duration::from_secs(end).saturating_sub(now))
 }
 
-/// The key and certificate of a task or of a node's ingress.
+/// The private key and SPIFFE certificate of a task, or of a worker that forwards external traffic.
 #[derive(Debug, Clone)]
 pub struct Svid {
     /// The SPIFFE identity in the certificate.

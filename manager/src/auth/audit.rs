@@ -45,7 +45,7 @@ const MULTIPLE_ACTORS: &str = "several";
 struct AggregatedDenial {
     /// The audit event to write. Its count is the number of denials that have not been written yet.
     note: AuditNote,
-    /// The earliest time at which the note may be written.
+    /// The earliest time at which this group of denials may be written to the audit log.
     due: Duration,
 }
 
@@ -112,7 +112,7 @@ impl PendingAuditEvents {
 struct AuditEventTable {
     /// The groups of identical audit events, ordered so that the group that has waited longest is first.
     kinds: VecDeque<AggregatedDenial>,
-    /// The counter for denials that do not fit into the table.
+    /// The shared counter for denied requests that arrive after the buffer of distinct denials is full.
     overflow: AggregatedDenial,
     budget: TokenBucket,
 }

@@ -17,7 +17,8 @@ use crate::keys::key_ring::{KeyRing, KeyRingError};
 /// The first manager and operator of a new or restored cluster.
 #[derive(Debug)]
 pub(crate) struct InitialMembers {
-    /// The manager's key ring, which holds its node id and envelope key.
+    /// The manager's handle to the cluster's encryption keys. It holds the manager's node id and the private
+    /// key that decrypts those keys.
     pub(crate) ring: KeyRing,
     /// The manager's requested name.
     pub(crate) name: String,

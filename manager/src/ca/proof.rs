@@ -42,7 +42,7 @@ pub(super) struct VerifiedClaim<'a> {
 pub(super) enum ProofError {
     /// The cluster does not list this node with this key.
     Unknown,
-    /// The signature is invalid. Holds the message for a re-enrolling node.
+    /// The caller's signature is invalid. The value is the error message to send to a re-enrolling node.
     Forged(&'static str),
     /// The caller holds a key that a newer key of the node has superseded.
     Superseded(NodeId, KeyId),

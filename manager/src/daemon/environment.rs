@@ -155,7 +155,7 @@ impl ManagerEnvironment {
         LockedMemory::try_fill(|key| self.entropy.fill(key))
     }
 
-    /// Returns the key ring for this manager's envelope key.
+    /// Returns a handle to the cluster's encryption keys, which it decrypts with this manager's private key.
     pub(super) fn key_ring(&self, node: NodeId, part: &ManagerKeyFileState) -> KeyRing {
         KeyRing::new(node, part.envelope_key.clone(), self.entropy.clone())
     }

@@ -78,7 +78,8 @@ impl KeyStore {
         }
     }
 
-    /// Returns whether the certificate is due for renewal. The jitter is derived from its key.
+    /// Returns whether this node's certificate is due for renewal. The renewal time includes a jitter that is
+    /// derived from the certificate's key.
     pub(super) fn is_renewal_due(&self, now_ms: i64) -> bool {
         let current = self.identity.current();
         let key = current.key.key_id();

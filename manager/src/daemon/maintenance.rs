@@ -35,7 +35,7 @@ const RESEAL_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Timeout for one attempt to re-encrypt the Raft store. Old log entries cannot be discarded without a
 /// quorum, so an attempt may time out and leave the rest to a later one.
 const RESEAL_TIMEOUT: Duration = Duration::from_secs(60);
-/// Interval between saves of the other managers' watermarks.
+/// Interval at which this manager saves the other managers' Raft log positions, used to detect rollbacks.
 const WATERMARK_SAVE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Saves the other managers' log positions (watermarks, used to detect rollbacks) periodically and at shutdown.
@@ -220,7 +220,8 @@ pub(super) async fn reseal_on_request(member: Arc<Member>) {
     }
 }
 
-/// Returns the requested re-encryption generation if this manager has not completed it.
+/// Returns the number of the latest request to re-encrypt the Raft store, if this manager has not completed
+/// that request yet.
 fn pending_reseal(member: &Member) -> Option<u32> {
     // A replica that is catching up may not show the request yet.
     let state = member.fresh.is_fresh().then(|| member.replica.state())?;

@@ -68,7 +68,7 @@ pub(super) struct Member {
     pub(super) end: mpsc::Sender<ManagerStopReason>,
     /// Canceled when the member stops.
     pub(super) stop: CancellationToken,
-    /// The error from the last failed re-enrollment while this manager was isolated.
+    /// The error of the last failed attempt to get a new certificate while no manager accepted this one.
     pub(super) reenroll_error: watch::Sender<Option<String>>,
 }
 
@@ -137,7 +137,7 @@ impl Member {
         }
     }
 
-    /// Builds and starts a member. It is listening when this returns.
+    /// Builds and starts a manager as a cluster member. The manager is listening when this function returns.
     pub(super) async fn start(
         daemon: &Arc<ManagerDaemon>,
         mut keys: KeyFile,

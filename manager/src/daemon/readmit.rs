@@ -30,7 +30,7 @@ const QUORUM_TIMEOUT: Duration = Duration::from_secs(15);
 /// respond. Without this limit, another process with this manager's key could block the rejoin forever by
 /// keeping the old Raft member alive.
 const TOTAL_TIMEOUT: Duration = Duration::from_secs(120);
-/// Delay between two rounds of readmission requests.
+/// Delay between attempts to rejoin Raft after this manager has lost its Raft store.
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 /// Timeout for one RPC.
 const RPC_TIMEOUT: Duration = Duration::from_secs(12);

@@ -306,9 +306,9 @@ fn service_by_name<'a>(state: &'a State, name: &str) -> Option<(&'a Service, &'a
     Some((service, current_spec(service)?))
 }
 
-/// Returns the serving tasks of a service in id order, starting at the id `from` and wrapping around. Callers
-/// pass the id of the node that receives the list. Ids are random, so different nodes get different subsets
-/// of a large service.
+/// Returns the serving tasks of a service in id order, starting at the id `from` and wrapping around. The
+/// list for one node starts at that node's id. Ids are random, so different nodes get different subsets of a
+/// large service.
 pub(super) fn serving_tasks<'a>(
     state: &'a State,
     service: &'a Service,

@@ -18,7 +18,8 @@ use prost::Message as _;
 /// Bytes of task status reports that one worker may commit in a burst. A report has about 200 bytes, or up to 17 KiB
 /// when a task starts.
 const BURST_BYTES: u64 = 16 << 20;
-/// Sustained write rate per worker. Bounds how fast one worker can fill the managers' disks.
+/// Sustained rate at which one worker may commit task status reports. It limits how fast a worker can fill
+/// the managers' disks.
 const BYTES_PER_SECOND: u32 = 128 << 10;
 /// Bytes charged to a worker's rate limit for each task status report, in addition to the report's encoded size.
 const REPORT_OVERHEAD_BYTES: usize = 256;
@@ -49,7 +50,7 @@ impl ReportRateLimiter {
         self.0.wait_time(worker, now)
     }
 
-    /// Charges `bytes` to a worker's budget. Overspending lengthens the next wait.
+    /// Counts `bytes` against a worker's rate limit. Exceeding the limit delays the worker's next commit.
     pub(super) fn spend(&mut self, worker: NodeId, bytes: usize, now: Duration) {
         self.0.spend(worker, bytes as u64, now);
     }

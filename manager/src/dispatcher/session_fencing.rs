@@ -26,7 +26,7 @@ pub(super) const ACTIVITY_TIMEOUT: Duration =
 pub(super) enum SessionState {
     /// The worker's current session.
     Current,
-    /// The session is not yet committed to the worker's node record, so it gets no assignments.
+    /// The session is not yet recorded in the worker's node object, so the worker receives no tasks on it.
     Uncommitted,
     /// The session was replaced by a newer one, which was opened from this address.
     Replaced(String),

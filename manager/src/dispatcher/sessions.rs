@@ -286,7 +286,8 @@ fn affects_managers(difference: &ObjectDifference<'_>) -> bool {
         || difference.of::<Cluster>().is_some()
 }
 
-/// Returns the workers to notify of a change. A worker's own status reports notify no worker.
+/// Returns the workers that must be notified of a state change. A change of a task's reported status alone
+/// notifies no worker.
 fn affected_workers<'a>(difference: &ObjectDifference<'a>) -> Vec<&'a [u8]> {
     if let Some((old, new)) = difference.of::<Task>() {
         let moved = old.map(|task| &task.node_id) != new.map(|task| &task.node_id);

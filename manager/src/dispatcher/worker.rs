@@ -42,7 +42,7 @@ impl Worker {
         self.context.sessions.rate_limiter().spend(self.node, bytes, now);
     }
 
-    /// Records in the audit log that this worker was denied.
+    /// Records in the audit log that a request from this worker was denied.
     pub(super) fn audit_denial(&self, what: &str) {
         self.context
             .notes

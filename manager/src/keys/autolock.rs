@@ -26,7 +26,8 @@ pub(crate) enum AutolockError {
     /// Autolock is off, so there is no unlock key to rotate or show.
     #[error("autolock is off")]
     Off,
-    /// A manager has been down for so long that its unlock key would be discarded.
+    /// The unlock key cannot be rotated, because that would discard an old key that an offline manager may
+    /// still need.
     #[error(
         "a manager may still be locked with unlock key {0}, which is the oldest of the {KEYS} unlock keys \
          that the cluster keeps"

@@ -50,7 +50,7 @@ pub enum KeyRingError {
     /// The key ring has no encryption key yet.
     #[error("the cluster has no key ring")]
     Empty,
-    /// The key of this epoch has not been encrypted to this manager's public key.
+    /// This manager has no encrypted copy of this version of the cluster's encryption key.
     #[error("the key of key-ring epoch {0} has not been encrypted to this manager")]
     NoEnvelope(u32),
     /// A stored encryption key or value cannot be decrypted. It is corrupt, belongs to another object, or was
@@ -103,7 +103,8 @@ impl KeyRing {
         PrivateKey::from_bytes(self.key.as_slice()).expect("any 32 bytes are an X25519 key")
     }
 
-    /// Returns the latest epoch, after checking that this manager can open its envelope.
+    /// Returns the newest version number of the cluster's encryption key, after checking that this manager
+    /// can decrypt that key.
     ///
     /// # Errors
     /// Returns [`KeyRingError`] if the ring is empty or the envelope cannot be opened.
@@ -113,7 +114,8 @@ impl KeyRing {
         Ok(newest)
     }
 
-    /// Encrypts a value under the latest epoch, bound to one object of the state.
+    /// Encrypts a value with the newest cluster encryption key. The result can be decrypted only for
+    /// `object`.
     ///
     /// # Errors
     /// Returns [`KeyRingError`] if the epoch key or random bytes are unavailable.
@@ -225,7 +227,8 @@ impl KeyRing {
         Ok(cluster.key_ring.iter().cloned().chain([next]).collect())
     }
 
-    /// Returns the issuers of task certificates: one per epoch, with the latest last.
+    /// Returns the CAs that sign task certificates, oldest first. There is one per version of the cluster's
+    /// encryption key.
     ///
     /// # Errors
     /// Returns [`KeyRingError`] if this manager cannot open an epoch.
@@ -311,7 +314,7 @@ fn cipher(key: &EpochKey) -> XChaCha20Poly1305 {
     XChaCha20Poly1305::new((&**key).into())
 }
 
-/// Returns the object key to which the cluster object's encrypted values are bound.
+/// Returns the identifier of the cluster object, used as associated data for its encrypted values.
 pub(crate) fn cluster_object_key(cluster: &Cluster) -> Result<Key, KeyRingError> {
     cluster.key().ok_or(KeyRingError::Empty)
 }
@@ -323,7 +326,8 @@ fn associated_data(cluster: &Cluster, object: Key, epoch: u32) -> Vec<u8> {
     [&cluster.id[..], &kind, object.id(), &epoch.to_be_bytes()].concat()
 }
 
-/// Returns the HPKE `info`, which binds an envelope to its cluster, epoch and node.
+/// Returns the HPKE `info` parameter, which binds an encrypted copy of a key to its cluster, key version and
+/// manager.
 fn envelope_info(cluster: &Cluster, epoch: u32, node: NodeId) -> Vec<u8> {
     const PURPOSE: &[u8] = b"bulkhead key ring 1";
     [PURPOSE, &cluster.id, &epoch.to_be_bytes(), node.as_bytes()].concat()

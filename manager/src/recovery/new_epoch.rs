@@ -45,7 +45,8 @@ pub(crate) struct NewEpochOptions<'a> {
 /// The cluster state and summary that result from a restore or a recovery from quorum loss.
 #[derive(Debug)]
 pub(crate) struct NewEpoch {
-    /// The initial state of the new epoch. Its index is the manager's new Raft member id.
+    /// The cluster state after the restore or recovery. Its log index becomes the manager's new Raft member
+    /// id.
     pub(crate) state: State,
     /// A summary of the effects on the other nodes.
     pub(crate) report: wire::RecoverySummary,
@@ -65,7 +66,7 @@ pub(crate) enum ForgetNodeError {
     Kept(String),
 }
 
-/// An error from computing the first state of an epoch.
+/// An error from computing the initial state of a restored or recovered cluster.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum NewEpochError {
     #[error(transparent)]

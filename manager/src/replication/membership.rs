@@ -26,7 +26,7 @@ use crate::status_error::failed_precondition;
 enum MembershipAction {
     /// Commit a change to the desired state.
     Commit(Step),
-    /// Change the Raft configuration to these voters, and remove members that have no record.
+    /// Change the Raft voters to this set, and remove Raft members that have no node object.
     Reconcile {
         /// The desired voters.
         voters: BTreeSet<u64>,
@@ -317,7 +317,8 @@ mod tests {
         }
     }
 
-    /// Applies planned commits until the plan is a reconciliation or nothing.
+    /// Repeatedly plans a membership action and applies it to `state`, until the next action is a change of
+    /// the Raft configuration or no action is left.
     fn settle(mut state: State, raft: &Members) -> (State, Option<MembershipAction>) {
         for _ in 0..4 {
             match plan(&state, raft) {

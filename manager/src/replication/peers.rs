@@ -22,7 +22,8 @@ pub(crate) struct ManagerDialer {
     channels: Arc<Mutex<HashMap<u64, CachedChannel>>>,
 }
 
-/// The dialed member, the generation of the credentials used, and the channel.
+/// A cached connection: the Raft member, the version of this node's credentials that it uses, and the gRPC
+/// channel.
 type CachedChannel = (Member, u64, Channel);
 
 impl ManagerDialer {

@@ -38,7 +38,7 @@ pub enum ProposeError {
     /// There is no leader: the quorum is lost, or an election is taking too long. Nothing was proposed.
     #[error("there is no leader")]
     NoLeader,
-    /// This manager is no longer the leader in the plan's term. Nothing was proposed.
+    /// This manager lost leadership after it planned the transaction. Nothing was proposed.
     #[error("the Raft term in which this change was planned has ended")]
     TermOver,
     /// Too many proposals are in flight. Nothing was proposed.

@@ -49,7 +49,7 @@ pub struct SimFileSystem {
 struct SimDisk {
     inodes: Vec<SimInode>,
     directories: BTreeMap<PathBuf, SimDirectory>,
-    /// A directory is locked while its [`SimOpenMarker`] lives.
+    /// The locked directories. Each stays locked until its [`SimOpenMarker`] is dropped.
     locked: BTreeMap<PathBuf, Weak<SimOpenMarker>>,
     fault: Fault,
     /// A fault that starts after this many more changes to the disk.
@@ -154,7 +154,7 @@ impl SimFileSystem {
         lock(&self.disk)
     }
 
-    /// Returns the disk, or an error if this handle's process is dead.
+    /// Returns the simulated disk, or an error if the simulated process that owns this handle was killed.
     fn alive(&self) -> io::Result<MutexGuard<'_, SimDisk>> {
         let disk = self.disk();
         if self.boot.is_none_or(|boot| boot == disk.boots) {
@@ -164,7 +164,7 @@ impl SimFileSystem {
         }
     }
 
-    /// Returns a handle for a process that starts now.
+    /// Returns a new handle to the simulated disk, for a simulated process that is starting.
     pub fn mounted(&self) -> Self {
         Self {
             disk: self.disk.clone(),
@@ -395,7 +395,7 @@ impl FileSystem for SimFileSystem {
         Ok(())
     }
 
-    /// Renames the directory durably, for the same reason as in `remove_directory`.
+    /// Renames a directory durably, because no code relies on how directory renames behave in a crash.
     fn rename_directory(&self, from: &Path, to: &Path) -> io::Result<()> {
         let mut disk = self.alive()?;
         if let Some(directory) = disk.directories.remove(from) {

@@ -29,7 +29,7 @@ pub(super) struct OpenSegment {
 /// The position of the end of the on-disk Raft log, and the log's state at that position. At startup it is
 /// found by reading the whole log. Each write then advances it.
 pub(super) struct LogTail {
-    /// Segments in use, oldest first; frames go to the last.
+    /// The log segment files in use, oldest first. New records are appended to the last one.
     pub(super) segments: VecDeque<OpenSegment>,
     /// Offset of the next frame in the last segment.
     pub(super) offset: u64,

@@ -126,7 +126,8 @@ impl AckMarker {
         file.sync_data()
     }
 
-    /// Opens the marker and returns it with its sequence number.
+    /// Opens the file that records the last acknowledged log write, and returns it with that write's sequence
+    /// number.
     pub(super) fn open(store: &Store) -> Result<(Self, u64), OpenStoreError> {
         let path = store.directory.join(MARK);
         let mut bytes = [0; Self::BYTES];

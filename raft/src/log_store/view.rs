@@ -30,7 +30,7 @@ pub(crate) struct LogCheckpoint {
 /// A frame's location and the range of entries that it holds.
 #[derive(Debug, Clone)]
 pub(super) struct FrameRef {
-    /// Writing this frame truncated the log from this index on.
+    /// The Raft log index from which this record (frame) replaced or removed earlier entries.
     pub(super) cut: u64,
     pub(super) first: u64,
     pub(super) end: u64,
@@ -233,7 +233,7 @@ impl LogView {
         (start.max(first), end.min(index_after(self.now.last)))
     }
 
-    /// Returns the frame of an entry that is no longer cached.
+    /// Returns the on-disk location of the record (frame) that holds a log entry that is no longer cached.
     pub(super) fn on_disk(&self, index: u64) -> Option<FrameRef> {
         let at = self.frames.partition_point(|frame| frame.end <= index);
         let frame = self.frames.get(at).filter(|_| index < self.cached_from());
@@ -241,7 +241,8 @@ impl LogView {
     }
 }
 
-/// The remaining size limit of one read. The first entry always fits.
+/// The number of bytes that one read of the Raft log may still return. The first entry is always returned,
+/// even if it is larger.
 #[derive(Debug)]
 pub(super) struct ReadBudget(pub(super) usize);
 

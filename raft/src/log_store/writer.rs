@@ -114,7 +114,7 @@ impl LogWriteQueue {
         self.failed.is_none() && (!self.waiting.is_empty() || (self.changed && urgent))
     }
 
-    /// Returns the record for the next frame, and the callbacks that its flush completes.
+    /// Returns the next batch of Raft log changes to write, and the callbacks to invoke once it is flushed.
     fn take(&mut self) -> Option<(LogRecord, Vec<IOFlushed<TypeConfig>>)> {
         if !self.has_work() {
             return None;

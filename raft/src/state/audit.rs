@@ -71,7 +71,7 @@ impl AuditLog {
         self.records.iter().skip(skip)
     }
 
-    /// Returns whether a retained record belongs to `request`.
+    /// Returns whether the audit log still holds a record that was written for the request id `request`.
     pub(super) fn has_request(&self, request: &[u8]) -> bool {
         request_id_to_u128(request).is_some_and(|request| {
             let first = self.requests.range((request, None)..).next();

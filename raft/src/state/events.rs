@@ -119,7 +119,8 @@ pub struct CompactedError {
 }
 
 impl EventRing {
-    /// Creates an empty ring for a state at `index`, such as after startup or a snapshot.
+    /// Creates an empty event buffer for a state at the Raft log index `index`. Used after startup and after
+    /// installing a snapshot.
     pub fn new(index: u64, capacity: usize) -> Self {
         Self {
             events: VecDeque::new(),

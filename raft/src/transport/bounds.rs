@@ -43,7 +43,7 @@ const MAX_LOGGED_MEMBERS: usize = 64;
 /// The reason why a Raft message was rejected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum InvalidMessageError {
-    /// The term is higher than elections could have reached.
+    /// The Raft term is implausible: elections could not have reached it in the cluster's lifetime.
     #[error("the message has an implausible term: {term} (the limit is {most})")]
     Term {
         /// The term in the message.
@@ -51,7 +51,7 @@ pub enum InvalidMessageError {
         /// The highest plausible term.
         most: u64,
     },
-    /// The index is higher than writes could have reached.
+    /// The Raft log index is implausible: writes could not have reached it in the cluster's lifetime.
     #[error("the message has an implausible log index: {index} (the limit is {most})")]
     Entry {
         /// The index in the message.

@@ -29,7 +29,7 @@ use crate::log_store::DurableWatermark;
 /// both how many members' reports are stored and how many members one report describes. It exceeds the number
 /// of current and replaced voters.
 const MAX_TRACKED_MEMBERS: usize = 32;
-/// Size of the watermark file, which is enough for the maximum number of watermarks.
+/// Size of the file that stores the Raft members' log positions. It fits the maximum number of members.
 const FILE_BYTES: usize = 80 << 10;
 
 /// This Raft member's store has an older vote or log than another member remembers, so it was rolled back.
@@ -95,7 +95,8 @@ struct RollbackDetectorState {
     memory: Mutex<WatermarkTable>,
     rolled_back: watch::Sender<Option<RolledBackError>>,
     file: Option<Box<dyn File>>,
-    /// If `None`, all watermarks about this Raft member's store are ignored.
+    /// The HMAC key that verifies other members' reports of this member's log position. If it is `None`,
+    /// those reports are ignored.
     key: Option<WatermarkKey>,
 }
 
@@ -172,7 +173,7 @@ impl WatermarkTable {
         self.changed |= merge_watermark(known, mark);
     }
 
-    /// Returns the watermark that each member reported for its own store.
+    /// Returns the latest durable vote and log entry that each Raft member reported for its own store.
     fn self_reported(&self) -> impl Iterator<Item = &Watermark> {
         self.reported.iter().filter_map(|(by, reported)| reported.get(by))
     }

@@ -31,7 +31,8 @@ pub(super) fn sanitize_vote(sent: &Vote, by: u64, vote: Vote) -> Vote {
     }
 }
 
-/// Returns member `by`'s response to a vote request, with its vote sanitized.
+/// Returns the response of member `by` to a Raft vote request, without trusting the leader that it names for
+/// a later term.
 pub(super) fn adjust_response(
     sent: Vote,
     by: u64,

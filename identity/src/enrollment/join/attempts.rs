@@ -131,7 +131,7 @@ fn to_join_request(request: &JoinOptions) -> JoinRequest {
     }
 }
 
-/// Returns the digest of all join parameters that determine the new node's object.
+/// Returns a digest of the join parameters that affect the new node, to recognize a repeated join attempt.
 fn digest_request(role: Role, join_request: &JoinRequest) -> [u8; 32] {
     let mut digest = Sha256::new();
     let role = role.as_str();

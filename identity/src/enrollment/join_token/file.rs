@@ -10,7 +10,7 @@ use zeroize::Zeroizing;
 /// A reader of a join token file that may not exist yet.
 #[derive(Debug, Default)]
 pub struct TokenFile {
-    /// The kind of the error that was logged last, so that polling does not repeat it.
+    /// The kind of the last logged read error, kept so that each poll does not log the same error again.
     logged: Option<io::ErrorKind>,
 }
 

@@ -79,7 +79,7 @@ pub(super) fn update(
     Ok(new)
 }
 
-/// Generates the next unlock key. `renewed` returns the autolock state with that key.
+/// Rotates the autolock unlock key. The callback `renewed` returns the autolock state with a new key.
 pub(super) fn rotate_unlock_key(
     cluster: &Cluster,
     renewed: impl Fn() -> Result<Autolock, AutolockError>,
@@ -310,7 +310,7 @@ pub(super) fn with_signer(cluster: &Cluster, root: &[u8], signer: ExternalSigner
     new
 }
 
-/// Cancels a root CA rotation while the old root CA still signs.
+/// Cancels a root CA rotation. This is possible only while the old root CA still issues certificates.
 pub(super) fn cancel(cluster: &Cluster, most_renewed: impl FnOnce() -> bool) -> Result<Cluster, Status> {
     rotation::cancel_rotation(cluster, most_renewed).map_err(|error| {
         let (message, hint) = match error {

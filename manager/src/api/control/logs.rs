@@ -31,7 +31,7 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Delay before a followed log is requested again after its stream broke.
 const RETRY_DELAY: Duration = Duration::from_millis(300);
 
-/// Error message for a worker that cannot be reached.
+/// The reason shown to a client when a task's log is unavailable because its worker cannot be reached.
 pub(super) const WORKER_UNREACHABLE: &str = "the worker is not connected to any reachable manager";
 
 /// A worker's response stream.

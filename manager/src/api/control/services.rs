@@ -110,7 +110,7 @@ fn resolve_one(
 #[derive(Debug, Default)]
 pub(super) struct SpecResolutionContext {
     pub(super) networks: Vec<Network>,
-    /// In a dry run, missing images and secrets are allowed, because they may be created later.
+    /// Whether this is a dry run, in which a spec may refer to images and secrets that do not exist yet.
     pub(super) dry_run: bool,
 }
 

@@ -222,7 +222,7 @@ impl RpcAuthorizer {
         decide(method, principal.caller, self.key(principal), age)
     }
 
-    /// Returns the current status of the caller's key.
+    /// Returns whether the caller's key is currently listed, replaced or unknown in the cluster state.
     pub(super) fn key(&self, principal: &Principal) -> CallerKeyStatus {
         principal
             .certificate

@@ -13,7 +13,8 @@ use crate::context::Context;
 use crate::keys::{autolock, key_ring};
 use crate::ticker::Ticker;
 
-/// Poll interval while idle. Steps that are due run back to back.
+/// Interval at which an idle leader checks for due key or root CA rotation steps. Consecutive steps run
+/// without this delay.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Runs the maintenance loop until `stop` is canceled. Acts only while this manager is the leader.

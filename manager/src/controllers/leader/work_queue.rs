@@ -163,7 +163,7 @@ impl WorkQueue {
 }
 
 impl PendingChanges {
-    /// Removes and returns the next dirty service after `last`, wrapping around.
+    /// Removes and returns the next service after `last` that needs reconciliation, wrapping around.
     fn next_service(&mut self, last: Option<Key>) -> Option<(Key, DirtySlots)> {
         let from = last.map_or(Bound::Unbounded, Bound::Excluded);
         let after = self.services.range((from, Bound::Unbounded)).next();

@@ -104,7 +104,7 @@ impl DueCronRuns {
         }
     }
 
-    /// Returns whether a slot should start a run now, given its latest task.
+    /// Returns whether a replica of a cron service should start a run now, given the replica's latest task.
     pub(super) fn should_start(&self, latest_task: Option<&wire::Task>) -> bool {
         if let Some((number, at)) = self.manual_run {
             let is_recent = self.now_ms - at < START_WINDOW_MS;

@@ -28,20 +28,23 @@ const FREEZE_THRESHOLD_COUNT: usize = 3;
 /// is marked as down. More than `FREEZE_THRESHOLD_COUNT` workers must also have timed out.
 const FREEZE_THRESHOLD_PERCENT: usize = 20;
 
-/// Number of additional node timeouts that a worker gets after it has announced a restart.
+/// Extra time before a worker that announced a restart is marked as down, in multiples of the heartbeat
+/// timeout.
 const RESTART_EXTENSION_TIMEOUTS: u32 = 2;
 
 /// The heartbeat deadlines of the workers, on the leader's monotonic clock.
 #[derive(Debug)]
 pub(crate) struct FailureDetector {
-    /// The cluster's node timeout. A change applies to each worker from its next heartbeat on.
+    /// Time without a heartbeat after which a worker is marked as down. A new value applies to each worker
+    /// from its next heartbeat on.
     pub(crate) timeout: Duration,
     deadlines: BTreeMap<NodeId, Duration>,
     /// Workers from which this leader has not seen a heartbeat yet.
     awaiting_first_heartbeat: BTreeSet<NodeId>,
     /// When each worker was last seen with an announced restart.
     restarting: BTreeMap<NodeId, Duration>,
-    /// End of the period in which other managers may still be reporting to the previous leader.
+    /// The time until which a new leader waits for the other managers to start sending it their workers'
+    /// heartbeats.
     grace_until: Duration,
 }
 

@@ -18,13 +18,13 @@ use crate::controllers::scheduler::SchedulerCache;
 use crate::plan::{Plan, Step};
 use crate::queries::find_port_conflict;
 
-/// The tasks of a service by slot, oldest attempt first.
+/// The tasks of a service, grouped by slot (replica position). Each slot's tasks are ordered oldest first.
 pub(super) type Slots<'a> = BTreeMap<u32, Vec<&'a wire::Task>>;
 
 /// Tasks to delete, by id.
 type TasksToDelete<'a> = BTreeMap<&'a [u8], &'a wire::Task>;
 
-/// Maximum number of slots of one service to change per pass.
+/// Maximum number of one service's replicas that a single reconciliation pass changes.
 const MAX_SLOTS_PER_PASS: usize = 4_096;
 /// Maximum number of tasks that one pass deletes from slots above the replica count. The deletions are
 /// committed atomically with an update of the service.
@@ -74,7 +74,7 @@ pub(crate) fn plan(
     plan
 }
 
-/// Marks a live task as lost if its node is down, so that its slot is refilled elsewhere.
+/// Marks a live task as lost if its node is down, so that a replacement starts on another node.
 fn mark_lost(state: &State, task: &wire::Task, now_ms: i64) -> Option<Step> {
     let node = task
         .is_live()
@@ -308,7 +308,7 @@ impl<'a> ReconcilePass<'a> {
         step.if_any()
     }
 
-    /// Reconciles a slot whose latest task was started while its predecessors were still running.
+    /// Reconciles a replica whose newest task was started while its older tasks were still running.
     fn reconcile_overlapping(
         &self,
         latest_task: &wire::Task,
@@ -514,8 +514,8 @@ pub(crate) fn can_overlap_when_moved(spec: &wire::ServiceSpec) -> bool {
     !runs_to_completion && !restart.once && spec.schedule.is_none()
 }
 
-/// Returns whether an update starts a new task before it stops the old one. This is avoided if both tasks
-/// would write to one volume, or if a per-node replica limit might not allow both.
+/// Returns whether an update starts a new task before it stops the old one. Returns `false` if both tasks
+/// would write to one volume, or if the service is global or has a per-node replica limit.
 fn starts_first(spec: &wire::ServiceSpec, policy: &wire::UpdatePolicy) -> bool {
     let mut volumes = spec.volumes.iter();
     let writes = volumes.any(|mount| !mount.source.is_empty() && !mount.read_only);

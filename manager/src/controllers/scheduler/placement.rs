@@ -168,7 +168,7 @@ struct TaskGroup<'a> {
     request: PlacementRequest<'a>,
     spec_version: u64,
     has_volumes: bool,
-    /// Cached results of checking the spec against each node class.
+    /// For each group of equivalent nodes, the cached result of whether those nodes can run the service.
     class_matches: BTreeMap<NodeClass, bool>,
     ranking: Option<NodeRanking>,
     /// The reasons why no node fits, once computed. They stay valid because no other task is placed in the

@@ -101,7 +101,7 @@ type TopologyDomain = Vec<String>;
 #[derive(Debug, Default)]
 pub(super) struct TopologySpread {
     workers: BTreeMap<TopologyDomain, BinaryHeap<Reverse<WorkerPlacementRank>>>,
-    /// Replica count of the service in each domain and in each of its prefixes.
+    /// The service's replica count in each topology domain at every level, such as each zone and each rack.
     replicas: BTreeMap<TopologyDomain, u64>,
 }
 

@@ -24,7 +24,7 @@ pub(crate) struct PlannedMove<'a> {
     pub(crate) to: String,
 }
 
-/// Plans moving tasks of `services` from nodes with more tasks to suitable nodes with fewer.
+/// Plans to move tasks of `services` from heavily loaded nodes to suitable nodes that run fewer tasks.
 ///
 /// Every move strictly improves the balance of a service's replicas or, failing that, of the nodes' loads.
 /// Planning again after the moves therefore yields no further move.

@@ -19,7 +19,7 @@ pub(super) struct TentativeReservations<'a> {
     /// The cached nodes that have not been visited yet, least loaded first.
     unvisited: btree_map::Iter<'a, Load, NodeInfo>,
     workers: Vec<(Id, Cow<'a, NodeInfo>)>,
-    /// Index by node id, built lazily. Covers the first `by_id.len()` entries of `workers`.
+    /// An index from node id to position in `workers`. It is built lazily, so it may lack the last entries.
     by_id: BTreeMap<Id, NodeIndex>,
     /// The workers that this scheduling pass has already read from the cache, ordered by current load.
     visited: BinaryHeap<Reverse<(Load, NodeIndex)>>,

@@ -20,7 +20,7 @@ pub(crate) struct VolumeConstraint {
     /// The id of the node that holds the volume. It is empty if the volume has no node yet. The node that is
     /// then chosen must support volume size limits.
     pub(crate) node: Vec<u8>,
-    /// The name of that node, or `None` if it is no longer in the cluster.
+    /// The name of the node that holds the volume, or `None` if that node is no longer in the cluster.
     pub(crate) node_name: Option<String>,
     /// Whether the volume is being removed. No new task may use it.
     pub(crate) removing: bool,

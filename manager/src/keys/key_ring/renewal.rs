@@ -41,7 +41,7 @@ enum RenewalAction {
     },
     /// Re-encrypt the values of older epochs.
     Reseal,
-    /// Remove the older epochs, which no value uses anymore.
+    /// Remove the older versions of the encryption key, because no value is encrypted with them anymore.
     RemoveOldEpochs,
     /// Start a root CA rotation, because a former manager could decrypt the root CA key.
     RotateRoot,
@@ -160,7 +160,8 @@ fn lifetime(cluster: &Cluster) -> Duration {
     }
 }
 
-/// Returns the managers that have an envelope key, with their public keys.
+/// Returns the managers that receive encrypted copies of the cluster's encryption keys, with their public
+/// keys.
 pub(crate) fn envelope_recipients(state: &State) -> Vec<(NodeId, &[u8])> {
     queries::managers(state)
         .filter(|node| !node.envelope_key.is_empty())
@@ -190,7 +191,7 @@ fn old_in_cluster(cluster: &mut Cluster, newest: u32) -> impl Iterator<Item = &m
     all.filter(move |sealed| sealed.epoch < newest)
 }
 
-/// Returns the secrets that are encrypted under an epoch before `newest`.
+/// Returns the secrets that are encrypted with a key version older than `newest`.
 fn old_secrets(state: &State, newest: u32) -> impl Iterator<Item = &Secret> {
     state
         .secrets()
