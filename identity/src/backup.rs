@@ -71,7 +71,7 @@ pub enum BackupError {
         got: String,
     },
     /// A chunk of the backup failed to decrypt.
-    #[error("chunk {chunk}, at byte {offset}, is corrupt")]
+    #[error("chunk {chunk} of the backup, at byte {offset}, is corrupt")]
     Chunk {
         /// The chunk's number, from 0.
         chunk: u64,

@@ -242,7 +242,7 @@ impl KeyFile {
         };
         replace(path, &bytes).map_err(io_error)?;
         if let Some(Err(error)) = previous.as_ref().map(overwrite) {
-            tracing::warn!(%error, "the previous key file could not be overwritten");
+            tracing::warn!(%error, "could not erase the contents of the old key file after replacing it");
         }
         Ok(())
     }

@@ -48,10 +48,10 @@ const PROBE_VALIDITY: Duration = Duration::from_secs(60);
 #[derive(Debug, thiserror::Error)]
 pub enum CaError {
     /// There is no cluster object yet, or it has no root CA key.
-    #[error("the cluster has no root key")]
+    #[error("the cluster state has no private key for the root CA")]
     NoRoot,
     /// This manager cannot decrypt the root CA key.
-    #[error("the root key cannot be decrypted")]
+    #[error("this manager cannot decrypt the root CA's private key")]
     KeyRing(#[from] KeyRingError),
     /// Signing failed.
     #[error("the certificate could not be signed")]
@@ -65,7 +65,7 @@ pub enum CaError {
         source: Box<SignerError>,
     },
     /// An external signer holds the root CA key, but this operation needs a key stored in the cluster.
-    #[error("the root key is held by an external signer")]
+    #[error("the root CA's private key is held by an external signer")]
     ExternalKey,
 }
 

@@ -137,7 +137,7 @@ pub async fn run_on(
     tracing::info!(socket = %config.socket.display(), "waiting for commands on the local socket");
     // Readiness does not wait for a quorum: after a power cut, the other managers may start much later.
     if let Err(error) = sd_notify::notify(&[sd_notify::NotifyState::Ready]) {
-        tracing::warn!(%error, "cannot notify the service manager");
+        tracing::warn!(%error, "cannot send a status notification to systemd");
     }
     let ended = tokio::select! {
         biased;
@@ -157,7 +157,7 @@ async fn resume(daemon: &Arc<ManagerDaemon>, unlock_key_file: Option<&Path>) -> 
     let unlock = unlock_key_file.and_then(|file| {
         let read = read_unlock_key(file);
         read.inspect_err(
-            |why| tracing::error!(file = %file.display(), why, "cannot read the unlock key from this file"),
+            |why| tracing::error!(file = %file.display(), why, "cannot read the unlock key file"),
         )
         .ok()
     });
@@ -348,7 +348,7 @@ impl ManagerDaemon {
                 if let Err(error) = recover::rebuild(environment, &order, keys()?).await {
                     tracing::error!(
                         error = error_chain(&error),
-                        "the recovery failed; this manager keeps its state"
+                        "quorum recovery failed; this manager keeps its previous state"
                     );
                 }
                 keys()?
@@ -363,7 +363,7 @@ impl ManagerDaemon {
     /// Runs as a standby until the daemon stops, or the node is promoted or leaves.
     fn start_standby(self: &Arc<Self>, keys: KeyFile) -> Result<Arc<StandbyManager>, DaemonError> {
         let standby = Arc::new(StandbyManager::new(self.environment.clone(), keys)?);
-        tracing::info!(node.id = %standby.key_store.identity.subject().node, "started as a standby of the cluster");
+        tracing::info!(node.id = %standby.key_store.identity.subject().node, "started as a standby: this node runs no Raft replica until it is promoted to manager");
         let (daemon, waiting) = (self.clone(), standby.clone());
         self.work.spawn(async move {
             match daemon.stop.run_until_cancelled(Box::pin(waiting.run())).await {

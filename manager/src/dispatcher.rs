@@ -129,7 +129,7 @@ impl Dispatcher for DispatcherService {
             self.context
                 .record_denial(&caller, "blob: no task of this node needs it");
             return Err(Code::Denied.to_status(
-                "no task of this node needs this blob",
+                "no task on this node uses the requested image blob",
                 "a worker may fetch only the blobs of its assigned tasks",
             ));
         }
@@ -169,7 +169,7 @@ impl Dispatcher for DispatcherService {
             .try_charge_commit(subject.node, now)
         {
             return Err(Code::Busy.to_status(
-                "this worker has exceeded its write rate limit",
+                "this worker has exceeded its rate limit for changes to the cluster state",
                 "try again shortly",
             ));
         }

@@ -140,7 +140,9 @@ impl Registry {
                 Ok(Err(error)) => {
                     tracing::debug!(%digest, %member, error = %error.message(), "failed to fetch blob from peer")
                 }
-                Err(_) => tracing::warn!(%digest, %member, "timed out fetching blob from peer"),
+                Err(_) => {
+                    tracing::warn!(%digest, %member, "timed out fetching an image blob from another manager")
+                }
             }
         }
         Err(BlobError::NotFound(digest))
@@ -169,7 +171,7 @@ impl Registry {
             match copies.next().await {
                 Some((_, Ok(()))) => holding += 1,
                 Some((member, Err(error))) => {
-                    tracing::warn!(%member, error = %error.message(), "failed to copy image to peer");
+                    tracing::warn!(%member, error = %error.message(), "failed to copy an image to another manager");
                 }
                 None => {
                     let why = format!(

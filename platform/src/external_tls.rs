@@ -35,7 +35,7 @@ pub struct Url {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum UrlError {
     /// The URL is too long.
-    #[error("it must have at most {} characters", limits::MAX_SIGNER_URL_CHARS)]
+    #[error("the URL must have at most {} characters", limits::MAX_SIGNER_URL_CHARS)]
     TooLong,
     /// The scheme is not `https`.
     #[error("the URL must begin with https://")]
@@ -99,7 +99,7 @@ pub struct TrustAnchor(Arc<RootCertStore>);
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum TrustAnchorError {
     /// The certificate exceeds the size limit.
-    #[error("it must have at most {} bytes", limits::MAX_SIGNER_CA_BYTES)]
+    #[error("the CA certificate must have at most {} bytes", limits::MAX_SIGNER_CA_BYTES)]
     TooLarge,
     /// The certificate is not X.509, or is not usable as a CA.
     #[error("the certificate is not an X.509 certificate of a certificate authority")]

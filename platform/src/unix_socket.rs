@@ -169,7 +169,9 @@ impl Socket {
                     Ok(uid) if may_connect(uid, rustix::process::geteuid().as_raw()) => {
                         self.greeted.push(accept_greeting(stream, uid, self.own).boxed());
                     }
-                    Ok(uid) => tracing::warn!(target: "audit", uid, "local connection denied"),
+                    Ok(uid) => {
+                        tracing::warn!(target: "audit", uid, "denied a connection to the local Unix socket")
+                    }
                     Err(error) => {
                         tracing::warn!(%error, "local connection denied: cannot get peer credentials")
                     }
@@ -189,7 +191,8 @@ async fn accept_greeting(mut stream: UnixStream, uid: u32, own: DaemonKind) -> O
     match greet(&mut stream, own).await {
         Ok(wanted) if wanted == *greeting(own) => return Some(local(Box::new(stream), uid)),
         Ok(_) => {
-            tracing::warn!(target: "audit", uid, "local connection denied: the client expected another daemon")
+            tracing::warn!(target: "audit", uid, "denied a connection to the local Unix socket: the client expected a different kind of \
+                 daemon")
         }
         Err(error) => {
             tracing::debug!(%error, "a client of the Unix socket did not say which daemon it expects")

@@ -31,7 +31,7 @@ pub struct AuditChainHead {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum AuditChainError {
     /// Audit records are missing or out of order.
-    #[error("expected record {expected}, but found record {found}")]
+    #[error("expected audit record {expected}, but found record {found}")]
     Order {
         /// The sequence number that the next audit record should have had.
         expected: u64,
@@ -39,7 +39,7 @@ pub enum AuditChainError {
         found: u64,
     },
     /// The hash of this audit record is wrong, so this record or an earlier one was modified.
-    #[error("the hash of record {0} does not match its content and the records before it")]
+    #[error("the hash of audit record {0} does not match its content and the records before it")]
     Hash(u64),
 }
 

@@ -15,7 +15,7 @@ use crate::type_config::{Command, Entry, LogId, Member, Membership, StoredMember
 /// An error from decoding a malformed Raft message. It has no details, because they would only help an
 /// attacker.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("the message is malformed, or of an unknown format")]
+#[error("the Raft message or log entry is malformed or has an unknown format")]
 pub(crate) struct MalformedRaftMessageError;
 
 impl From<prost::DecodeError> for MalformedRaftMessageError {

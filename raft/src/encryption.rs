@@ -94,11 +94,12 @@ pub enum FrameError {
     #[error("an encrypted block of the Raft store is truncated")]
     Truncated,
     /// The length in the frame's header exceeds the limit.
-    #[error("frame too large: {0} bytes")]
+    #[error("an encrypted block of the Raft store is too large: {0} bytes")]
     Length(u32),
     /// Authentication failed. The cipher does not reveal why.
     #[error(
-        "the frame cannot be decrypted: it is corrupt, belongs elsewhere, or was encrypted with another key"
+        "a block of the Raft store cannot be decrypted: it is corrupt, was copied from another file, or was \
+         encrypted with another key"
     )]
     Decrypt,
 }

@@ -66,27 +66,27 @@ pub enum OpenStoreError {
         directory: PathBuf,
     },
     /// The Raft store belongs to another member, cluster or epoch.
-    #[error("{} belongs to a different manager, cluster or epoch than the key file next to it; restore the \
-     matching files", file.display())]
+    #[error("{} and the key file next to it come from different managers, clusters or cluster recoveries; \
+         restore files that belong together", file.display())]
     Foreign {
         /// The Raft store's header file.
         file: PathBuf,
     },
     /// The Raft store was encrypted with another data key.
-    #[error("{} was encrypted with another data key; restore the matching key file", file.display())]
+    #[error("{} was encrypted with a key that is not in this manager's key file; restore the matching key file", file.display())]
     Key {
         /// The file that failed to decrypt.
         file: PathBuf,
     },
     /// The Raft store's format version is not supported.
-    #[error("{} has an unsupported format; start the version that wrote it", file.display())]
+    #[error("{} has an unsupported format; run the Bulkhead version that wrote it", file.display())]
     Format {
         /// The file.
         file: PathBuf,
     },
     /// Acknowledged data is missing or modified.
     #[error(
-        "the store is corrupt: {} at byte {offset}: {what}",
+        "the Raft store is corrupt: {} at byte {offset}: {what}",
         file.display()
     )]
     Corrupt {
@@ -98,7 +98,7 @@ pub enum OpenStoreError {
         what: String,
     },
     /// The Raft store was created earlier but no longer exists.
-    #[error("the store {} is missing, so the data that this manager acknowledged is lost", directory.display())]
+    #[error("the Raft store {} is missing, so the data that this manager acknowledged is lost", directory.display())]
     Missing {
         /// The Raft store's directory.
         directory: PathBuf,
@@ -134,7 +134,7 @@ impl OpenStoreError {
 /// wrapped in an [`io::Error`] of the original kind, so that callers can distinguish a full disk from a
 /// broken one.
 #[derive(Debug, Clone, thiserror::Error)]
-#[error("the log could not be written to {}: nothing more is accepted until a restart", file.display())]
+#[error("the Raft log could not be written to {}; this manager accepts no more writes until it restarts", file.display())]
 struct WriteError {
     file: PathBuf,
     source: Arc<io::Error>,

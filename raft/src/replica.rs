@@ -62,7 +62,7 @@ pub enum ProposeError {
         leader: Option<u64>,
     },
     /// Too many proposals are in flight; nothing was proposed.
-    #[error("too many proposals are in flight; try again")]
+    #[error("too many Raft proposals are waiting to be committed; try again")]
     Busy,
     /// Free disk space has fallen to the reserved minimum; nothing was proposed.
     #[error("the leader's disk is full; free some space")]
@@ -74,7 +74,7 @@ pub enum ProposeError {
         bytes: usize,
     },
     /// The proposal may or may not have been committed. Retry with the same request id.
-    #[error("the outcome is unknown; retry with the same request id")]
+    #[error("it is unknown whether the change was committed; retry with the same request id")]
     Unknown,
     /// The Raft replica stopped; the outcome is unknown.
     #[error("the replica stopped")]
@@ -127,13 +127,13 @@ pub enum ReconcileProgress {
 pub enum FatalReplicaError {
     /// The log or the state machine failed: the disk is full or faulty, or an entry was written by a newer
     /// version.
-    #[error("the store failed: {0}")]
+    #[error("the Raft store failed: {0}")]
     Store(String),
     /// The Raft core panicked on a broken invariant.
     #[error("the Raft core panicked")]
     Panicked,
     /// The Raft replica was shut down.
-    #[error("the replica was shut down")]
+    #[error("the Raft replica was shut down")]
     Stopped,
 }
 

@@ -110,9 +110,9 @@ enum SnapshotLoadError {
     Head(#[from] MalformedRaftMessageError),
     #[error(transparent)]
     State(#[from] crate::state::SnapshotError),
-    #[error("an encrypted block of the snapshot does not follow the previous block")]
+    #[error("an encrypted block of the Raft snapshot is out of sequence")]
     Chain,
-    #[error("unexpected data after the last frame")]
+    #[error("the Raft snapshot has unexpected data after its last block")]
     TrailingData,
 }
 

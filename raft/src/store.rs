@@ -34,19 +34,19 @@ pub enum OfflineStoreError {
     #[error(transparent)]
     Open(#[from] OpenStoreError),
     /// The snapshot cannot be read or written.
-    #[error("the snapshot cannot be read or written")]
+    #[error("the Raft snapshot cannot be read or written")]
     Snapshot(#[source] io::Error),
     /// The log cannot be read.
-    #[error("the log cannot be read")]
+    #[error("the Raft log cannot be read")]
     Log(#[source] io::Error),
     /// An entry is missing between snapshot and log.
-    #[error("entry {0} is neither in the snapshot nor in the log")]
+    #[error("Raft entry {0} is neither in the snapshot nor in the log")]
     Gap(u64),
     /// An entry was written by a newer version.
-    #[error("an entry of the log cannot be applied")]
+    #[error("an entry of the Raft log cannot be applied")]
     Apply(#[from] FatalApplyError),
     /// The directory already contains a log.
-    #[error("{} already contains a log", .0.display())]
+    #[error("{} already contains a Raft log", .0.display())]
     Occupied(PathBuf),
 }
 

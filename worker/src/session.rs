@@ -76,7 +76,7 @@ impl ManagerConnection {
 /// The reason why a session closed.
 #[derive(Debug, thiserror::Error)]
 enum SessionError {
-    #[error("could not dial the manager's address")]
+    #[error("could not connect to the manager")]
     Dial(#[from] DialError),
     #[error("the manager returned an error")]
     Rpc(#[from] Box<tonic::Status>),
@@ -90,7 +90,7 @@ enum SessionError {
     UnexpectedMessage(&'static str),
     #[error(transparent)]
     Assignments(#[from] AssignmentError),
-    #[error("this node has a new certificate")]
+    #[error("the session must restart because this node has a new certificate")]
     Rekeyed,
     #[error("the host is shutting down")]
     HostShutdown,
@@ -202,8 +202,8 @@ impl Session {
         Some(trusted.unwrap_or_else(|error| {
             tracing::warn!(
                 %error,
-                "this node was offline and needs more than one manager to confirm the list of managers; \
-                 start the other managers, or join again if they are permanently lost"
+                "this node was offline, and too few managers have confirmed the current list of managers. \
+                 Start the other managers. If they are lost permanently, join this node again"
             );
             TrustedManagers::empty()
         }))
@@ -392,7 +392,7 @@ impl Session {
             tracing::warn!(
                 manager,
                 ahead_ms,
-                "the clock of this node differs too much from the manager's; synchronize it"
+                "this node's clock differs too much from the manager's clock; synchronize this node's clock"
             );
         }
         is_off

@@ -44,7 +44,12 @@ pub(crate) fn label(text: &str) -> Result<Label, CliError> {
     if key.len() > MAX_LABEL_CHARS || value.chars().count() > MAX_LABEL_CHARS {
         let reason =
             format!("label key or value is too long (the limit is {MAX_LABEL_CHARS} characters each)");
-        return Err(CliError::new(Code::OverLimit, "label", reason, "shorten it"));
+        return Err(CliError::new(
+            Code::OverLimit,
+            "label",
+            reason,
+            "shorten the value to fit the limit",
+        ));
     }
     Ok(Label {
         key: key.to_owned(),

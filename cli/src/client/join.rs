@@ -20,7 +20,8 @@ pub(crate) async fn join_with_progress(
             biased;
             _ = tokio::signal::ctrl_c() => {
                 let help = "run 'bulkhead health --socket' to check whether the daemon has joined";
-                return Err(CliError::new(Code::Interrupted, "cluster join", "interrupted; the daemon continues to join", help));
+                return Err(CliError::new(Code::Interrupted, "cluster join", "the command was interrupted, but the daemon continues to join the cluster in the \
+                     background", help));
             }
             step = stream.message() => step.map_err(to_error)?,
         };

@@ -144,7 +144,7 @@ pub enum JoinTokenError {
     #[error("the join token's version is not {VERSION}; use a binary of the same version as the cluster")]
     Version,
     /// The join token's root CA digest does not decode.
-    #[error("the join token's root digest is mistyped: expected 52 characters of a-z and 2-7")]
+    #[error("the root CA digest in the join token is mistyped: expected 52 characters of a-z and 2-7")]
     Digest,
     /// The part of the join token with the cluster id, role and manager addresses does not decode.
     #[error("the addresses in the join token are corrupt; copy the whole token again")]

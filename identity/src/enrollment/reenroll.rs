@@ -136,7 +136,7 @@ pub enum RenewError {
     #[error(transparent)]
     Entropy(#[from] EntropyError),
     /// The returned certificate is invalid.
-    #[error("the certificate in the manager's response does not match the profile")]
+    #[error("the certificate that the manager returned is not a valid node certificate")]
     Profile(#[from] ProfileError),
     /// The returned root CAs are invalid.
     #[error("the root certificates in the manager's response are not valid")]

@@ -37,7 +37,7 @@ pub enum KeyError {
     #[error("this is not a P-256 private key in PKCS#8; restore the key file, or join again")]
     Pkcs8,
     /// The message or CSR could not be signed.
-    #[error("the private key could not sign the request")]
+    #[error("cannot sign the request with this node's private key")]
     Sign,
 }
 

@@ -72,7 +72,7 @@ pub struct ManagerList {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum DiscoveryError {
     /// The managers no longer know this node.
-    #[error("the managers denied this node: {0}")]
+    #[error("the managers denied this node's request for the list of managers: {0}")]
     Denied(String),
     /// Too few managers responded.
     #[error(

@@ -74,13 +74,16 @@ pub enum CredentialsError {
     #[error("the certificate does not match the private key")]
     Key,
     /// The certificate and the root CAs belong to different clusters.
-    #[error("the certificate and the roots belong to different clusters")]
+    #[error("the node certificate and the trusted root CAs belong to different clusters")]
     Cluster,
     /// The chain has too many certificates, or one that is too large.
-    #[error("the chain between leaf and root has too many certificates, or one that is too long")]
+    #[error("the certificate chain has too many intermediate certificates, or one of them is too large")]
     Chain,
     /// The new credentials have a different subject.
-    #[error("new credentials must have the same cluster, node and role")]
+    #[error(
+        "the new certificate must have the same cluster, node id and role as the certificate that it \
+         replaces"
+    )]
     Subject,
 }
 

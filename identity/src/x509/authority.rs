@@ -34,10 +34,10 @@ pub enum IssueError {
     #[error("certificate validity period is empty or out of range")]
     Validity,
     /// The certificate is for a different cluster than the root CA.
-    #[error("this root signs only for cluster {0}")]
+    #[error("this root CA can sign certificates only for cluster {0}")]
     Cluster(ClusterId),
     /// The root certificate is invalid.
-    #[error("the root certificate does not match the profile")]
+    #[error("the root CA certificate does not meet the cluster's requirements for a root CA")]
     Root(#[from] RootError),
     /// The private key is invalid or does not belong to the root CA.
     #[error("the private key does not match the root certificate")]
@@ -47,7 +47,7 @@ pub enum IssueError {
     Sign(#[from] rcgen::Error),
     /// The signed certificate differs from its template. This happens if the subject name of the signing root
     /// CA, or of the root CA being cross-signed, has an unexpected encoding.
-    #[error("the signed certificate does not match the template")]
+    #[error("the signed certificate differs from the certificate that was requested")]
     TemplateMismatch(#[from] TemplateMismatchError),
 }
 

@@ -49,22 +49,22 @@ pub enum RootError {
     #[error(transparent)]
     Profile(#[from] ProfileError),
     /// The subject or issuer has the wrong form.
-    #[error("a root's subject and issuer must both be O=<cluster id>, CN=<name>")]
+    #[error("a root CA certificate's subject and issuer must both be O=<cluster id>, CN=<name>")]
     Name,
     /// The certificate is not a CA.
-    #[error("a root must be a CA certificate, with critical basic constraints")]
+    #[error("a root certificate must be a CA certificate with critical basic constraints")]
     Authority,
     /// The path length allows no intermediates.
-    #[error("a root's path length must be at least 1, but it is 0")]
+    #[error("a root CA certificate's path length must be at least 1, but it is 0")]
     PathLength,
     /// A cross-certificate has the wrong path length.
     #[error("a cross-certificate's path length must be {CROSS_PATH_LENGTH}")]
     CrossPathLength,
     /// The key usage is not exactly `keyCertSign`.
-    #[error("a root's key usage must be critical and allow only certificate signing")]
+    #[error("a root CA certificate's key usage must be critical and allow only certificate signing")]
     KeyUsage,
     /// The certificate is not self-signed.
-    #[error("a root must be self-signed")]
+    #[error("a root CA certificate must be self-signed")]
     Signature,
 }
 
@@ -230,13 +230,13 @@ impl ChainVerifiers {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum BundleError {
     /// The bundle has no root CAs, or too many.
-    #[error("a trust bundle must have 1 to {MAX_ROOTS} roots")]
+    #[error("a trust bundle must have 1 to {MAX_ROOTS} root CA certificates")]
     Count,
     /// One of the root CAs is invalid.
     #[error(transparent)]
     Root(#[from] RootError),
     /// The root CAs belong to different clusters.
-    #[error("all roots of a trust bundle must belong to the same cluster")]
+    #[error("all root CA certificates in a trust bundle must belong to the same cluster")]
     Clusters,
 }
 
@@ -452,8 +452,8 @@ pub enum VerifyError {
     },
     /// The manager's key is not pinned on this node.
     #[error(
-        "the server's key belongs to no manager that this node knows: manager {0} presented an outdated key, or \
-         was removed"
+        "the server claims to be manager {0}, but this node does not know its key: the key is outdated, or \
+         the manager was removed"
     )]
     UnknownManager(bulkhead_proto::NodeId),
     /// The certificate chain is too long.

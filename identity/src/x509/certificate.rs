@@ -84,7 +84,7 @@ pub enum ProfileError {
     #[error("the certificate's validity period is empty or out of range")]
     Validity,
     /// The certificate's subject is not exactly `O=<cluster id>, OU=<role>, CN=<node id>`.
-    #[error("the subject must be O=<cluster id>, OU=<role>, CN=<node id>")]
+    #[error("the certificate's subject must be O=<cluster id>, OU=<role>, CN=<node id>")]
     Subject,
     /// The subject alternative names do not match the cluster, node and role in the certificate's subject.
     #[error("the subject alternative names do not match the subject's cluster, node and role")]
@@ -96,7 +96,7 @@ pub enum ProfileError {
     #[error("the certificate's key usages do not match its node role")]
     KeyUsage,
     /// An extension is duplicated or not allowed by the profile.
-    #[error("the certificate has an extension that the profile does not allow, or has one twice")]
+    #[error("the certificate has an extension that is not allowed in this cluster, or a duplicate extension")]
     Extension,
 }
 

@@ -56,10 +56,10 @@ pub enum CsrError {
     #[error("a certificate request must not have extensions or attributes")]
     HasExtensions,
     /// The key is not an uncompressed P-256 key.
-    #[error("the key must be ECDSA on P-256, uncompressed")]
+    #[error("the key in the certificate request must be an uncompressed ECDSA P-256 key")]
     Key,
     /// The signature is invalid or uses an unsupported algorithm.
-    #[error("the certificate request's signature is not a valid ECDSA SHA-256 signature by its key")]
+    #[error("the certificate request is not signed with ECDSA and SHA-256 by the key that it contains")]
     Signature,
 }
 

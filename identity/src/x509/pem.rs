@@ -8,10 +8,10 @@ use zeroize::Zeroizing;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum PemError {
     /// The file has no block with the expected label.
-    #[error("the file has no '{0}' block")]
+    #[error("the PEM file contains no '{0}' block")]
     Missing(&'static str),
     /// The file has several blocks with the expected label.
-    #[error("the file has more than one '{0}' block")]
+    #[error("the PEM file contains more than one '{0}' block")]
     Several(&'static str),
     /// A block cannot be decoded.
     #[error("the file is not valid PEM: a block does not decode")]

@@ -42,7 +42,9 @@ pub enum TemplateMismatchError {
     #[error("the certificate does not match the cluster's certificate profile")]
     Profile(#[from] ProfileError),
     /// The cross-certificate does not match its profile.
-    #[error("the certificate does not match the profile of a cross-certificate")]
+    #[error(
+        "the certificate does not meet the cluster's requirements for a cross-signed root CA certificate"
+    )]
     Cross(#[source] RootError),
     /// The certificate is for a different key.
     #[error("the certificate's public key differs from the key in the signing request")]

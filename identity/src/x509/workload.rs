@@ -78,7 +78,10 @@ pub enum WorkloadError {
     #[error("the certificate is not signed by an issuer of this cluster, or it has expired")]
     Untrusted,
     /// The list of workload CAs is invalid.
-    #[error("the list of issuers is empty, too long, or holds something that is not a certificate")]
+    #[error(
+        "the list of CA certificates for tasks is empty, is too long, or has an entry that is not a \
+         certificate"
+    )]
     Issuers,
 }
 

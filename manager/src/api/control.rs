@@ -177,7 +177,7 @@ impl Service for Control {
         // Audit the access first. If that fails, the key is not returned.
         let detail = format!("unlock key {} was shown", key.generation);
         self.record(&actor, AuditAction::Access, detail).await?;
-        tracing::info!(target: "audit", actor, generation = key.generation, "unlock key shown");
+        tracing::info!(target: "audit", actor, generation = key.generation, "a client retrieved the unlock key");
         Ok(Response::new(key))
     }
 

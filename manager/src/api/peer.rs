@@ -68,7 +68,7 @@ impl Peer for PeerService {
         let actor = Principal::of(&request)?.actor;
         let bytes = request.into_inner().transaction;
         let at = check_forwarded(&bytes).map_err(|reason| {
-            tracing::warn!(target: "audit", actor, reason, "forwarded transaction rejected");
+            tracing::warn!(target: "audit", actor, reason, "rejected a transaction that another manager forwarded to this leader");
             denied(Code::Denied, reason, "use managers of the same version")
         })?;
         // The state machine evaluates expiry by this timestamp, so reject one from a skewed clock.
@@ -77,7 +77,8 @@ impl Peer for PeerService {
         let ahead_ms = context.fresh.clocks().ahead_of_median_ms(ahead_ms, now);
         let ahead_ms = ahead_ms.ok_or_else(clocks_unknown)?;
         if is_skewed(ahead_ms) {
-            tracing::warn!(target: "audit", actor, ahead_ms, "forwarded transaction rejected: its timestamp is skewed");
+            tracing::warn!(target: "audit", actor, ahead_ms, "rejected a transaction from another manager: its timestamp differs too much from this \
+                 leader's clock");
             let why = format!("the time of this transaction is {ahead_ms} ms ahead of the managers' clocks");
             return Err(failed_precondition(
                 Code::ClockSkew,
@@ -113,8 +114,8 @@ impl Peer for PeerService {
         if let Some(ahead_ms) = skew.transfer_leadership {
             tracing::error!(
                 ahead_ms,
-                "this manager's clock differs from the other managers' clocks, so it transfers \
-                 leadership; set its clock"
+                "transferring leadership because this manager's clock differs from the other managers' \
+                 clocks; synchronize its clock"
             );
             context.replica.transfer_leadership(None).await;
         }
@@ -148,7 +149,7 @@ impl Peer for PeerService {
         let ring = &self.context.key_ring;
         let decide = |state: &State| plan_envelopes(state, ring, subject.node, &request.public_key);
         if self.context.change(&caller.actor, id, decide).await?.is_some() {
-            tracing::info!(target: "audit", node = %subject.node, "key ring shared with a manager");
+            tracing::info!(target: "audit", node = %subject.node, "sent the cluster's encryption keys to another manager");
         }
         Ok(Response::new(wire::RegisterEnvelopeKeyResponse {}))
     }
@@ -211,7 +212,7 @@ impl Peer for PeerService {
             queries::managers(&state).find(|node| node.id == caller.id && node.store == request.store);
         let member_id = record.ok_or_else(stale_replica_error)?.member_id;
         let epoch = state.cluster().ok_or_else(stale_replica_error)?.epoch;
-        tracing::warn!(target: "audit", actor, raft.member = member_id, "readmitted a manager that lost its store as a new member");
+        tracing::warn!(target: "audit", actor, raft.member = member_id, "a manager that lost its Raft data was added back as a new Raft member");
         Ok(Response::new(wire::ReadmitResponse { member_id, epoch }))
     }
 

@@ -133,7 +133,9 @@ pub(crate) fn denied(caller: Caller) -> Status {
 /// or quarantined, or the key was issued before the cluster was restored.
 pub(crate) fn unlisted_key_error(caller: Caller) -> Status {
     Code::UnknownCaller.to_status(
-        format!("the cluster does not list this {caller}'s key: it was removed, or has never joined"),
+        format!(
+            "the key of this {caller} is not registered in the cluster: it was removed, or it never joined"
+        ),
         "use a context whose certificate the cluster lists (`bulkhead context ls`); a node must rejoin \
          with a join token",
     )

@@ -200,7 +200,8 @@ async fn commit_alarm(context: &Context, report: &CloneReport) {
             match context.change(&actor, request, decide).await {
                 Ok(None) => return,
                 Ok(Some(_)) => {
-                    tracing::error!(target: "audit", %node, %key, ?address, "a client presented a superseded key of a node");
+                    tracing::error!(target: "audit", %node, %key, ?address, "a client presented a node's old key after a newer key replaced it; the key may \
+                         have been copied");
                     return;
                 }
                 Err(error) => {

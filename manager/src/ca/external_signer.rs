@@ -32,10 +32,10 @@ pub(crate) use watch::{external_signers, watch};
 #[derive(Debug, thiserror::Error)]
 pub enum SignerError {
     /// The URL is invalid.
-    #[error("invalid signer address")]
+    #[error("the external signer's address is invalid")]
     Url(#[from] UrlError),
     /// The CA certificate for the signer's TLS server is invalid.
-    #[error("invalid CA certificate for the signer")]
+    #[error("invalid CA certificate for verifying the TLS certificate of the external signer")]
     Anchor(#[from] TrustAnchorError),
     /// The root certificate is invalid.
     #[error("invalid root certificate")]

@@ -15,7 +15,7 @@ pub(crate) enum ImportRootError {
     #[error(transparent)]
     Root(#[from] RootError),
     /// The certificate is for another cluster.
-    #[error("the certificate's O= names cluster {imported}, but this is cluster {own}")]
+    #[error("the certificate's subject (O=) names cluster {imported}, but this is cluster {own}")]
     Cluster {
         /// The cluster id in the certificate.
         imported: String,
@@ -27,32 +27,37 @@ pub(crate) enum ImportRootError {
     NotYetValid,
     /// The certificate has expired or expires too soon.
     #[error(
-        "the certificate is valid for {days} more days, but it has to outlast certificates that are valid for \
-     a year"
+        "the root CA certificate expires in {days} days, but it must stay valid for longer than the \
+         one-year certificates that it issues"
     )]
     ExpiresTooSoon {
         /// The remaining validity.
         days: i64,
     },
     /// The certificate is already the current root CA.
-    #[error("the certificate is already the cluster's root")]
+    #[error("the supplied certificate is already the cluster's root CA")]
     AlreadyCurrent,
     /// Another root CA has the same subject.
     #[error("the cluster already has a root certificate with this subject but a different key")]
     Name,
     /// The root CA was rotated out because its key was compromised.
-    #[error("this root was rotated out as compromised")]
+    #[error(
+        "the supplied root CA was replaced earlier because it was compromised, so it cannot be used again"
+    )]
     Compromised,
     /// The root CA to import is an earlier root CA of this cluster, and the current root CA is compromised.
     /// The earlier root CA cross-signed its successor, so certificates from the compromised key would still
     /// chain to it.
-    #[error("the supplied root has cross-certified the compromised current root or a predecessor of it")]
+    #[error(
+        "the supplied root CA cannot replace the compromised root CA: it has cross-signed that CA or one of \
+         its predecessors"
+    )]
     Certified,
     /// The private key is invalid or does not match the certificate.
     #[error("the key is not a P-256 key in PKCS#8 format, or does not match the certificate")]
     Key,
     /// The root CA cannot issue the certificates that the cluster needs.
-    #[error("this root cannot sign the cluster's certificates")]
+    #[error("the supplied root CA cannot sign the cluster's certificates")]
     Sign(#[source] IssueError),
 }
 

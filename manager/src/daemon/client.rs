@@ -117,7 +117,7 @@ pub(super) async fn reenroll_and_store(
     let _turn = key_store.renewal_lock.lock().await;
     match key_store.renew(request_credentials(&key_store.identity.current(), managers, entropy).await?) {
         Ok(()) => {
-            tracing::info!(target: "audit", "this node re-enrolled with its committed key")
+            tracing::info!(target: "audit", "this node obtained a new certificate by re-enrolling with its registered key")
         }
         Err(error) => tracing::error!(error = error_chain(&error), "failed to store the new credentials"),
     }

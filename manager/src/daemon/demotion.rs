@@ -48,7 +48,7 @@ pub(super) async fn follow(member: Arc<Member>) {
         if let Err(error) = done {
             tracing::warn!(
                 error = error_chain(&error),
-                "this manager is being demoted to a standby, but cannot complete that yet"
+                "this manager cannot complete its demotion to a standby yet"
             );
         }
     }

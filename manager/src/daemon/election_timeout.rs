@@ -68,7 +68,7 @@ pub(super) async fn follow(daemon: Arc<ManagerDaemon>, member: Arc<Member>) {
         let position = voters.range(..member.replica.member()).count();
         let delay = RESTART_SPACING * u32::try_from(position).unwrap_or(0);
         if member.stop.run_until_cancelled(sleep(delay)).await.is_some() {
-            tracing::info!(timeout = ?wanted, "restarting the replica to apply the election timeout");
+            tracing::info!(timeout = ?wanted, "restarting the Raft replica to apply the election timeout");
             let _already_stopping = member.end.try_send(ManagerStopReason::Restart);
         }
     }

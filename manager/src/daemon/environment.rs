@@ -210,7 +210,8 @@ impl ManagerEnvironment {
         match removed {
             Ok(()) => "left the cluster and removed all of its data".to_owned(),
             Err(error) => {
-                tracing::error!(%error, data = %self.data.display(), "failed to remove some cluster data");
+                tracing::error!(%error, data = %self.data.display(), "this manager left the cluster, but could not delete all cluster data from its data \
+                     directory");
                 format!("left the cluster; empty the data directory before joining another ({error})")
             }
         }

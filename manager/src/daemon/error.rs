@@ -37,7 +37,7 @@ pub enum DaemonError {
     #[error("cannot listen on {0}; check that it is a local address and not in use")]
     Listen(String, #[source] io::Error),
     /// The data directory belongs to a node with another role.
-    #[error("the key file in {0} is not a manager's; use another --data")]
+    #[error("the key file in {0} does not belong to a manager; pass a different directory to --data")]
     WrongRole(PathBuf),
     /// Another process holds the data directory.
     #[error("the data directory {0} is in use by another process; stop it, or use another --data")]
@@ -52,7 +52,7 @@ pub enum DaemonError {
     #[error(transparent)]
     Entropy(#[from] EntropyError),
     /// The key, the certificate and the roots do not match.
-    #[error("the key, the certificate and the roots in the key file do not match")]
+    #[error("the private key, the certificate and the root CAs in the key file do not belong together")]
     Credentials(#[from] CredentialsError),
     /// The Raft replica failed to start.
     #[error("cannot start the Raft replica")]
@@ -60,9 +60,9 @@ pub enum DaemonError {
     /// Acknowledged entries are missing from the Raft store, and no leader readmitted this manager as a new
     /// member.
     #[error(
-        "this manager's store is lost ({lost}), and it was not readmitted as a new member ({why}): bring \
-         a majority of the managers up without it, then start it again; if the others are lost \
-         permanently, see docs/how-to/recover-quorum.md"
+        "this manager lost its Raft data ({lost}), and the other managers did not add it back ({why}). \
+         Start a majority of the other managers, then restart this one. If they are lost permanently, see \
+         docs/how-to/recover-quorum.md"
     )]
     Lost {
         /// Description of what happened to the store.
@@ -108,9 +108,9 @@ impl DaemonError {
 /// An error from creating, restoring or recovering a cluster with this manager as its only voter.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum StartClusterError {
-    #[error("the backup contains no cluster")]
+    #[error("the cluster state in the backup has no cluster object")]
     EmptyBackup,
-    #[error("the initial state contains no cluster")]
+    #[error("the initial Raft state has no cluster object")]
     EmptyInitialState,
     #[error("the replicated state has no cluster object")]
     NoCluster,
@@ -124,7 +124,10 @@ pub(super) enum StartClusterError {
     Quarantined,
     #[error("the key file does not belong to a manager")]
     WrongRole,
-    #[error("this manager cannot decrypt the key ring: secrets and the root's key would be lost")]
+    #[error(
+        "this manager cannot decrypt the cluster's encryption keys; continuing would lose all secrets and \
+         the root CA's private key"
+    )]
     CannotDecrypt(#[source] KeyRingError),
     #[error("this manager is the only Raft voter but did not become the leader in time")]
     NotElected(#[source] Elapsed),

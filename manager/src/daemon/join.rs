@@ -52,7 +52,12 @@ pub(super) async fn join_unattended(daemon: Arc<ManagerDaemon>, join: Option<Una
         if let Some(request) = request {
             let enrollment = match build_enrollment(&daemon, request) {
                 Ok(enrollment) => enrollment,
-                Err(status) => return tracing::error!(reason = status.message(), "cannot join"),
+                Err(status) => {
+                    return tracing::error!(
+                        reason = status.message(),
+                        "cannot join the cluster: the join request is invalid"
+                    );
+                }
             };
             let Ok(entering) = daemon.enter() else { return };
             if join_cluster(&daemon, enrollment, entering, None).await {
@@ -130,7 +135,7 @@ pub(super) async fn join_cluster(
     {
         Some(Ok(enrolled)) => enrolled,
         Some(Err(error)) => {
-            tracing::warn!(error = error_chain(&error), "failed to join");
+            tracing::warn!(error = error_chain(&error), "failed to join the cluster");
             return false; // dropping `entering` restores the previous stage
         }
         None => return false,
@@ -163,7 +168,7 @@ pub(super) async fn join_cluster(
         Ok(stage) => entering.done(stage),
         Err(error) => {
             let mut failed = step("raft", StepState::Failed, &error_chain(&error), None);
-            tracing::error!(error = failed.detail, "failed to join");
+            tracing::error!(error = failed.detail, "failed to join the cluster");
             failed.hint =
                 "fix the error, empty the data directory, and join with a new join token".to_owned();
             report(failed).await;

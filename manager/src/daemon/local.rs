@@ -243,7 +243,7 @@ impl local_server::Local for LocalService {
             return Err(failed_precondition(Code::Invalid, why, "no action is needed"));
         };
         let keys = KeyFile::open(&self.0.environment.key_file_path(), Some(&key)).map_err(|error| {
-            tracing::warn!(target: "audit", actor, reason = error_chain(&error), "unlock denied");
+            tracing::warn!(target: "audit", actor, reason = error_chain(&error), "denied a request to unlock this manager");
             unlock_error(&error, key.generation())
         })?;
         let entering = self.0.enter_from(locked)?;

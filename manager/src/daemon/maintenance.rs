@@ -116,7 +116,7 @@ pub(super) async fn follow_trust(member: Arc<Member>) {
                     Ok(left) => behind = left,
                     Err(error) => tracing::warn!(
                         error = error_chain(&error),
-                        "failed to update the roots, certificate or unlock key"
+                        "failed to update this manager's trusted root CAs, certificate or unlock key"
                     ),
                 }
             }
@@ -144,7 +144,7 @@ async fn sync_trust(member: &Member, cluster: &Cluster) -> Result<bool, Maintena
     };
     if due()? == Some(RotationAction::Trust) {
         member.key_store.set_bundle(trust::bundle(cluster)?)?;
-        tracing::info!(target: "audit", "this manager's trusted roots changed");
+        tracing::info!(target: "audit", "this manager's trusted root CAs changed");
     }
     let before = locked_with(member);
     let wanted = autolock::generation(cluster);
@@ -209,11 +209,12 @@ pub(super) async fn reseal_on_request(member: Arc<Member>) {
             None => return,
             Some(Ok(Ok(()))) if resumed => {}
             Some(Ok(Ok(()))) => {
-                tracing::info!(target: "audit", requested, "the store was re-encrypted, and all older data was removed");
+                tracing::info!(target: "audit", requested, "the Raft store was re-encrypted with a new key, and all data encrypted with the old \
+                     key was removed");
                 member.update_own_record(|node| node.resealed = requested).await;
             }
             Some(Ok(Err(error))) => {
-                tracing::warn!(error = error_chain(&error), "failed to re-encrypt the store")
+                tracing::warn!(error = error_chain(&error), "failed to re-encrypt the Raft store")
             }
             Some(Err(_)) => tracing::info!("the re-encryption of the Raft store has not finished yet"),
         }

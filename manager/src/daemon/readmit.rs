@@ -48,7 +48,7 @@ pub(super) async fn readmit(
 ) -> Result<KeyFile, DaemonError> {
     tracing::error!(
         lost,
-        "this manager's store is lost; requesting readmission as a new member"
+        "this manager lost its Raft data; asking the other managers to add it back as a new Raft member"
     );
     let mut part =
         environment.next_part(keys.manager.as_ref().ok_or_else(|| environment.not_a_manager())?)?;
@@ -59,7 +59,7 @@ pub(super) async fn readmit(
     let member = part.member.0;
     keys.manager = Some(part);
     keys.save(&environment.key_file_path())?;
-    tracing::warn!(target: "audit", %node, raft.member = member, aside = %aside.display(), "this manager is a new member, with an empty store");
+    tracing::warn!(target: "audit", %node, raft.member = member, aside = %aside.display(), "this manager was added back as a new Raft member and starts with an empty Raft store");
     Ok(keys)
 }
 

@@ -87,7 +87,8 @@ impl StandbyManager {
                             tries_from = now + RETRY_DELAY;
                             tracing::warn!(
                                 error = error_chain(&error),
-                                "this standby failed to update its roots, renew its certificate, or complete its promotion"
+                                "this standby failed to update its trusted root CAs, renew its certificate, \
+                                 or complete its promotion"
                             );
                         }
                     }
@@ -173,7 +174,7 @@ impl StandbyManager {
         };
         if next_action(&key_store.identity.current(), &trust) == Some(RotationAction::Trust) {
             key_store.set_bundle(Bundle::from_ders(response.roots.clone())?)?;
-            tracing::info!(target: "audit", "this standby's trusted roots changed");
+            tracing::info!(target: "audit", "this standby's trusted root CAs changed");
         }
         // If the certificate of a promotion was lost in transit, the role is already manager, and it is
         // requested again.
@@ -223,8 +224,8 @@ impl StandbyManager {
         trusted.map(client::trusted_targets).unwrap_or_else(|error| {
             tracing::warn!(
                 %error,
-                "this standby was offline, and needs more than one manager to confirm the list of \
-                 managers: start the others, or join again if they are lost permanently"
+                "this standby was offline, and too few managers have confirmed the current list of \
+                 managers. Start the other managers. If they are lost permanently, join this node again"
             );
             Vec::new()
         })

@@ -107,10 +107,10 @@ impl TrustedPeers {
                         if last_error.as_ref() != Some(&error) {
                             tracing::warn!(
                                 %error,
-                                "this manager lost contact with the quorum and accepts no other manager \
-                                 until it has confirmed the list of managers: start those that are down; \
-                                 if they are lost permanently, run `bulkhead cluster recover` on the one \
-                                 with the newest state, and join the others again"
+                                "this manager lost contact with the quorum and rejects other managers until \
+                                 it has confirmed the current list of managers. Start the managers that are \
+                                 down. If they are lost permanently, run `bulkhead cluster recover` on the \
+                                 manager with the newest state, then join the others again"
                             );
                         }
                         last_error = Some(error);

@@ -29,7 +29,7 @@ pub enum NotOwnerError {
     #[error("the worker sent log lines of another task; the rest of this log is not shown")]
     Line,
     /// The address belongs to another worker.
-    #[error("{0} is another worker's address")]
+    #[error("the advertised address {0} belongs to another worker")]
     Address(IpAddr),
 }
 

@@ -24,7 +24,7 @@ pub(super) fn load_value(state: &State, ring: &KeyRing, id: SecretId) -> Option<
             value: std::mem::take(&mut *value), // moved to avoid a copy; the message's owner zeroizes it
         }),
         Err(error) => {
-            tracing::error!(secret = %id, %error, "cannot decrypt secret");
+            tracing::error!(secret = %id, %error, "cannot decrypt a secret that a worker's task needs");
             None
         }
     }

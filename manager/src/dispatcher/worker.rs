@@ -90,7 +90,8 @@ impl Worker {
             }
             let advertised = &description.publish_address;
             let address = ownership::validate_address(&state, node, advertised, caller.ip()).unwrap_or_else(|foreign| {
-                tracing::warn!(%node, %foreign, "a worker's published ports are listed at the source address of its connection");
+                tracing::warn!(%node, %foreign, "a worker advertised another worker's address; using the source address of its \
+                     connection for its published ports instead");
                 context.record_denial(caller, "published address: belongs to another worker");
                 caller.ip()
             });

@@ -81,7 +81,7 @@ pub(crate) enum RemoteRegistryError {
         message: String,
     },
     /// A redirect is insecure, or there are too many.
-    #[error("the registry redirects to {0}, which is not safe")]
+    #[error("refused to follow an unsafe redirect from the registry to {0}")]
     Redirect(String),
     /// A document exceeds the size limit.
     #[error("the registry sent a document of more than {0} bytes")]

@@ -49,8 +49,7 @@ pub enum BlobError {
     Offset(Digest),
     /// Storing the blob would use disk space that is reserved for the Raft log.
     #[error(
-        "this manager does not have enough disk space for {size} more bytes in addition to its reserve of \
-         {}",
+        "this manager cannot store {size} more bytes of images and still keep its disk space reserve of {}",
         limits::DISK_RESERVE_BYTES
     )]
     Full {

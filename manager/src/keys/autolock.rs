@@ -29,12 +29,12 @@ pub(crate) enum AutolockError {
     /// The unlock key cannot be rotated, because that would discard an old key that an offline manager may
     /// still need.
     #[error(
-        "a manager may still be locked with unlock key {0}, which is the oldest of the {KEYS} unlock keys \
-         that the cluster keeps"
+        "cannot rotate the unlock key: a manager may still be locked with unlock key {0}, and the cluster \
+         keeps only the newest {KEYS} keys"
     )]
     Behind(u32),
     /// The key ring failed to encrypt or decrypt.
-    #[error("this manager cannot decrypt the key ring")]
+    #[error("this manager cannot decrypt the cluster's encryption keys")]
     KeyRing(#[from] KeyRingError),
 }
 

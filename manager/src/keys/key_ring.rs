@@ -48,16 +48,16 @@ pub type EnvelopeKey = LockedMemory<[u8; KEY_BYTES]>;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum KeyRingError {
     /// The key ring has no encryption key yet.
-    #[error("the cluster has no key ring")]
+    #[error("the cluster state has no encryption keys for secrets")]
     Empty,
     /// This manager has no encrypted copy of this version of the cluster's encryption key.
-    #[error("the key of key-ring epoch {0} has not been encrypted to this manager")]
+    #[error("version {0} of the cluster's encryption key has not been shared with this manager")]
     NoEnvelope(u32),
     /// A stored encryption key or value cannot be decrypted. It is corrupt, belongs to another object, or was
     /// encrypted with another key.
     #[error(
-        "a value encrypted under key-ring epoch {0} cannot be decrypted: it is corrupt or belongs to \
-         another object"
+        "cannot decrypt a value with version {0} of the cluster's encryption key: the value is corrupt or \
+         belongs to another object"
     )]
     Decrypt(u32),
     /// The public key is invalid.

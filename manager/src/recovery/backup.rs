@@ -22,7 +22,7 @@ pub(crate) enum CreateBackupError {
     #[error("the cluster has no recovery key")]
     NoRecoveryKey,
     /// This manager cannot decrypt the key ring.
-    #[error("this manager cannot decrypt the key ring")]
+    #[error("this manager cannot decrypt the cluster's encryption keys")]
     KeyRing(#[from] KeyRingError),
     /// Encryption failed.
     #[error("the backup cannot be encrypted")]

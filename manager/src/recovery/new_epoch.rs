@@ -56,13 +56,13 @@ pub(crate) struct NewEpoch {
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ForgetNodeError {
     /// No node or operator matches the selector.
-    #[error("there is no node or operator '{0}' to forget")]
+    #[error("cannot exclude '{0}' from the recovered cluster: no node or operator has this name or id")]
     Unknown(String),
     /// The selector matches several nodes.
     #[error("'{0}' matches several nodes: {1}")]
     Ambiguous(String, String),
     /// The node to exclude is the manager that performs the recovery, which must be kept.
-    #[error("cannot forget '{0}': it is the manager that the cluster is recovered from")]
+    #[error("cannot exclude '{0}' from the recovered cluster: it is the manager that performs the recovery")]
     Kept(String),
 }
 
@@ -75,7 +75,7 @@ pub(crate) enum NewEpochError {
     InitialMembers(#[from] BootstrapError),
     #[error(transparent)]
     Apply(#[from] FatalApplyError),
-    #[error("the cluster state rejects the change: {0}")]
+    #[error("the changes needed for the recovery cannot be applied to the cluster state: {0}")]
     Rejected(String),
 }
 

@@ -75,10 +75,10 @@ fn plan(state: &State, raft: &Members) -> Option<MembershipAction> {
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum LeaveError {
     /// No manager has this member id.
-    #[error("member {0} is not a manager of this cluster")]
+    #[error("Raft member {0} is not a manager of this cluster")]
     Unknown(u64),
     /// The cluster would have no voters left.
-    #[error("it is the last manager, and a cluster needs at least one")]
+    #[error("this is the last manager, and a cluster needs at least one")]
     Last,
     /// Too few of the remaining managers are reachable to form a quorum.
     #[error("only {alive} of the {voters} remaining managers are reachable; a quorum needs {needed}")]

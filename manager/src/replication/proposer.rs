@@ -39,10 +39,10 @@ pub enum ProposeError {
     #[error("there is no leader")]
     NoLeader,
     /// This manager lost leadership after it planned the transaction. Nothing was proposed.
-    #[error("the Raft term in which this change was planned has ended")]
+    #[error("the Raft term changed after the leader planned this change")]
     TermOver,
     /// Too many proposals are in flight. Nothing was proposed.
-    #[error("too many proposals are in flight")]
+    #[error("too many Raft proposals are waiting to be committed")]
     Busy,
     /// The leader's free disk space is down to its reserve. Nothing was proposed.
     #[error("the leader's disk is full")]

@@ -40,7 +40,7 @@ pub enum LayoutErrorKind {
         cause: io::Error,
     },
     /// A file is larger than its descriptor or the limit allows.
-    #[error("'{path}' has {size} bytes where at most {limit} are expected")]
+    #[error("'{path}' has {size} bytes; the limit is {limit}")]
     FileTooLarge {
         /// The path within the layout.
         path: String,
@@ -75,7 +75,7 @@ pub enum LayoutErrorKind {
     #[error(transparent)]
     UnsupportedDigest(ParseDigestError),
     /// An index entry is not an OCI manifest, or indexes are nested too deeply.
-    #[error("index.json lists a '{0}' where a manifest is expected")]
+    #[error("index.json has an entry of media type '{0}', but an image manifest is expected")]
     UnsupportedManifestType(String),
     /// The config is not an OCI image config.
     #[error("unsupported config media type '{0}'")]
@@ -84,7 +84,7 @@ pub enum LayoutErrorKind {
     #[error("unsupported layer media type '{0}'")]
     UnsupportedLayerType(String),
     /// The image is built for another platform.
-    #[error("the image is built for {}/{}", .0.os, .0.architecture)]
+    #[error("the image is built for the unsupported platform {}/{}", .0.os, .0.architecture)]
     UnsupportedPlatform(Platform),
     /// A multi-platform image has no manifest for the supported platform.
     #[error("the image has no manifest for linux/amd64")]

@@ -57,8 +57,8 @@ pub enum DialError {
     },
     /// The join token refers to a root CA that has been retired.
     #[error(
-        "the join token is older than the cluster's root: the manager at {address} reports that the \
-         token's root was rotated out"
+        "the join token is outdated: the manager at {address} reports that the root CA named in the token \
+         has been replaced"
     )]
     RetiredRoot {
         /// The dialed address.

@@ -48,7 +48,7 @@ pub enum SocketError {
     #[error("the file name does not identify a manager or worker socket")]
     Unnamed,
     /// The path is not a socket.
-    #[error("this is {0}, not a socket")]
+    #[error("the path is {0}, not a socket")]
     NotSocket(&'static str),
     /// The server's user is not root, the caller or the directory's owner.
     #[error("the socket is served by user {uid}, but its directory belongs to user {owner}")]

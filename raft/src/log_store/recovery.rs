@@ -169,7 +169,7 @@ fn read_segment(fs: &dyn FileSystem, path: &Path) -> Result<(Box<dyn File>, Vec<
 enum FrameRejectionReason {
     #[error(transparent)]
     Frame(#[from] FrameError),
-    #[error("an encrypted block of the Raft log does not follow the previous block")]
+    #[error("an encrypted block of the Raft log is out of sequence")]
     Chain,
     #[error(transparent)]
     Record(#[from] MalformedRaftMessageError),

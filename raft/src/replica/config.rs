@@ -69,14 +69,14 @@ pub enum StartError {
     #[error(transparent)]
     Entropy(#[from] EntropyError),
     /// The thread that opened the log died.
-    #[error("failed to open the log")]
+    #[error("failed to open the Raft log")]
     Thread(#[source] io::Error),
     /// The snapshot cannot be loaded.
-    #[error("the snapshot cannot be read")]
+    #[error("the Raft snapshot cannot be read")]
     Snapshot(#[source] io::Error),
     /// The snapshot is missing, or does not cover all purged entries.
     #[error(
-        "the store is corrupt: the log begins after entry {purged}, and no snapshot covers the earlier \
+        "the Raft store is corrupt: the log begins after entry {purged}, and no snapshot covers the earlier \
          entries"
     )]
     NoSnapshot {
@@ -87,7 +87,7 @@ pub enum StartError {
     #[error("invalid election timing: {0}")]
     Timing(String),
     /// The log or the state cannot be loaded.
-    #[error("the replica cannot start: {0}")]
+    #[error("the Raft replica cannot start: {0}")]
     Raft(RaftFatal<TypeConfig>),
 }
 

@@ -152,7 +152,7 @@ fn snapshot_with_an_encrypted_block_at_the_wrong_position_is_rejected() {
     file.write_all_at(&content[..first], first as u64)
         .expect("written over the second");
     let error = store_on(&fs).load_snapshot().expect_err("the first frame twice");
-    assert!(error.to_string().contains("does not follow"), "{error}");
+    assert!(error.to_string().contains("out of sequence"), "{error}");
 }
 
 #[test]

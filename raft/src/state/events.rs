@@ -113,7 +113,10 @@ pub struct EventRing {
 /// An error for a watch whose start index is too old. The client must list the objects again, and then watch
 /// from `floor` or later.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
-#[error("changes up to index {floor} are compacted; list again and watch from there")]
+#[error(
+    "the change history up to Raft index {floor} has been discarded; list the objects again and start a new \
+     watch"
+)]
 pub struct CompactedError {
     pub floor: u64,
 }

@@ -44,7 +44,7 @@ const MAX_LOGGED_MEMBERS: usize = 64;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum InvalidMessageError {
     /// The Raft term is implausible: elections could not have reached it in the cluster's lifetime.
-    #[error("the message has an implausible term: {term} (the limit is {most})")]
+    #[error("the Raft message has an implausible term: {term} (the limit is {most})")]
     Term {
         /// The term in the message.
         term: u64,
@@ -52,7 +52,7 @@ pub enum InvalidMessageError {
         most: u64,
     },
     /// The Raft log index is implausible: writes could not have reached it in the cluster's lifetime.
-    #[error("the message has an implausible log index: {index} (the limit is {most})")]
+    #[error("the Raft message has an implausible log index: {index} (the limit is {most})")]
     Entry {
         /// The index in the message.
         index: u64,
@@ -60,19 +60,25 @@ pub enum InvalidMessageError {
         most: u64,
     },
     /// The vote names a candidate or leader other than the sender.
-    #[error("the message names a leader other than its sender")]
+    #[error("the Raft message names a leader other than its sender")]
     OtherLeader,
     /// The Raft message is inconsistent. Either it describes a log that no leader or candidate could have, or
     /// it is a response that does not match its request.
-    #[error("the terms and entries of the message contradict each other or the corresponding request")]
+    #[error(
+        "the Raft message has terms or entries that are inconsistent with each other or with the request \
+         that it answers"
+    )]
     Contradiction,
     /// The entries of an append are not contiguous. An honest leader can cause this if it purges entries
     /// while it is streaming them.
-    #[error("the entries of an append are not contiguous: some were purged in the meantime")]
+    #[error(
+        "the Raft append request has a gap, because some entries were purged from the log while it was \
+         being sent"
+    )]
     Gap,
     /// The other Raft member follows a different leader in the same term. This does not prove that the member
     /// is malicious, because a third member may have falsely claimed leadership.
-    #[error("the member follows another leader of the same term")]
+    #[error("the other Raft member follows a different leader in the same term")]
     ConflictingLeader,
 }
 
@@ -248,8 +254,8 @@ impl LogThrottle {
                 target: "audit",
                 member,
                 error = %reason,
-                "rejected a Raft message that no honest manager sends; unless that manager's binary is \
-                 faulty, its host is compromised: remove the node"
+                "rejected a Raft message that a correct manager never sends; the sender is compromised or \
+                 its binary is faulty, so remove that node"
             );
         }
         reason

@@ -36,7 +36,7 @@ use crate::{Member, TypeConfig, Vote};
 
 /// An error that prevents dialing a Raft member at all, such as a malformed address.
 #[derive(Debug, thiserror::Error)]
-#[error("cannot dial the member: {0}")]
+#[error("cannot connect to the Raft member: {0}")]
 pub struct DialError(pub String);
 
 /// A source of gRPC channels that accept only the given member's certificate.

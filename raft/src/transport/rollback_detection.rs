@@ -35,8 +35,8 @@ const FILE_BYTES: usize = 80 << 10;
 /// This Raft member's store has an older vote or log than another member remembers, so it was rolled back.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "the store was restored from a copy: member {by} remembers a vote in term {} and entry {} of term {}, \
-     but the store only has term {} and entry {} of term {}",
+    "this manager's Raft store was restored from a copy and is outdated: member {by} saw it vote in term {} \
+     and store entry {} of term {}, but the store only has term {} and entry {} of term {}",
     known.vote_term, known.last_index, known.last_term, own.vote_term, own.last_index, own.last_term
 )]
 pub struct RolledBackError {
@@ -372,7 +372,8 @@ fn read(file: &dyn File) -> io::Result<BTreeMap<u64, ReportedWatermarks>> {
     }
     let Some(witnessed) = decode(&bytes) else {
         tracing::warn!(
-            "the file with the other managers' log watermarks is corrupt; starting with an empty one"
+            "the file that records the other managers' Raft log positions is corrupt; starting with an \
+             empty file"
         );
         return Ok(BTreeMap::new());
     };

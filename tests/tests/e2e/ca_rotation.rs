@@ -406,7 +406,7 @@ fn invalid_roots_are_rejected(cluster: &TestCluster) {
                 days: "30",
                 ..VALID_ROOT
             },
-            "more days",
+            "must stay valid",
         ),
         (
             "no-authority",

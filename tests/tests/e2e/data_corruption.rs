@@ -96,7 +96,7 @@ fn missing_store_without_quorum_stops_manager(cluster: &TestCluster) {
     assert_start_fails(
         cluster,
         &victim,
-        &["is missing", "bring a majority of the managers up without it"],
+        &["is missing", "Start a majority of the other managers"],
     );
     assert!(
         !cluster.data(&victim).join("raft/store").exists(),
@@ -159,10 +159,7 @@ fn restored_data_directory_is_detected(cluster: &TestCluster) {
     assert_start_fails(
         cluster,
         &victim,
-        &[
-            "restored from a copy",
-            "bring a majority of the managers up without it",
-        ],
+        &["restored from a copy", "Start a majority of the other managers"],
     );
     cluster.ok(&format!("dev start {leader}"));
     eventually("the other managers regain a quorum", || {
@@ -242,7 +239,7 @@ fn all_logs_corrupt_stops_cluster(cluster: &TestCluster) {
         assert_start_fails(
             cluster,
             node,
-            &["is corrupt", "bring a majority of the managers up without it"],
+            &["is corrupt", "Start a majority of the other managers"],
         );
     }
     let output = cluster.run("secret ls");

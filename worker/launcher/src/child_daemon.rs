@@ -249,7 +249,9 @@ impl Child {
                 next_start(self.restart_delay, now.saturating_sub(since), now);
             match self.kind {
                 ChildKind::Worker | ChildKind::Proxy => tracing::warn!(kind = %self.name(), pid, "exited"),
-                ChildKind::PreviousProxy => tracing::info!(pid, "the outdated proxy process has exited"),
+                ChildKind::PreviousProxy => {
+                    tracing::info!(pid, "the old proxy process has exited after being replaced")
+                }
             }
             self.disconnect();
         }
@@ -297,7 +299,7 @@ impl Child {
             }
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => return None,
             Err(error) => {
-                tracing::warn!(kind = %self.name(), %error, "unreadable request")
+                tracing::warn!(kind = %self.name(), %error, "could not read a request from a child process of the launcher")
             }
             Ok(None) => {}
         }

@@ -23,7 +23,9 @@ pub enum DaemonError {
     Spawner(#[from] SpawnerError),
     #[error("another launcher is using {0}: stop it, or use a different data directory")]
     DataDirectoryInUse(PathBuf),
-    #[error("{0} is not a launcher's data directory: pass the --data of the launcher that exited")]
+    #[error(
+        "{0} is not a launcher's data directory; set --data to the directory that the stopped launcher used"
+    )]
     NotDataDirectory(PathBuf),
     #[error("{directory} belongs to user {owner}, not {uid}: start with --worker-uid {owner}")]
     WorkerDirectoryOwner {

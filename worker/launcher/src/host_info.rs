@@ -58,7 +58,7 @@ pub(crate) fn probe(
 /// Logs and records the fallback for each missing feature.
 fn note_fallbacks(host_info: &mut HostInfo, is_root: bool, wants_network: bool) {
     let mut note = |fallback: &str| {
-        tracing::warn!(%fallback, "this host lacks a feature; using a fallback");
+        tracing::warn!(%fallback, "this host lacks an optional kernel feature; the launcher uses a fallback");
         host_info.fallbacks.push(fallback.to_owned());
     };
     if host_info.landlock_abi == 0 {

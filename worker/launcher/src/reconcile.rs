@@ -28,7 +28,7 @@ pub(crate) fn reconcile(server: &mut Server, records: Vec<TaskRecord>) -> io::Re
         let peer = pid.and_then(|pid| ProcessId::from_pid(pid).ok());
         let recorded_exit = server.directories.load_exit(&id);
         if is_still_running(&record, &server.boot_id, recorded_exit.is_some(), peer) {
-            tracing::info!(task.id = %id, "task adopted");
+            tracing::info!(task.id = %id, "took over a running task from the previous launcher process");
             record.supervisor = peer;
             let control = socket.map(Connection::from_descriptor).transpose()?;
             let task = Task::new(record, TaskState::Running, control);

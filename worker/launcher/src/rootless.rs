@@ -49,9 +49,8 @@ pub enum RootlessError {
     )]
     AppArmor(#[source] HostError),
     #[error(
-        "{file} does not give user {name} {count} subordinate ids, which images need: start the \
-         launcher as root, or add them with 'sudo usermod --add-subuids {free}-{last} \
-         --add-subgids {free}-{last} {name}'"
+        "user {name} needs {count} subordinate ids in {file} to run images: start the launcher as root, or \
+         add them with 'sudo usermod --add-subuids {free}-{last} --add-subgids {free}-{last} {name}'"
     )]
     NoSubordinateIds {
         file: &'static str,

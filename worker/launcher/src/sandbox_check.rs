@@ -41,7 +41,7 @@ pub(crate) fn find_error(server: &Server, state: &Path) -> Option<String> {
     let mountinfo = fs::read_to_string("/proc/self/mountinfo").unwrap_or_default(); // it only improves the hint
     let fix = suggest_fix(&failure.message, &mountinfo, state);
     let error = format!("{}; {fix}", failure.message);
-    tracing::error!(%error, "this node cannot start tasks");
+    tracing::error!(%error, "the sandbox check failed, so this node cannot start tasks");
     Some(error)
 }
 

@@ -5,6 +5,6 @@ use sd_notify::NotifyState;
 /// Reports that start-up is complete.
 pub(crate) fn notify_ready() {
     if let Err(error) = sd_notify::notify(&[NotifyState::Ready]) {
-        tracing::warn!(%error, "could not send the readiness notification");
+        tracing::warn!(%error, "could not send the readiness notification to systemd");
     }
 }

@@ -180,7 +180,7 @@ pub(crate) async fn take_over(mesh: &Mesh, node: NodeId) -> Result<(), HandoverE
         }
     };
     if timeout(CERTIFICATE_TIMEOUT, certified).await.is_err() {
-        tracing::warn!("taking over from the previous proxy without certificates for all tasks");
+        tracing::warn!("taking over from the previous proxy although some tasks have no certificate yet");
     }
     match within_transfer_timeout(mesh.listeners.inherit(&predecessor)).await {
         Ok(()) => tracing::info!("took over the listening sockets of the previous proxy"),

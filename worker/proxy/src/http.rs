@@ -270,7 +270,7 @@ impl HttpProxy {
             destination: destination_task,
             ..
         } = &self.authorizer;
-        tracing::warn!(target: "audit", caller, task.id = %destination_task, method, path, reference, "request denied: no permission of the destination service allows it");
+        tracing::warn!(target: "audit", caller, task.id = %destination_task, method, path, reference, "request denied: the destination service's policy does not allow it");
         self.authorizer.stats.record_denied(edge, 1, &reference);
         let reason = format!(
             "the policy of '{}' does not allow this request ({reference})",

@@ -220,7 +220,7 @@ fn compression(media_type: &str) -> Result<LayerCompression, MalformedAssignment
 
 /// An invalid assignment, which a correct manager never sends.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("malformed assignment: {0}")]
+#[error("the manager sent a malformed task assignment: {0}")]
 pub struct MalformedAssignmentError(pub String);
 
 impl TryFrom<wire::AssignedTask> for Assignment {

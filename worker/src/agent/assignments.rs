@@ -29,7 +29,8 @@ pub struct ClusterPosition {
 pub enum AssignmentError {
     /// The manager's cluster state is older than the state that this node has already seen. The worker should
     /// try another manager, or retry this one later.
-    #[error("the manager is at index {} of epoch {}, but this node has already seen index {} of epoch {}", got.index, got.epoch, seen.index, seen.epoch)]
+    #[error("the manager's state is outdated: it is at Raft index {} of cluster epoch {}, but this node has \
+         already seen index {} of epoch {}", got.index, got.epoch, seen.index, seen.epoch)]
     Stale {
         /// The newest position that this node has seen.
         seen: ClusterPosition,
@@ -37,7 +38,7 @@ pub enum AssignmentError {
         got: ClusterPosition,
     },
     /// An update was lost, so the session must restart.
-    #[error("received assignment update {got}, expected {expected}")]
+    #[error("the manager sent assignment update number {got}, but number {expected} was expected")]
     Gap {
         /// The expected sequence number.
         expected: u64,
@@ -45,7 +46,10 @@ pub enum AssignmentError {
         got: u64,
     },
     /// An incremental update arrived before the full set of assignments.
-    #[error("the session's first assignment update is incremental instead of the full set")]
+    #[error(
+        "the manager's first update in this session has only changes, but it must list all of the node's \
+         assignments"
+    )]
     NotComplete,
     /// The update is invalid. A correct manager never sends this.
     #[error(transparent)]

@@ -94,7 +94,7 @@ enum ShutdownAnnouncement {
 /// An error that stops the agent.
 #[derive(Debug, thiserror::Error)]
 pub enum AgentError {
-    #[error("could not read or write the worker's records and images")]
+    #[error("could not read or write the worker's task status database or image store")]
     Disk(#[source] io::Error),
     #[error(transparent)]
     Launcher(#[from] bulkhead_launcher_client::RuntimeError),

@@ -171,7 +171,7 @@ async fn reenroll_with_any_manager(member: &Member, directory: &ManagerDirectory
         match reenroll(&current, &manager.address, expect.clone(), entropy).await {
             Ok(credentials) => match key_store.renew(credentials) {
                 Ok(()) => {
-                    tracing::info!(target: "audit", "re-enrolled this node with its committed key");
+                    tracing::info!(target: "audit", "this node obtained a new certificate by re-enrolling with its registered key");
                     return true;
                 }
                 Err(error) => {
@@ -180,7 +180,7 @@ async fn reenroll_with_any_manager(member: &Member, directory: &ManagerDirectory
             },
             Err(error) => {
                 is_decided |= !error.is_undecided();
-                tracing::info!(manager = manager.address, error = %error_chain(&error), "could not re-enroll with this manager");
+                tracing::info!(manager = manager.address, error = %error_chain(&error), "could not obtain a new certificate from this manager by re-enrolling");
             }
         }
     }

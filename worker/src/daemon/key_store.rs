@@ -17,9 +17,9 @@ use std::sync::{Arc, Mutex};
 pub enum KeyStoreError {
     #[error(transparent)]
     File(#[from] StoreError),
-    #[error("the key file belongs to a {0}; this data directory is not a worker's")]
+    #[error("the key file in this data directory belongs to a {0}, not to a worker")]
     WrongRole(Role),
-    #[error("invalid credentials")]
+    #[error("the worker's key or certificate is invalid")]
     InvalidCredentials(#[from] CredentialsError),
     #[error("invalid cluster root certificates")]
     InvalidRoots(#[from] BundleError),
@@ -88,7 +88,7 @@ impl KeyStore {
             let bundle = Bundle::from_ders(update.roots.clone())?;
             let trusting = Arc::new(file.credentials.with_bundle(bundle));
             self.install(file, trusting, managers)?;
-            tracing::info!(target: "audit", "updated the trusted roots of this node");
+            tracing::info!(target: "audit", "updated the trusted root CAs of this node");
         } else if managers != file.managers {
             self.install(file, file.credentials.clone(), managers)?;
         }

@@ -227,7 +227,8 @@ pub(super) async fn announce_restart(member: &Member) {
     let request = client.announce_restart(wire::AnnounceRestartRequest {});
     let response = timeout(ANNOUNCE_TIMEOUT, request).await;
     if let Err(error) = response.unwrap_or_else(|_| Err(Status::deadline_exceeded("no response"))) {
-        tracing::warn!(%error, "could not announce the restart; this worker must reconnect within the node timeout");
+        tracing::warn!(%error, "could not tell the managers that this worker is restarting; they will mark it as down unless \
+             it reconnects within the node timeout");
     }
 }
 

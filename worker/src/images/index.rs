@@ -26,7 +26,7 @@ impl ImageIndex {
             .open_tree(name)
             .and_then(|tree| Ok((load(&tree, now_ms)?, Some(tree))));
         let (entries, tree) = loaded.unwrap_or_else(|error| {
-            tracing::warn!(%error, "cannot load the image index; keeping it in memory");
+            tracing::warn!(%error, "cannot load the image index from disk; using an empty index in memory");
             (BTreeMap::new(), None)
         });
         Self {

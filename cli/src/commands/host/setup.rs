@@ -215,7 +215,9 @@ fn daemons_for(role: Role, node: &NodeSetupArgs) -> Result<&'static [DaemonKind]
         Role::Standby | Role::Operator => Err(CliError::new(
             Code::JoinTokenRole,
             "join",
-            format!("the token has the role {role}"),
+            format!(
+                "the join token is for the role {role}, but this command needs a manager or worker token"
+            ),
             help,
         )),
     }
@@ -230,7 +232,7 @@ async fn finish_manager(node: &NodeSetupArgs, app: &mut CliInvocation<'_>) -> Re
         return Err(CliError::new(
             Code::AlreadyMember,
             "this host",
-            "the node was demoted to a standby",
+            "this node was a manager and has been demoted to a standby",
             help,
         ));
     }

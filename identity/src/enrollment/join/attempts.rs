@@ -86,7 +86,8 @@ impl JoinAttempts {
         };
         if let Err(error) = key_file::replace(file, &Zeroizing::new(stored.encode_to_vec())) {
             // The wait continues for as long as this process runs.
-            tracing::warn!(file = %file.display(), %error, "cannot save the pending join; a restart would abandon it");
+            tracing::warn!(file = %file.display(), %error, "cannot save the pending join request; if this node restarts before approval, it must join \
+                 again");
         }
     }
 
@@ -100,7 +101,8 @@ impl JoinAttempts {
         if let Some(file) = &self.file
             && let Err(error) = key_file::erase(file)
         {
-            tracing::warn!(file = %file.display(), %error, "the join has finished, but the file that saved it for a restart could not be removed");
+            tracing::warn!(file = %file.display(), %error, "the node has joined, but the file that stored its pending join request could not be \
+                 removed");
         }
     }
 

@@ -299,7 +299,7 @@ async fn join_token_for_retired_root_ca_is_reported_as_outdated() {
     let error = outcome.expect_err("an old join token");
     assert_eq!(error.code(), Code::JoinTokenOutdated);
     assert!(
-        error.to_string().contains("older than the cluster's root"),
+        error.to_string().contains("the join token is outdated"),
         "{error}"
     );
     assert!(

@@ -60,7 +60,8 @@ pub(super) fn create(
     );
     let parts = parts.map_err(|error| match error {
         CreateBackupError::NoRecoveryKey => Code::NoRecoveryKey.to_status(
-            "the cluster has no recovery key, so a backup could not be decrypted",
+            "cannot create a backup: backups are encrypted to the cluster's recovery key, and no recovery \
+             key exists yet",
             "on a manager's machine, run `bulkhead --socket DIR/manager.sock cluster recovery-key create \
              -o FILE`; store that file elsewhere",
         ),

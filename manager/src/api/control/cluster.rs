@@ -151,7 +151,10 @@ pub(super) fn unlock_key(
         .map_err(|error| internal("cannot decrypt the unlock key", &error))?;
     let key = key.ok_or_else(|| {
         Code::NotFound.to_status(
-            format!("unlock key {requested} is no longer stored: no manager of the cluster needs it"),
+            format!(
+                "the cluster has deleted unlock key {requested}, because no current manager is locked with \
+                 it"
+            ),
             "a manager that is locked with this key has been removed: empty its data directory and rejoin it",
         )
     })?;
@@ -206,8 +209,8 @@ pub(super) fn validate_rotation(
     if let (Some(manager), false) = (behind, request.compromised) {
         return Err(Code::Unsafe.to_status(
             format!(
-                "manager {manager} has no certificate from the current root yet, and could not rejoin \
-                 after another rotation"
+                "cannot start another root CA rotation: manager {manager} has no certificate from the \
+                 current root CA yet and would be locked out"
             ),
             "start that manager and wait until it has rejoined, or remove it: `bulkhead node rm --force`",
         ));
@@ -228,7 +231,10 @@ pub(super) fn next_root(
 ) -> Result<NextRoot, Status> {
     let rejected = |error: ImportRootError| {
         Code::BadRoot.to_status(
-            format!("the supplied root is rejected: {}", error_chain(&error)),
+            format!(
+                "the supplied root CA certificate is rejected: {}",
+                error_chain(&error)
+            ),
             error.hint(),
         )
     };
@@ -272,7 +278,7 @@ pub(super) fn cross_signing_error(cluster: &Cluster, error: &CaError) -> Status 
     match (error, &cluster.external_signer) {
         (CaError::Signer { source, .. }, Some(_)) => Code::SignerFailed.to_status(
             format!(
-                "the current root's signer failed to cross-certify the new root: {}",
+                "the external signer of the current root CA failed to cross-sign the new root CA: {}",
                 error_chain(&**source)
             ),
             "allow it to sign a cross-certificate (docs/reference/external-signer.md); if it is \
@@ -518,7 +524,7 @@ mod tests {
             assert_error(
                 &status,
                 Code::BadField,
-                "invalid signer address",
+                "the external signer's address is invalid",
                 "https://signer.example",
             );
         }

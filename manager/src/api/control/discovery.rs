@@ -106,7 +106,7 @@ impl Control {
             Ok(state)
         } else {
             Err(Code::Denied.to_status(
-                "this node has no such task with access to the discovery API",
+                "the task is not assigned to this node, or its service does not enable the discovery API",
                 "`service update --cluster-api` lets a service's tasks read the cluster's state",
             ))
         }

@@ -82,7 +82,10 @@ pub(super) fn check(state: &State, spec: &ServiceSpec) -> Result<(), Status> {
         return Ok(());
     };
     Err(Code::Denied.to_status(
-        format!("{} is not granted {missing}", spec.name),
+        format!(
+            "service {} needs host access that no operator has granted: {missing}",
+            spec.name
+        ),
         format!(
             "remove it from the service, or grant it: `{}`",
             command(spec, missing)

@@ -53,7 +53,7 @@ pub(super) fn update(state: &State, request: &UpdateNodeRequest) -> Result<Plan,
         .map_err(|_| check::invalid("availability", "must be active, pause or drain"))?;
     if availability != Availability::Unspecified && node.role().is_raft_member() {
         return Err(Code::Invalid.to_status(
-            format!("node {} has no worker, and managers run no tasks", label(node)),
+            format!("node {} is not a worker, and only workers run tasks", label(node)),
             "specify a worker; `bulkhead node ls` shows the roles",
         ));
     }
@@ -160,7 +160,7 @@ pub(super) fn demote(state: &State, request: &NodeRequest) -> Result<Plan, Statu
     }
     membership::may_leave(state, node.member_id).map_err(|error| {
         Code::Unsafe.to_status(
-            format!("manager {} is still needed: {error}", label(node)),
+            format!("manager {} cannot leave the Raft quorum: {error}", label(node)),
             "promote a standby first with `bulkhead node promote NAME`, or restart the other managers",
         )
     })?;
@@ -253,7 +253,10 @@ fn remove_record(
     let is_connected = matches!(node.status(), NodeStatus::Ready | NodeStatus::NotReady);
     if node.role().runs_tasks() && is_connected && !is_drained && !request.force {
         return Err(Code::InUse.to_status(
-            format!("node {} is ready and has {tasks} tasks", label(node)),
+            format!(
+                "cannot remove node {}: it is still connected and has {tasks} tasks",
+                label(node)
+            ),
             format!(
                 "`bulkhead node drain {}` first, or repeat with --force",
                 node.name
@@ -468,7 +471,7 @@ mod tests {
         assert_error(
             &demotion_error(&[(1, up)], "m1"),
             Code::Unsafe,
-            "it is the last manager",
+            "this is the last manager",
             "promote",
         );
         assert_error(
@@ -522,7 +525,7 @@ mod tests {
         assert_error(
             &status,
             Code::Invalid,
-            "managers run no tasks",
+            "only workers run tasks",
             "specify a worker",
         );
         let mut request = update_of("boss");

@@ -73,7 +73,8 @@ pub(super) fn certificate_response(
     });
     let (Some(cluster), Some(node), Some(signed)) = (cluster, node, signed) else {
         return Err(Code::Conflict.to_status(
-            "the operator with this id has a different key, or has not been replicated to this manager yet",
+            "an operator with this id is registered with a different key, or this manager has not \
+             replicated the operator yet",
             "send the request again; if the error persists, issue a certificate under a new id",
         ));
     };

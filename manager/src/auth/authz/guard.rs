@@ -166,17 +166,17 @@ impl StreamAuthorization {
     fn revocation_reason(&self) -> Option<Status> {
         let certificate = self.principal.certificate.as_ref()?; // the kernel authenticates callers on the local socket
         if self.authorizer.key(&self.principal) != CallerKeyStatus::Listed {
-            tracing::info!(target: "audit", caller = %self.principal.caller, "stream closed: its key was removed");
+            tracing::info!(target: "audit", caller = %self.principal.caller, "closed a stream because the client's key was removed from the cluster");
             return Some(unlisted_key_error(self.principal.caller));
         }
         self.authorizer.listing.is_root_retired(certificate).then(|| {
-            tracing::info!(target: "audit", caller = %self.principal.caller, "stream closed: its root was rotated out");
+            tracing::info!(target: "audit", caller = %self.principal.caller, "closed a stream because the root CA of the client's certificate is no longer trusted");
             root_rotated_error()
         })
     }
 
     fn expired(&self) -> Status {
-        tracing::info!(target: "audit", caller = %self.principal.caller, "stream closed: its certificate expired");
+        tracing::info!(target: "audit", caller = %self.principal.caller, "closed a stream because the client's certificate expired");
         Code::CertificateTime.to_status(
             "the certificate of this connection expired",
             "reconnect with a renewed certificate",

@@ -143,7 +143,7 @@ impl RpcAuthorizer {
                 }
                 AuthzDecision::Clone => {
                     self.watch_for_clones(principal);
-                    tracing::warn!(target: "audit", path, actor, ?address, "request with a superseded key denied");
+                    tracing::warn!(target: "audit", path, actor, ?address, "denied a request that used a node's old key after a newer key replaced it");
                     return Err(clone_detection::superseded_key_error());
                 }
                 AuthzDecision::Unavailable => {

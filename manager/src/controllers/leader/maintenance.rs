@@ -43,7 +43,7 @@ async fn step(context: &Context, ca: &Ca) -> bool {
         Err(error) => {
             tracing::warn!(
                 error = error_chain(&error),
-                "cannot rotate the key ring on this manager"
+                "this manager cannot rotate the key that encrypts the cluster's secrets"
             );
             return false;
         }

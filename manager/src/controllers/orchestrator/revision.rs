@@ -25,8 +25,8 @@ pub enum ServiceRevisionError {
     /// The service has too many spec versions in use, because updates were submitted faster than its tasks
     /// were replaced.
     #[error(
-        "{} spec versions of the service are in use, which is the limit; wait until the update has \
-         replaced its tasks",
+        "the service's tasks already use {} different versions of its spec, which is the limit; wait until \
+         the running update has replaced the old tasks",
         limits::MAX_SPEC_VERSIONS
     )]
     TooManyVersions,

@@ -149,7 +149,7 @@ async fn malicious_registry_responses_are_rejected() {
     for (what, expected) in [
         ("other", "does not match"),
         ("endless", "does not match"),
-        ("redirect", "not safe"),
+        ("redirect", "unsafe redirect"),
         ("limit", "for the next 900 s"),
         ("huge", "more than"),
         ("missing", "no such image"),

@@ -144,8 +144,8 @@ impl FreshnessMonitor {
         } else if self.clocks.should_log_skew(sent_at) {
             tracing::error!(
                 ahead_ms = response.ahead_ms,
-                "this manager's clock differs from the other managers' clocks, so it rejects requests; \
-                 set its clock"
+                "rejecting requests because this manager's clock differs from the other managers' clocks; \
+                 synchronize its clock"
             );
         }
     }

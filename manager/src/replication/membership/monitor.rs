@@ -82,7 +82,7 @@ impl ManagerMonitor {
             tracing::warn!(
                 target: "audit",
                 member,
-                "a manager that is being demoted has not left the quorum, so it is removed"
+                "removing a demoted manager from Raft because it did not leave by the deadline"
             );
             Some(step)
         })

@@ -501,7 +501,7 @@ fn raft_log_corruption_error_names_file_and_offset() {
         let text = open_with(&copy, sealing()).expect_err("damage").to_string();
         let location = format!("{} at byte {at}", path.display());
         assert!(
-            text.contains(&location) && text.contains("the store is corrupt"),
+            text.contains(&location) && text.contains("store is corrupt"),
             "{text}"
         );
     }

@@ -340,9 +340,14 @@ async fn drive(
             socket.async_io(Interest::READABLE, Connection::receive).await?
         {
             match message {
-                LauncherMessage::Reply { id, result } => complete(id, result.map(|reply| (reply, descriptors))),
+                LauncherMessage::Reply { id, result } => {
+                    complete(id, result.map(|reply| (reply, descriptors)))
+                }
                 LauncherMessage::Event(event) => events.try_send(event).unwrap_or_else(|_| {
-                    tracing::warn!("dropped a launcher event because the queue is full; the next task list will reflect it");
+                    tracing::warn!(
+                        "dropped an event from the launcher because the queue is full; the worker will see \
+                         the change when it next lists the tasks"
+                    );
                 }),
             }
         }

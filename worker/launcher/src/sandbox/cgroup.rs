@@ -67,7 +67,8 @@ impl CgroupSet {
                 }),
                 Err(error) if is_auxiliary => {
                     let controllers = hierarchy.controllers.join(", ");
-                    tracing::warn!(controllers, %error, "Java applications in tasks will not detect their limits");
+                    tracing::warn!(controllers, %error, "could not use an optional cgroup hierarchy, so Java applications in tasks will not \
+                         detect their resource limits");
                 }
                 Err(error) => return Err(error),
             }

@@ -44,7 +44,7 @@ impl Server {
                 LauncherPhase::StoppingTasks
             }
             (LauncherPhase::Serving, libc::SIGTERM | libc::SIGINT) => {
-                tracing::info!("exiting; tasks keep running");
+                tracing::info!("the launcher is exiting; its tasks keep running");
                 self.stop_worker()
             }
             _ => phase,

@@ -83,7 +83,7 @@ impl Server {
         let epoch = task.record.epoch;
         let requesters = std::mem::take(&mut task.requesters);
         if let Err(error) = task.record.kill().and_then(|_| task.record.groups.remove()) {
-            tracing::warn!(task.id = %id, %error, "could not remove cgroups");
+            tracing::warn!(task.id = %id, %error, "could not remove the cgroups of an exited task");
         }
         self.discard_anonymous_volumes(id);
         for requester in requesters {
