@@ -10,11 +10,10 @@ pub mod clone_detection;
 pub mod external_signer;
 pub mod import;
 pub(crate) mod names;
-mod proof;
+pub(crate) mod proof;
 pub mod renewal;
 pub mod restore;
 pub mod rotation;
-mod service;
 pub mod trust;
 
 use std::time::Duration;
@@ -37,7 +36,6 @@ use crate::keys::key_ring::{KeyRing, KeyRingError, cluster_object_key};
 use crate::queries;
 use crate::status_error::{error_status, internal};
 
-pub(crate) use service::{EnrollmentService, enrollment_response, request_id};
 pub use trust::roots;
 
 /// Validity of the throwaway certificate with which an external signer proves that it holds the key.

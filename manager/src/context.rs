@@ -10,13 +10,12 @@ use tonic::Status;
 
 use crate::auth::audit::AuditBuffer;
 use crate::auth::authz::Principal;
-use crate::controllers::leader::WorkerHeartbeats;
-use crate::dispatcher::{ReportSender, WorkerSessionTable};
 use crate::keys::key_ring::KeyRing;
 use crate::plan::Step;
 use crate::replication::freshness::FreshnessMonitor;
 use crate::replication::proposer::Proposer;
 use crate::status_error::contention_error;
+use crate::workers::{ReportSender, WorkerHeartbeats, WorkerSessionTable};
 
 /// Maximum number of attempts for a change that conflicts with concurrent changes.
 pub(crate) const MAX_CONFLICT_ATTEMPTS: usize = 8;
@@ -38,7 +37,7 @@ pub struct Context {
     pub sessions: WorkerSessionTable,
     /// The workers' heartbeats.
     pub heartbeats: WorkerHeartbeats,
-    /// The workers' task status reports. Its [`ReportCommitter`](crate::dispatcher::ReportCommitter) must be
+    /// The workers' task status reports. Its [`ReportCommitter`](crate::workers::ReportCommitter) must be
     /// running.
     pub reports: ReportSender,
     /// The buffer of denied requests for the audit log.

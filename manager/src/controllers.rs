@@ -1,5 +1,9 @@
-//! The control loops of the leader, and the pure planners that they run.
+//! The control loops of a manager, and the pure planners that they run.
 
+pub(crate) mod clock_offsets;
+pub(crate) mod clone_alarms;
+pub(crate) mod key_ring_renewal;
 pub mod leader;
 pub mod orchestrator;
+pub(crate) mod raft_membership;
 pub(crate) mod scheduler;

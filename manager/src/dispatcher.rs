@@ -1,18 +1,9 @@
 //! The dispatcher sends workers their tasks and receives their reports. Every manager serves workers from its own Raft
 //! replica, as long as that replica is up to date.
 
-pub mod assignments;
-pub mod endpoints;
-pub mod execs;
-mod ownership;
-pub(crate) mod published;
-mod rate_limit;
-pub mod reports;
-mod secrets;
 mod session;
-mod session_fencing;
-mod sessions;
 mod standby;
+mod task_certificates;
 #[cfg(test)]
 mod tests;
 mod worker;
@@ -38,16 +29,15 @@ use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status, Streaming};
 
 use crate::auth::authz::Principal;
-use crate::ca::EnrollmentService;
 use crate::context::Context;
 use crate::controllers::orchestrator::removal;
+use crate::enrollment::EnrollmentService;
 use crate::images::{self, Registry};
 use crate::plan::Step;
 use crate::replication::peers::Peers;
 use crate::ticker::Ticker;
+use crate::workers::{assignments, ownership};
 
-pub use reports::{ReportCommitter, ReportSender, reports};
-pub use sessions::WorkerSessionTable;
 use worker::Worker;
 
 /// Capacity of the queue of messages to a worker.
@@ -152,7 +142,7 @@ impl Dispatcher for DispatcherService {
 
     async fn certify_tasks(&self, request: Request<CertifyTasksRequest>) -> RpcResult<CertifyTasksResponse> {
         let (subject, _) = Principal::of(&request)?.node_and_key()?;
-        endpoints::certify(&self.context, subject.node, request.get_ref()).map(Response::new)
+        task_certificates::certify(&self.context, subject.node, request.get_ref()).map(Response::new)
     }
 
     async fn announce_restart(

@@ -7,6 +7,7 @@ pub mod context;
 pub mod controllers;
 pub mod daemon;
 pub mod dispatcher;
+mod enrollment;
 pub mod images;
 pub mod keys;
 pub mod plan;
@@ -17,6 +18,7 @@ pub mod status_error;
 #[cfg(test)]
 mod testing;
 mod ticker;
+pub mod workers;
 
 pub use context::Context;
 pub use replication::freshness::{FreshnessMonitor, ReplicaFreshnessTracker};

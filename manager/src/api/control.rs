@@ -62,12 +62,12 @@ use self::change::{MAX_PLAN_ATTEMPTS, cluster, conflict_error, plan_if_retry, re
 use crate::auth::authz::Principal;
 use crate::ca::{self, Ca};
 use crate::context::Context;
-use crate::dispatcher::execs::ExecOutputStream;
+use crate::controllers::key_ring_renewal;
 use crate::images::Registry;
 use crate::keys::autolock::{self, AutolockError};
-use crate::keys::key_ring;
 use crate::replication::peers::Peers;
 use crate::status_error::internal;
+use crate::workers::execs::ExecOutputStream;
 
 pub(crate) use health::health;
 
@@ -207,7 +207,7 @@ impl Service for Control {
         let now = self.now();
         self.change_cluster(request, |state, old, _| {
             cluster::rotate_key_ring(old, || {
-                ring.with_next_epoch(old, &key_ring::envelope_recipients(state), now)
+                ring.with_next_epoch(old, &key_ring_renewal::envelope_recipients(state), now)
             })
         })
         .await

@@ -19,17 +19,18 @@ use tonic::{Request, Response, Status, Streaming};
 
 use crate::api::control::exec;
 use crate::auth::authz::{Principal, stale_replica_error};
-use crate::ca::request_id;
 use crate::context::Context;
-use crate::dispatcher::execs::ExecOutputStream;
+use crate::controllers::raft_membership;
+use crate::enrollment::request_id;
 use crate::images::Registry;
 use crate::keys::key_ring::KeyRing;
 use crate::plan::Step;
 use crate::queries;
 use crate::replication::freshness::is_skewed;
-use crate::replication::membership::{self, gate};
+use crate::replication::membership;
 use crate::replication::proposer::propose_error_status;
 use crate::status_error::{denied, error_status, failed_precondition, internal, invalid, no_quorum};
+use crate::workers::execs::ExecOutputStream;
 
 /// Maximum length of a manager's address, including the port.
 const MAX_ADDRESS_LEN: usize = 255 + 6;
@@ -160,7 +161,7 @@ impl Peer for PeerService {
         let caller = self.caller(&request)?;
         let node = Principal::of(&request)?.node_and_key()?.0.node;
         let wire::JoinRaftRequest { member_id, address } = request.into_inner();
-        gate::leading(&self.context)?;
+        raft_membership::leading(&self.context)?;
         if member_id != caller.member_id {
             let why = format!("the caller is member {}, not {member_id}", caller.member_id);
             let hint = "join again with a new join token and an empty data directory";
@@ -189,7 +190,7 @@ impl Peer for PeerService {
         &self,
         request: Request<wire::LeaveRaftRequest>,
     ) -> RpcResult<wire::LeaveRaftResponse> {
-        gate::leave(&self.context, self.caller(&request)?.member_id).await?;
+        raft_membership::leave(&self.context, self.caller(&request)?.member_id).await?;
         Ok(Response::new(wire::LeaveRaftResponse {}))
     }
 
@@ -201,7 +202,7 @@ impl Peer for PeerService {
         let actor = Principal::of(&request)?.actor;
         let context = &self.context;
         let request = request.into_inner();
-        gate::leading(context)?;
+        raft_membership::leading(context)?;
         let id = request_id(&request.request_id)?;
         let alive = context.replica.members().alive;
         let decide = |state: &_| membership::readmit(state, &caller.id, &request.store, &alive);

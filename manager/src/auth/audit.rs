@@ -12,13 +12,14 @@ use std::net::IpAddr;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use bulkhead_platform::environment::Clock;
 use bulkhead_platform::rate_limit::{Rate, TokenBucket};
 use bulkhead_platform::sync::lock;
 use bulkhead_proto::wire::{AuditAction, AuditNote, Change, change::Change as Step};
 use tokio_util::sync::CancellationToken;
 
 use crate::ca::clone_detection::{CloneAlarms, CloneReport};
-use crate::context::Context;
+use crate::replication::proposer::Proposer;
 use crate::ticker::Ticker;
 
 /// Interval at which buffered denials of requests are written to the audit log. Identical denials within an
@@ -165,7 +166,7 @@ impl AuditEventTable {
 }
 
 /// A buffer for audit events that change no object, such as denied requests. Clones share the buffer. The
-/// background tasks `commit` and `ca::clone_detection::watch` must be running to process it.
+/// background tasks `commit` and `controllers::clone_alarms::watch` must be running to process it.
 #[derive(Debug, Clone, Default)]
 pub struct AuditBuffer {
     pending: Arc<Mutex<PendingAuditEvents>>,
@@ -208,10 +209,15 @@ impl AuditBuffer {
 
 /// Writes the buffered audit events to the audit log until `stop` is cancelled. Events that are buffered just
 /// before a crash are lost.
-pub(crate) async fn commit(context: Arc<Context>, stop: CancellationToken) {
+pub(crate) async fn commit(
+    buffer: AuditBuffer,
+    proposer: Proposer,
+    clock: Arc<dyn Clock>,
+    stop: CancellationToken,
+) {
     let mut ticker = Ticker::new(FLUSH_INTERVAL, &stop);
     while ticker.next().await {
-        let notes = context.notes.lock().take(context.clock.monotonic());
+        let notes = buffer.lock().take(clock.monotonic());
         let changes: Vec<Change> = notes.into_iter().map(|note| Step::Note(note).into()).collect();
         if changes.is_empty() {
             continue;
@@ -220,7 +226,7 @@ pub(crate) async fn commit(context: Arc<Context>, stop: CancellationToken) {
         let committed = tokio::select! {
             biased;
             () = stop.cancelled() => return,
-            committed = context.proposer.propose_own_with_retry(changes) => committed,
+            committed = proposer.propose_own_with_retry(changes) => committed,
         };
         match committed.map(|outcome| outcome.rejection) {
             Ok(None) => {}

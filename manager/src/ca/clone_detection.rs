@@ -15,31 +15,20 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex, MutexGuard};
-use std::time::Duration;
 
 use bulkhead_platform::environment::millis;
 use bulkhead_platform::sync::lock;
-use bulkhead_proto::wire::{CloneAlarm, Node, NodeKey, Role as WireRole, SupersededKey};
+use bulkhead_proto::wire::{Node, NodeKey, SupersededKey};
 use bulkhead_proto::{Code, KeyId, NodeId, Role, limits};
-use bulkhead_raft::state::{State, replace, unchanged};
 use tokio::sync::Notify;
-use tokio::time::sleep;
-use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
-use crate::context::Context;
-use crate::controllers::orchestrator::removal;
-use crate::plan::Step;
 use crate::queries::role_of;
 use crate::status_error::denied;
 
 /// Maximum number of queued reports of cloned nodes. Further reports are dropped, and are made again when the
 /// cloned node sends its next request.
 const MAX_QUEUED_ALARMS: usize = 64;
-/// Number of attempts to commit the record that a node was cloned. The attempts span more time than a leader
-/// election, which takes less than a second.
-const MAX_ATTEMPTS: usize = 20;
-const RETRY_DELAY: Duration = Duration::from_millis(200);
 
 /// Records that a node uses `key`. The node's older keys of the same role are marked as superseded, unless
 /// they are already marked.
@@ -116,39 +105,8 @@ pub(crate) struct CloneReport {
     pub(crate) opened_ms: i64,
 }
 
-/// Returns the transaction that records that a node was cloned. The transaction also quarantines the node,
-/// unless the node is a manager. Returns `None` if the cluster state does not confirm the report. Also
-/// returns `None` if a clone of this node is already recorded, so that repeated requests produce only one
-/// record.
-pub(crate) fn alarm(state: &State, report: &CloneReport, now_ms: i64) -> Option<Step> {
-    let record = state.node(report.node)?;
-    let key = superseded(record, report.key)?;
-    if record.clone_alarm.is_some() || !is_clone(key, report.opened_ms) {
-        return None;
-    }
-    let flagged = Node {
-        clone_alarm: Some(CloneAlarm {
-            at: now_ms,
-            key_id: report.key.to_wire(),
-            address: report.address.map_or_else(String::new, |ip| ip.to_string()),
-        }),
-        ..record.clone()
-    };
-    let changes = match record.role() {
-        WireRole::Worker | WireRole::Standby if record.quarantined_at == 0 => {
-            removal::quarantine(state, report.node, &flagged, now_ms)
-        }
-        WireRole::Worker | WireRole::Standby | WireRole::Manager => vec![replace(flagged)],
-        WireRole::Operator | WireRole::Unspecified => return None,
-    };
-    Some(Step {
-        preconditions: vec![unchanged(record)],
-        changes,
-    })
-}
-
 /// A queue of clone reports, so that request handlers do not wait for the commit. Handles share the queue.
-/// [`watch`] must be running.
+/// `controllers::clone_alarms::watch` must be running.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct CloneAlarms {
     /// The queued reports of cloned nodes, at most one per node.
@@ -167,51 +125,20 @@ impl CloneAlarms {
         }
     }
 
+    /// Waits for a report, and removes it from the queue.
+    pub(crate) async fn next(&self) -> CloneReport {
+        loop {
+            let next = self.waiting().pop_first();
+            match next {
+                Some((_, report)) => return report,
+                None => self.more.notified().await,
+            }
+        }
+    }
+
     fn waiting(&self) -> MutexGuard<'_, BTreeMap<NodeId, CloneReport>> {
         lock(&self.waiting)
     }
-}
-
-/// Commits queued clone reports until `stop` is cancelled.
-pub(crate) async fn watch(context: Arc<Context>, stop: CancellationToken) {
-    let alarms = &context.notes.clones;
-    let process_queue = async {
-        loop {
-            let next = alarms.waiting().pop_first();
-            match next {
-                Some((_, report)) => commit_alarm(&context, &report).await,
-                None => alarms.more.notified().await,
-            }
-        }
-    };
-    stop.run_until_cancelled(process_queue).await;
-}
-
-/// Commits a report of a cloned node, unless another manager has already done so. A failed commit is retried
-/// a limited number of times, because the clone might never connect again.
-async fn commit_alarm(context: &Context, report: &CloneReport) {
-    let actor = format!("manager/{}", context.node);
-    let decide = |state: &State| Ok(alarm(state, report, context.now_ms()));
-    let node = report.node;
-    let key = report.key;
-    let address = report.address;
-    for _ in 0..MAX_ATTEMPTS {
-        if let Some(request) = context.request_id() {
-            match context.change(&actor, request, decide).await {
-                Ok(None) => return,
-                Ok(Some(_)) => {
-                    tracing::error!(target: "audit", %node, %key, ?address, "a client presented a node's old key after a newer key replaced it; the key may \
-                         have been copied");
-                    return;
-                }
-                Err(error) => {
-                    tracing::warn!(%node, %error, "failed to record that a node's key was copied; retrying")
-                }
-            }
-        }
-        sleep(RETRY_DELAY).await;
-    }
-    tracing::error!(%node, "failed to record that a node's key was copied; giving up");
 }
 
 #[cfg(test)]

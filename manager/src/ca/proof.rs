@@ -14,32 +14,32 @@ use super::{clone_detection, listed_key, renewal};
 /// The node identity that a caller claims, with the certificate and signature that should prove it. The only
 /// thing verified so far is that this manager issued the challenge.
 #[derive(Debug)]
-pub(super) struct IdentityClaim<'a> {
-    pub(super) node_id: &'a [u8],
-    pub(super) key_id: &'a [u8],
+pub(crate) struct IdentityClaim<'a> {
+    pub(crate) node_id: &'a [u8],
+    pub(crate) key_id: &'a [u8],
     /// The caller's certificate for that key, and its chain.
-    pub(super) certificate: &'a [u8],
-    pub(super) chain: &'a [Vec<u8>],
-    pub(super) challenge: &'a [u8],
-    pub(super) purpose: SignaturePurpose<'a>,
-    pub(super) signature: &'a [u8],
+    pub(crate) certificate: &'a [u8],
+    pub(crate) chain: &'a [Vec<u8>],
+    pub(crate) challenge: &'a [u8],
+    pub(crate) purpose: SignaturePurpose<'a>,
+    pub(crate) signature: &'a [u8],
 }
 
 /// A node that proved possession of a current key.
 #[derive(Debug)]
-pub(super) struct VerifiedClaim<'a> {
-    pub(super) node: NodeId,
-    pub(super) record: &'a Node,
+pub(crate) struct VerifiedClaim<'a> {
+    pub(crate) node: NodeId,
+    pub(crate) record: &'a Node,
     /// The certificate of that key.
-    pub(super) certificate: Certificate,
+    pub(crate) certificate: Certificate,
     /// The caller's key, if the cluster state does not list it because the state was restored from before the
     /// key was certified. See [`crate::ca::renewal::accept_unlisted_key`].
-    pub(super) unlisted: Option<NodeKey>,
+    pub(crate) unlisted: Option<NodeKey>,
 }
 
 /// The reason why a node's proof that it holds a key is rejected.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum ProofError {
+pub(crate) enum ProofError {
     /// The cluster does not list this node with this key.
     Unknown,
     /// The caller's signature is invalid. The value is the error message to send to a re-enrolling node.
@@ -50,7 +50,7 @@ pub(super) enum ProofError {
 
 impl IdentityClaim<'_> {
     /// Verifies the caller's proof that it holds a node's key. `state` may be stale.
-    pub(super) fn check<'a>(&self, state: &'a State, now_ms: i64) -> Result<VerifiedClaim<'a>, ProofError> {
+    pub(crate) fn check<'a>(&self, state: &'a State, now_ms: i64) -> Result<VerifiedClaim<'a>, ProofError> {
         let node = NodeId::try_from(self.node_id).map_err(|_| ProofError::Unknown)?;
         let key = KeyId::try_from(self.key_id).map_err(|_| ProofError::Unknown)?;
         let record = state.node(node).ok_or(ProofError::Unknown)?;

@@ -5,7 +5,6 @@
 //! plans again from the current state. All decisions are made in the `orchestrator` and `scheduler` modules.
 
 mod batch;
-mod heartbeats;
 mod maintenance;
 mod work_queue;
 
@@ -23,16 +22,14 @@ use tokio::time::{MissedTickBehavior, interval, sleep};
 use tokio_util::sync::CancellationToken;
 
 pub use batch::pack;
-pub use heartbeats::WorkerHeartbeats;
 pub(crate) use maintenance::run_maintenance;
 pub use work_queue::WorkQueue;
 
 use crate::context::Context;
-use crate::controllers::orchestrator;
-use crate::controllers::orchestrator::liveness::{FailureDetector, LivenessVerdict};
 use crate::plan::{Plan, Step};
 use crate::queries;
 use crate::replication::proposer::ProposeError;
+use crate::workers::liveness::{FailureDetector, LivenessVerdict, plan_node_status};
 
 /// Interval between worker liveness checks. Adds to the time until a lost worker's tasks are rescheduled.
 const LIVENESS_CHECK_INTERVAL: Duration = Duration::from_millis(100);
@@ -130,7 +127,7 @@ impl Leader<'_> {
                 );
             }
             was_frozen = matches!(verdict, LivenessVerdict::Frozen { .. });
-            let plan = orchestrator::plan_node_status(&state, &alive, &verdict, context.now_ms());
+            let plan = plan_node_status(&state, &alive, &verdict, context.now_ms());
             drop(state);
             // The next tick retries anything that was not committed.
             let _retried_next_tick = self.propose(plan).await;

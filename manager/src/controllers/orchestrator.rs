@@ -9,7 +9,6 @@ pub(crate) mod cron;
 mod desired_slots;
 mod dirty_slots;
 mod enforcer;
-pub(crate) mod liveness;
 pub(crate) mod removal;
 mod replicated;
 mod restart;
@@ -23,6 +22,5 @@ pub(crate) mod tests;
 
 pub(crate) use cleanup::{delete_expired, delete_unused_networks};
 pub(crate) use dirty_slots::DirtySlots;
-pub(crate) use liveness::plan_node_status;
 pub(crate) use replicated::{can_overlap_when_moved, plan};
 pub(crate) use secret_rotation::{is_replaced, plan as plan_secret_rotation};

@@ -26,7 +26,8 @@ use super::member::Member;
 use super::stage::{DaemonStage, StageTransitionGuard};
 use super::{ManagerDaemon, election_timeout, voting};
 use crate::ca::bootstrap::{FirstOperator, InitOptions, InitialMembers};
-use crate::ca::{self, restore, trust};
+use crate::ca::{restore, trust};
+use crate::enrollment::enrollment_response;
 use crate::keys::autolock;
 use crate::queries;
 use crate::recovery::backup::{Backup, BackupReader, ReadBackupError};
@@ -157,9 +158,9 @@ impl FoundingManager {
         let ring = &self.initial_members.ring;
         let operator = self.initial_members.operator.as_ref();
         let operator = operator
-            .map(|first| ca::enrollment_response(&state, first.node, &first.key))
+            .map(|first| enrollment_response(&state, first.node, &first.key))
             .transpose()?;
-        let own = ca::enrollment_response(&state, ring.node(), &self.initial_members.key)?;
+        let own = enrollment_response(&state, ring.node(), &self.initial_members.key)?;
         let cluster = state.cluster().ok_or(StartClusterError::EmptyInitialState)?;
         let mut keys = KeyFile {
             credentials: Arc::new(Credentials {

@@ -15,7 +15,7 @@ use tonic::Status;
 use super::client::{channels, try_each};
 use super::error::MaintenanceError;
 use super::member::Member;
-use crate::replication::membership::gate;
+use crate::controllers::raft_membership;
 use crate::replication::peers;
 use crate::status_error::{error_status, no_quorum};
 
@@ -142,7 +142,7 @@ pub(super) async fn request_leave(member: &Member) -> Result<(), Status> {
             .state()
             .node(member.node)
             .map(|node| node.member_id);
-        return gate::leave(member, own.ok_or_else(no_leader)?).await;
+        return raft_membership::leave(member, own.ok_or_else(no_leader)?).await;
     }
     let mut client = member.peers.client(leader).ok_or_else(no_leader)?;
     client.leave_raft(wire::LeaveRaftRequest { member_id }).await?;

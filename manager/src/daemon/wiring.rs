@@ -13,17 +13,18 @@ use crate::api::control::{self, Control};
 use crate::api::peer::PeerService;
 use crate::auth::audit;
 use crate::auth::authz::{AuthzLayer, KeyRegistry, RpcAuthorizer};
+use crate::ca::Ca;
 use crate::ca::external_signer::{self, SignerClient};
-use crate::ca::{self, Ca, EnrollmentService};
 use crate::context::Context;
-use crate::controllers::leader::{self, WorkerHeartbeats};
-use crate::dispatcher::{self, DispatcherService, ReportCommitter, WorkerSessionTable};
+use crate::controllers::{clock_offsets, clone_alarms, leader, raft_membership};
+use crate::dispatcher::{self, DispatcherService};
+use crate::enrollment::EnrollmentService;
 use crate::images::{self, Registry};
 use crate::keys::key_ring::KeyRing;
-use crate::replication::freshness::{self, FreshnessMonitor};
-use crate::replication::membership::gate;
+use crate::replication::freshness::FreshnessMonitor;
 use crate::replication::peers::Peers;
 use crate::replication::proposer::Proposer;
+use crate::workers::{self, ReportCommitter, WorkerHeartbeats, WorkerSessionTable};
 
 /// The shared components of a running manager.
 #[derive(Debug, Clone)]
@@ -67,7 +68,7 @@ impl ManagerComponents {
         let clock = environment.clock.clone();
         let entropy = environment.entropy.clone();
         let proposer = Proposer::new(peers.clone(), clock.clone(), entropy.clone(), node);
-        let (reports, committer) = dispatcher::reports(proposer.clone());
+        let (reports, committer) = workers::reports(proposer.clone());
         let sessions = WorkerSessionTable::default();
         sessions.set_peers(peers.clone());
         let signers = SignerClient::new(identity.clone(), clock.clone());
@@ -106,8 +107,15 @@ impl ManagerComponents {
         tasks.spawn("status reports", committer.run(stop()));
         let liveness = dispatcher::report_liveness(context(), self.peers.clone(), stop());
         tasks.spawn("liveness reports", liveness);
-        tasks.spawn("clone detection", ca::clone_detection::watch(context(), stop()));
-        tasks.spawn("audit log", audit::commit(context(), stop()));
+        tasks.spawn("clone detection", clone_alarms::watch(context(), stop()));
+        let Context {
+            notes,
+            proposer,
+            clock,
+            ..
+        } = &*self.context;
+        let audit_log = audit::commit(notes.clone(), proposer.clone(), clock.clone(), stop());
+        tasks.spawn("audit log", audit_log);
     }
 
     /// Builds the gRPC services, which stop together with `tasks`.
@@ -156,10 +164,10 @@ impl ManagerComponents {
         tasks.spawn("orchestration", leader::run(context(), stop()));
         let maintenance = leader::run_maintenance(context(), self.ca.clone(), stop());
         tasks.spawn("root rotation and key ring", maintenance);
-        tasks.spawn("membership", gate::run(context(), stop()));
+        tasks.spawn("membership", raft_membership::run(context(), stop()));
         tasks.spawn(
             "clock offset recording",
-            freshness::record_clock_offsets(context(), stop()),
+            clock_offsets::record_clock_offsets(context(), stop()),
         );
         let signers = external_signer::watch(self.replica.clone(), self.ca.clone(), stop());
         tasks.spawn("external signers", signers);

@@ -11,12 +11,12 @@ use prost::Message as _;
 use tokio::time::sleep;
 use tonic::Status;
 
-use super::{ownership, session_fencing};
 use crate::auth::authz::Principal;
 use crate::ca::admission::sanitize_description;
 use crate::ca::{clone_detection, trust};
 use crate::context::Context;
 use crate::plan::Step;
+use crate::workers::{ownership, session_fencing};
 
 /// Delay between attempts to commit a worker's update.
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);

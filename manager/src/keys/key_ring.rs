@@ -5,8 +5,6 @@
 //! key. The state, its snapshots and its backups therefore contain no plaintext. Epoch keys are unwrapped on
 //! first use and zeroized when the ring is dropped.
 
-mod renewal;
-
 use std::collections::btree_map::{BTreeMap, Entry};
 use std::sync::{Arc, Mutex};
 
@@ -26,8 +24,6 @@ use hpke::{Deserializable as _, Kem, OpModeR, OpModeS, Serializable as _};
 use rand::SeedableRng as _;
 use rand::rngs::StdRng;
 use zeroize::Zeroizing;
-
-pub(crate) use renewal::{count_stale_values, envelope_recipients, next_step};
 
 type PrivateKey = <X25519HkdfSha256 as Kem>::PrivateKey;
 type PublicKey = <X25519HkdfSha256 as Kem>::PublicKey;
@@ -244,7 +240,12 @@ impl KeyRing {
     }
 
     /// Re-encrypts a value with the key ring's newest key.
-    fn reseal(&self, cluster: &Cluster, object: Key, sealed: &Sealed) -> Result<Sealed, KeyRingError> {
+    pub(crate) fn reseal(
+        &self,
+        cluster: &Cluster,
+        object: Key,
+        sealed: &Sealed,
+    ) -> Result<Sealed, KeyRingError> {
         self.seal(cluster, object, &self.open(cluster, object, sealed)?)
     }
 

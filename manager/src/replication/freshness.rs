@@ -8,11 +8,9 @@
 
 mod clocks;
 mod follow;
-mod offsets;
 
 pub use clocks::{ClockMonitor, is_skewed};
 pub use follow::FreshnessMonitor;
-pub(crate) use offsets::record_clock_offsets;
 
 use std::{collections::VecDeque, time::Duration};
 

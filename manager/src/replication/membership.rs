@@ -5,8 +5,7 @@
 //! committed that it can decrypt the latest key ring epoch, because a quorum that cannot decrypt secrets would
 //! be useless.
 
-pub(crate) mod gate;
-mod monitor;
+pub(crate) mod monitor;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -23,7 +22,7 @@ use crate::status_error::failed_precondition;
 
 /// The leader's next membership action.
 #[derive(Debug, PartialEq)]
-enum MembershipAction {
+pub(crate) enum MembershipAction {
     /// Commit a change to the desired state.
     Commit(Step),
     /// Change the Raft voters to this set, and remove Raft members that have no node object.
@@ -36,7 +35,7 @@ enum MembershipAction {
 }
 
 /// Returns the leader's next action, or `None` if the Raft configuration matches the desired state.
-fn plan(state: &State, raft: &Members) -> Option<MembershipAction> {
+pub(crate) fn plan(state: &State, raft: &Members) -> Option<MembershipAction> {
     let cluster = state.cluster()?;
     let desired: BTreeSet<u64> = cluster.desired_voters.iter().copied().collect();
     let managers = managers(state);
@@ -94,7 +93,7 @@ pub(crate) enum LeaveError {
 
 /// Plans the changes for a manager that leaves the cluster. The manager is removed from the desired Raft
 /// voters and loses its copies of the cluster's encryption keys.
-fn leave(state: &State, member: u64, alive: &BTreeSet<u64>) -> Result<Step, LeaveError> {
+pub(crate) fn leave(state: &State, member: u64, alive: &BTreeSet<u64>) -> Result<Step, LeaveError> {
     let cluster = state.cluster().ok_or(LeaveError::Unknown(member))?;
     let managers = managers(state);
     let node = managers.get(&member).ok_or(LeaveError::Unknown(member))?;

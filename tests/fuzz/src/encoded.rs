@@ -14,7 +14,7 @@ use bulkhead_launcher_protocol::log_file;
 use bulkhead_layer::{ArchiveHashing, LayerCompression, LayerError, LayerLimits, LayerReader};
 use bulkhead_manager::api::validate;
 use bulkhead_manager::ca::admission::AdmissionRequest;
-use bulkhead_manager::dispatcher::reports::check;
+use bulkhead_manager::workers::reports::check;
 use bulkhead_platform::environment::SystemEntropy;
 use bulkhead_proto::wire::{self, BackupHeader};
 use bulkhead_proto::{ClusterId, NodeId, Role};

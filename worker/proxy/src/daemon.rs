@@ -4,12 +4,14 @@
 //! The proxy holds the keys of this node's tasks, which it generates itself, and the keys for ingress TLS
 //! termination. It has no node key, no other secrets and no session with a manager.
 
+mod mesh_loop;
+
+use crate::forward_proxy::ForwardProxy;
 use crate::handover::{self, HandoverError};
 use crate::ingress::{BindAddress, IngressProxy, backends_by_port};
 use crate::ipc::PortErrors;
 use crate::ipc::{IpcChannel, PendingRequest, WorkerClient};
-use crate::mesh::{self, Mesh};
-use crate::outbound::forward_proxy::ForwardProxy;
+use crate::mesh::Mesh;
 use bulkhead_launcher_client::{Launcher, LauncherClient, RuntimeError};
 use bulkhead_launcher_protocol::connection::Connection;
 use bulkhead_proto::port::HostPort;
@@ -98,9 +100,10 @@ async fn run_proxy(runtime: LauncherClient, forward_proxy: ForwardProxy) -> Resu
     };
     let mut serving = Box::pin(async {
         configured.cancelled().await;
-        handover::take_over(&mesh, node).await?;
+        let certified = mesh_loop::obtain_certificates(&mesh, node);
+        handover::take_over(&mesh.runtime, &mesh.listeners, certified).await?;
         started.cancel();
-        let running = mesh::run(mesh.clone(), node, mesh_address);
+        let running = mesh_loop::run(mesh.clone(), node, mesh_address);
         let (never, ()) = tokio::join!(running, mesh.listeners.close_unclaimed());
         match never {}
     });

@@ -7,13 +7,10 @@
 //!
 //! The two proxies can be of different versions, so the messages in this module must stay compatible.
 
-use crate::mesh::{Mesh, required_identities};
 use bulkhead_launcher_client::{LauncherClient, RuntimeError, register};
 use bulkhead_launcher_protocol::connection::Connection;
 use bulkhead_launcher_protocol::message::Request;
-use bulkhead_platform::error::error_chain;
 use bulkhead_platform::sync::lock;
-use bulkhead_proto::NodeId;
 use rustix::net::{SocketType, getsockname, sockopt};
 use std::collections::BTreeMap;
 use std::io;
@@ -31,7 +28,6 @@ use tokio_util::task::TaskTracker;
 /// Maximum time a new proxy waits for its tasks' certificates during an upgrade. After this time, it takes
 /// over the old proxy's listening sockets even if certificates are missing.
 const CERTIFICATE_TIMEOUT: Duration = Duration::from_secs(30);
-const CERTIFICATE_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Maximum time either proxy waits for the other while the sockets are transferred.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time for which a listening socket inherited from the replaced proxy stays open if the new proxy's configuration does
@@ -161,28 +157,20 @@ pub enum HandoverError {
 /// Returns immediately if there is no outdated proxy.
 ///
 /// If the transfer fails, this proxy binds the ports itself after the launcher has killed the outdated one.
-pub(crate) async fn take_over(mesh: &Mesh, node: NodeId) -> Result<(), HandoverError> {
-    let Some(predecessor) = mesh.runtime.handover_socket(Request::Predecessor).await? else {
+/// `certified` completes when this proxy has the certificates of the node's tasks.
+pub(crate) async fn take_over(
+    runtime: &LauncherClient,
+    listeners: &HostListeners,
+    certified: impl Future<Output = ()>,
+) -> Result<(), HandoverError> {
+    let Some(predecessor) = runtime.handover_socket(Request::Predecessor).await? else {
         return Ok(());
     };
     let predecessor = register(predecessor)?;
-    let certified = async {
-        loop {
-            let wanted = required_identities(&mesh.table(), node);
-            match mesh.identities.reconcile(wanted).await {
-                // A manager withholds certificates only from tasks that are no longer assigned here.
-                Ok(_) => return,
-                Err(error) => {
-                    tracing::debug!(error = %error_chain(&error), "the new proxy has no task certificates yet; will retry")
-                }
-            }
-            sleep(CERTIFICATE_RETRY_DELAY).await;
-        }
-    };
     if timeout(CERTIFICATE_TIMEOUT, certified).await.is_err() {
         tracing::warn!("taking over from the previous proxy although some tasks have no certificate yet");
     }
-    match within_transfer_timeout(mesh.listeners.inherit(&predecessor)).await {
+    match within_transfer_timeout(listeners.inherit(&predecessor)).await {
         Ok(()) => tracing::info!("took over the listening sockets of the previous proxy"),
         Err(error) => {
             tracing::warn!(%error, "could not take over the listening sockets of the previous proxy")

@@ -9,9 +9,9 @@ use crate::handover::ListenerHandle;
 use crate::inbound::connect::ExternalClient;
 use crate::ipc::PortErrors;
 use crate::mesh::{Mesh, accept_loop};
-use crate::outbound::route::ConnectionOrigin;
 use crate::routing_table;
-use crate::udp;
+use crate::tunnel::ConnectionOrigin;
+use crate::udp::{FlowTable, SharedSocketClient, read_datagram};
 use bulkhead_platform::sync::lock;
 use bulkhead_proto::TaskId;
 use bulkhead_proto::port::HostPort;
@@ -20,8 +20,9 @@ use std::collections::BTreeMap;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, Mutex};
-use tokio::net::TcpListener;
+use tokio::net::{TcpListener, UdpSocket};
 use tokio::task::JoinSet;
+use tokio::task::coop::consume_budget;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 /// Maximum number of concurrent connections per port. Further ones wait in the listen backlog and use no
@@ -118,7 +119,7 @@ impl IngressProxy {
         let at = SocketAddr::new(address, port.port());
         let registration = if port.is_udp() {
             let (socket, registration) = self.mesh.listeners.bind_udp(at).await?;
-            let serving = udp::serve_published_port(socket, at, served, mesh);
+            let serving = serve_udp_port(socket, at, served, mesh);
             tokio::spawn(async move { closed.run_until_cancelled(serving).await });
             registration
         } else {
@@ -238,6 +239,39 @@ async fn serve(
     );
     closed.run_until_cancelled(accepting).await;
     while connections.join_next().await.is_some() {}
+}
+
+/// Serves a published UDP port that is bound to `at`, until the socket fails.
+async fn serve_udp_port(socket: UdpSocket, at: SocketAddr, balancer: Arc<Mutex<Balancer>>, mesh: Arc<Mesh>) {
+    let (socket, mut flows) = (Arc::new(socket), FlowTable::new());
+    loop {
+        consume_budget().await;
+        if socket.readable().await.is_err() {
+            return;
+        }
+        // An error here refers to an earlier reply that could not be delivered.
+        let Ok((datagram, from)) = read_datagram(|buffer| socket.try_recv_from(buffer)) else {
+            continue;
+        };
+        flows.dispatch(from, datagram, |received_datagrams| {
+            let (socket, balancer, mesh) = (socket.clone(), balancer.clone(), mesh.clone());
+            async move {
+                let send_reply = move |datagram: &[u8]| {
+                    let _ = socket.try_send_to(datagram, from); // dropped if the send buffer is full
+                };
+                let origin = ConnectionOrigin::External(ExternalClient::new(from.ip(), at));
+                mesh.proxy_udp(
+                    SharedSocketClient {
+                        incoming: received_datagrams,
+                        reply: send_reply,
+                    },
+                    origin,
+                    &balancer,
+                )
+                .await
+            }
+        });
+    }
 }
 
 #[cfg(test)]

@@ -10,10 +10,9 @@
 mod address;
 mod balancer;
 mod daemon;
-mod discovery_api;
 mod dns;
+mod forward_proxy;
 mod handover;
-mod http;
 mod identity;
 mod inbound;
 mod ingress;
@@ -24,11 +23,10 @@ mod routing_table;
 mod stats;
 mod tunnel;
 mod udp;
-mod workload_api;
 
 pub use address::{DNS_SERVER, of_task as task_address};
 pub use daemon::{ProxyError, run};
+pub use forward_proxy::ForwardProxy;
 pub use inbound::connect::{ClientKind, connect};
 pub use ipc::{IpcChannel, PortErrors};
-pub use outbound::forward_proxy::ForwardProxy;
 pub use routing_table::{DISCOVERY_API, ServiceRoutes, Services, TaskRoutes, parse_services};

@@ -2,23 +2,22 @@
 //! destination address determines whether traffic goes to the discovery API, a service or an egress
 //! destination.
 
+mod discovery_api;
 mod egress;
-pub(crate) mod forward_proxy;
 pub(crate) mod route;
+mod workload_api;
 
 use crate::address::{self, DNS_SERVER};
-use crate::discovery_api;
 use crate::dns;
 use crate::inbound::authorize::wait_for_table;
 use crate::inbound::connect::{self, StreamEndpoint as _};
 use crate::mesh::{Mesh, accept_loop};
 use crate::stats::ServiceGraphEdge;
+use crate::tunnel::ConnectionOrigin;
 use crate::udp::{self, FlowTable, ReplySockets, SharedSocketClient};
-use crate::workload_api;
 use bulkhead_launcher_client::register;
 use bulkhead_proto::TaskId;
 use egress::EgressResolver;
-use route::ConnectionOrigin;
 use rustix::net::AddressFamily;
 use rustix::net::sockopt::socket_domain;
 use std::io;

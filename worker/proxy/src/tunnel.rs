@@ -6,38 +6,35 @@
 //! carries the client's address in a header.
 
 use crate::address;
-use crate::identity::SourceTask;
 use crate::inbound::authorize::{InboundConnection, wait_for_table};
 use crate::inbound::connect::{ClientKind, ExternalClient, StreamEndpoint};
 use crate::mesh::{Mesh, accept_loop};
-use crate::outbound::route::{CONNECT_TIMEOUT, ConnectionOrigin, LAUNCHER_RESTARTING};
-use crate::udp;
+use crate::udp::DatagramEndpoint;
 use bulkhead_identity::x509::workload::{self, Workload, WorkloadPath};
-use bulkhead_platform::sync::lock;
 use bulkhead_proto::TaskId;
 use bulkhead_proto::limits::HANDSHAKE_TIMEOUT;
 use bulkhead_proto::mutants::{Bug, is_injected};
 use bulkhead_proto::port::HostPort;
 use bytes::{Bytes, BytesMut};
 use futures::future::Either;
-use futures::{FutureExt as _, TryFutureExt as _};
+use futures::{FutureExt as _, SinkExt, StreamExt, TryFutureExt as _};
 use h2::client::SendRequest;
 use h2::server::SendResponse;
 use h2::{RecvStream, SendStream};
 use http::{Method, Request, Response, StatusCode};
-use std::collections::BTreeMap;
 use std::io;
-use std::net::SocketAddr;
+use std::net::{SocketAddr, SocketAddrV4};
 use std::pin::Pin;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::{TcpListener, TcpStream, UdpSocket};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::task::JoinSet;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{sleep, timeout};
 use tokio_rustls::{TlsAcceptor, TlsConnector};
+use tokio_util::codec::{Framed, LengthDelimitedCodec};
 
 /// The HTTP/2 flow control window of each stream in a node-to-node tunnel, in bytes. This node buffers up to
 /// that much data for an application that is not reading. A larger window would use more memory, but increase
@@ -55,8 +52,6 @@ const MAX_STREAMS: u32 = 10_000;
 /// Maximum number of inbound tunnels, and of connections that have not authenticated yet.
 const MAX_INBOUND_TUNNELS: usize = 16_384;
 const MAX_PENDING_HANDSHAKES: usize = 256;
-/// A tunnel is removed from the pool if no stream was opened in it for this long.
-const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// A tunnel and its streams fail if the peer node does not respond for this long.
 const PEER_TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -67,41 +62,19 @@ const ENTRY_PORT_HEADER: &str = "entry";
 /// Header that marks a stream of length-prefixed datagrams.
 const DATAGRAMS_HEADER: &str = "datagrams";
 
-/// A shared slot for one mTLS tunnel to a task on another node, with the certificate that established the tunnel. It is
-/// `None` while there is no tunnel.
-type TunnelSlot = Arc<tokio::sync::Mutex<Option<(Arc<workload::Svid>, SendRequest<Bytes>)>>>;
+/// Timeout of one attempt to connect to a service replica. The replica's node may be unreachable while others are
+/// available.
+pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
+/// The error with which another node reports that its launcher is restarting.
+pub(crate) const LAUNCHER_RESTARTING: io::ErrorKind = io::ErrorKind::ResourceBusy;
 
-/// The tunnel to one task, and the time at which its last stream was opened.
-struct PooledConnection {
-    slot: TunnelSlot,
-    last_used: Instant,
-}
-
-/// Tunnels to tasks on other nodes, keyed by source and destination task.
-#[derive(Default)]
-pub(crate) struct TunnelPool(Mutex<BTreeMap<(SourceTask, TaskId), PooledConnection>>);
-
-impl TunnelPool {
-    /// Removes tunnels that are idle or whose source or destination task is gone. Their open streams run to
-    /// completion.
-    pub(crate) fn retain(&self, both_exist: impl Fn(SourceTask, TaskId) -> bool) {
-        let mut pool = lock(&self.0);
-        pool.retain(|(source, destination), entry| {
-            entry.last_used.elapsed() < IDLE_TIMEOUT && both_exist(*source, *destination)
-        });
-    }
-
-    fn slot_for(&self, source: SourceTask, destination: TaskId) -> TunnelSlot {
-        let mut pool = lock(&self.0);
-        let entry = pool
-            .entry((source, destination))
-            .or_insert_with(|| PooledConnection {
-                slot: TunnelSlot::default(),
-                last_used: Instant::now(),
-            });
-        entry.last_used = Instant::now();
-        entry.slot.clone()
-    }
+/// The source of a connection.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum ConnectionOrigin {
+    /// A task on this node, and the address that it connected to.
+    Task { task: TaskId, to: SocketAddrV4 },
+    /// An external client on a published port.
+    External(ExternalClient),
 }
 
 impl Mesh {
@@ -315,7 +288,7 @@ async fn serve_stream(
     match inbound {
         Either::Left(inbound) => inbound.proxy(stream).await,
         Either::Right(inbound) => {
-            let _ = inbound.relay(&mut udp::frame_datagrams(stream)).await; // errors are not reported to the client
+            let _ = inbound.relay(&mut frame_datagrams(stream)).await; // errors are not reported to the client
         }
     }
 }
@@ -498,5 +471,25 @@ impl StreamEndpoint for TunnelStream {
             sent.map_err(io::Error::other)?;
         }
         Poll::Ready(Ok(()))
+    }
+}
+
+/// A tunnel stream to another node that carries length-prefixed datagrams.
+pub(crate) type DatagramTunnel = Framed<TunnelStream, LengthDelimitedCodec>;
+
+/// Wraps a tunnel stream in datagram framing.
+pub(crate) fn frame_datagrams(stream: TunnelStream) -> DatagramTunnel {
+    let mut codec = LengthDelimitedCodec::builder();
+    codec.length_field_type::<u16>().new_framed(stream)
+}
+
+impl DatagramEndpoint for DatagramTunnel {
+    async fn recv_datagram(&mut self) -> io::Result<Bytes> {
+        let next = StreamExt::next(self).await;
+        next.ok_or(io::ErrorKind::UnexpectedEof)?.map(Into::into)
+    }
+
+    async fn send_datagram(&mut self, datagram: Bytes) -> io::Result<()> {
+        SinkExt::send(self, datagram).await
     }
 }

@@ -1,13 +1,8 @@
 //! UDP forwarding from and to tasks. The first datagram between two addresses starts a *flow*, which expires
 //! when both sides have been idle for a while. All datagrams of a flow go to the same replica.
 
-use crate::balancer::Balancer;
-use crate::inbound::connect::ExternalClient;
-use crate::mesh::Mesh;
-use crate::outbound::route::ConnectionOrigin;
-use crate::tunnel::TunnelStream;
 use bytes::Bytes;
-use futures::{FutureExt as _, SinkExt, StreamExt};
+use futures::FutureExt as _;
 use nix::libc;
 use nix::sys::socket::{ControlMessageOwned, MsgFlags, SockaddrIn, SockaddrIn6, SockaddrStorage, recvmsg};
 use rustix::net::{SendFlags, sendto};
@@ -16,7 +11,7 @@ use std::io::{self, IoSliceMut};
 use std::net::{SocketAddr, SocketAddrV4, SocketAddrV6};
 use std::ops::Bound;
 use std::os::fd::{AsRawFd, OwnedFd};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::io::unix::AsyncFd;
 use tokio::net::UdpSocket;
@@ -24,7 +19,6 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio::task::JoinSet;
 use tokio::task::coop::consume_budget;
 use tokio::time::sleep;
-use tokio_util::codec::{Framed, LengthDelimitedCodec};
 
 /// Idle timeout of a flow (RFC 4787, REQ-5: at least two minutes). A flow with a single request expires
 /// sooner, because DNS resolvers send each query from a new port.
@@ -67,30 +61,12 @@ impl DatagramEndpoint for UdpSocket {
 }
 
 /// Reads one datagram and its metadata into a stack buffer, and copies only the received bytes.
-fn read_datagram<T>(read: impl FnOnce(&mut [u8]) -> io::Result<(usize, T)>) -> io::Result<(Bytes, T)> {
+pub(crate) fn read_datagram<T>(
+    read: impl FnOnce(&mut [u8]) -> io::Result<(usize, T)>,
+) -> io::Result<(Bytes, T)> {
     let mut buffer = [0; MAX_DATAGRAM_SIZE];
     let (length, metadata) = read(&mut buffer)?;
     Ok((Bytes::copy_from_slice(&buffer[..length]), metadata))
-}
-
-/// A tunnel stream to another node that carries length-prefixed datagrams.
-pub(crate) type DatagramTunnel = Framed<TunnelStream, LengthDelimitedCodec>;
-
-/// Wraps a tunnel stream in datagram framing.
-pub(crate) fn frame_datagrams(stream: TunnelStream) -> DatagramTunnel {
-    let mut codec = LengthDelimitedCodec::builder();
-    codec.length_field_type::<u16>().new_framed(stream)
-}
-
-impl DatagramEndpoint for DatagramTunnel {
-    async fn recv_datagram(&mut self) -> io::Result<Bytes> {
-        let next = StreamExt::next(self).await;
-        next.ok_or(io::ErrorKind::UnexpectedEof)?.map(Into::into)
-    }
-
-    async fn send_datagram(&mut self, datagram: Bytes) -> io::Result<()> {
-        SinkExt::send(self, datagram).await
-    }
 }
 
 /// A queued datagram and the permit for its buffer space.
@@ -201,44 +177,6 @@ impl<K: Ord + Copy + Send + 'static> FlowTable<K> {
                 tracing::debug!(%error, "UDP flow closed");
             }
             key
-        });
-    }
-}
-
-/// Serves a published UDP port that is bound to `at`, until the socket fails.
-pub(crate) async fn serve_published_port(
-    socket: UdpSocket,
-    at: SocketAddr,
-    balancer: Arc<Mutex<Balancer>>,
-    mesh: Arc<Mesh>,
-) {
-    let (socket, mut flows) = (Arc::new(socket), FlowTable::new());
-    loop {
-        consume_budget().await;
-        if socket.readable().await.is_err() {
-            return;
-        }
-        // An error here refers to an earlier reply that could not be delivered.
-        let Ok((datagram, from)) = read_datagram(|buffer| socket.try_recv_from(buffer)) else {
-            continue;
-        };
-        flows.dispatch(from, datagram, |received_datagrams| {
-            let (socket, balancer, mesh) = (socket.clone(), balancer.clone(), mesh.clone());
-            async move {
-                let send_reply = move |datagram: &[u8]| {
-                    let _ = socket.try_send_to(datagram, from); // dropped if the send buffer is full
-                };
-                let origin = ConnectionOrigin::External(ExternalClient::new(from.ip(), at));
-                mesh.proxy_udp(
-                    SharedSocketClient {
-                        incoming: received_datagrams,
-                        reply: send_reply,
-                    },
-                    origin,
-                    &balancer,
-                )
-                .await
-            }
         });
     }
 }

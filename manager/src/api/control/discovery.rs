@@ -17,8 +17,8 @@ use tonic::{Request, Response, Status};
 use super::list::list;
 use super::{Control, ControlResult, check, status};
 use crate::auth::authz::Principal;
-use crate::dispatcher::assignments::may_still_run;
 use crate::queries;
+use crate::workers::assignments::may_still_run;
 
 /// Returns the spec fields that are needed for discovery.
 fn public_spec(spec: &ServiceSpec) -> ServiceSpec {

@@ -22,8 +22,8 @@ use super::Control;
 use super::check;
 use super::object::{StateObject as _, find, id_text, node_name};
 use super::volumes;
-use crate::dispatcher::execs::{ExecOutputStream, ExecTarget, guarded_input, with_guard, worker_unreachable};
 use crate::queries;
+use crate::workers::execs::{ExecOutputStream, ExecTarget, guarded_input, with_guard, worker_unreachable};
 
 /// Time limit for receiving the first message of an exec stream, which specifies the command.
 const START_TIMEOUT: Duration = Duration::from_secs(5);

@@ -10,8 +10,8 @@ use tonic::Status;
 
 use super::check;
 use super::object::{StateObject, current_spec, find_if_named, node_name};
-use crate::dispatcher::assignments::may_still_run;
 use crate::queries;
+use crate::workers::assignments::may_still_run;
 
 /// Reports which nodes received a secret, or which secrets a node received. The report is based on each
 /// service's task history, so it omits tasks that were deleted from that history.

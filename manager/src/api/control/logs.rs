@@ -17,10 +17,10 @@ use tonic::Status;
 use super::log_merge::merged;
 use super::object::{StateObject as _, find, id_text};
 use super::{Control, check};
-use crate::dispatcher::assignments::may_still_run;
 use crate::images::Peers as _;
 use crate::queries;
 use crate::replication::peers;
+use crate::workers::assignments::may_still_run;
 
 /// Maximum number of tasks whose logs one request collects. The newest tasks take precedence.
 const MAX_TASKS_PER_REQUEST: usize = 256;

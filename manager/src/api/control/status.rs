@@ -11,7 +11,8 @@ use bulkhead_raft::state::State;
 use super::object::machines;
 use crate::ca::external_signer::SignerClient;
 use crate::context::Context;
-use crate::keys::{autolock, key_ring};
+use crate::controllers::key_ring_renewal;
+use crate::keys::autolock;
 use crate::{ca, queries};
 
 /// Returns the cluster status according to Raft and the local replica.
@@ -61,7 +62,7 @@ pub(super) fn status(context: &Context, state: &State, signers: Option<&SignerCl
         unlock_generation: autolock::generation(&cluster),
         unlock_pending: autolock::pending(&cluster),
         key_ring_epochs: u32::try_from(cluster.key_ring.len()).unwrap_or(u32::MAX),
-        key_ring_stale_values: u32::try_from(key_ring::count_stale_values(state)).unwrap_or(u32::MAX),
+        key_ring_stale_values: u32::try_from(key_ring_renewal::count_stale_values(state)).unwrap_or(u32::MAX),
         reseal: cluster.reseal,
         roots: ca::roots(&cluster),
         issuer: ca::trust::key_id(ca::trust::issuer(&cluster).root)

@@ -11,7 +11,7 @@ use super::check;
 use super::list::{page, to_list_item};
 use super::object::{StateObject, current_spec, find, find_if_named, id_text, label};
 use crate::controllers::scheduler::{self, SchedulerCache};
-use crate::dispatcher::endpoints;
+use crate::workers::endpoints;
 
 /// Returns the tasks that match the request, ordered by id.
 pub(super) fn matching_tasks<'a>(

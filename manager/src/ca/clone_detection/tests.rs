@@ -2,9 +2,10 @@ use super::*;
 use bulkhead_identity::Subject;
 use bulkhead_identity::x509::authority::Authority;
 use bulkhead_proto::ClusterId;
-use bulkhead_proto::wire::{Availability, NodeStatus};
-use bulkhead_raft::state::create;
+use bulkhead_proto::wire::{Availability, NodeStatus, Role as WireRole};
+use bulkhead_raft::state::{State, create};
 
+use crate::controllers::clone_alarms::alarm;
 use crate::testing::{InitialCluster, apply, generate_key};
 
 const AT: i64 = 1_700_000_000_000;

@@ -10,7 +10,8 @@ use tokio_util::sync::CancellationToken;
 use crate::ca::Ca;
 use crate::ca::rotation::{self, SignerReadiness};
 use crate::context::Context;
-use crate::keys::{autolock, key_ring};
+use crate::controllers::key_ring_renewal;
+use crate::keys::autolock;
 use crate::ticker::Ticker;
 
 /// Interval at which an idle leader checks for due key or root CA rotation steps. Consecutive steps run
@@ -35,7 +36,7 @@ async fn step(context: &Context, ca: &Ca) -> bool {
     let planned = rotation::plan(&state, signer, now).or_else(|| autolock::plan(&state));
     let planned = match planned {
         Some(planned) => Ok(Some(planned)),
-        None => key_ring::next_step(&context.key_ring, &state, now),
+        None => key_ring_renewal::next_step(&context.key_ring, &state, now),
     };
     let (step, audit_message) = match planned {
         Ok(Some(planned)) => planned,

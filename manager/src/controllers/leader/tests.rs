@@ -17,8 +17,8 @@ use tonic::transport::Channel;
 use super::*;
 use crate::auth::audit;
 use crate::controllers::orchestrator::revision;
-use crate::dispatcher::{self, WorkerSessionTable};
 use crate::replication::peers::{ManagerDialer, Peers};
+use crate::workers::{self, WorkerHeartbeats, WorkerSessionTable};
 use crate::{FreshnessMonitor, Proposer, testing};
 use bulkhead_proto::wire::Role;
 
@@ -87,7 +87,7 @@ impl TestLeader {
             key_ring: testing::ring(8),
             sessions: WorkerSessionTable::default(),
             heartbeats: WorkerHeartbeats::default(),
-            reports: dispatcher::reports(proposer.clone()).0,
+            reports: workers::reports(proposer.clone()).0,
             notes: audit::AuditBuffer::default(),
             replica,
             proposer,

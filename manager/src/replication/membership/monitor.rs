@@ -34,14 +34,14 @@ impl ConsecutiveCheckCounter {
 
 /// The leader's counts of how long each manager has been unreachable or awaiting demotion, in consecutive checks.
 #[derive(Debug, Default)]
-pub(super) struct ManagerMonitor {
+pub(crate) struct ManagerMonitor {
     silent: ConsecutiveCheckCounter,
     demoting: ConsecutiveCheckCounter,
 }
 
 impl ManagerMonitor {
     /// Records which voters are unreachable and which managers are being demoted in this check.
-    pub(super) fn observe(&mut self, state: &State, members: &Members) {
+    pub(crate) fn observe(&mut self, state: &State, members: &Members) {
         self.silent
             .count(members.voters.difference(&members.alive).copied());
         let demoted = managers(state).into_iter();
@@ -51,7 +51,7 @@ impl ManagerMonitor {
 
     /// Returns a status update for the first manager whose stored status no longer matches its reachability.
     /// The status has no effect on how Raft counts votes.
-    pub(super) fn status(&self, state: &State, members: &Members) -> Option<Step> {
+    pub(crate) fn status(&self, state: &State, members: &Members) -> Option<Step> {
         let voters = managers(state).into_iter();
         let mut voters = voters.filter(|(member, _)| members.voters.contains(member));
         voters.find_map(|(member, node)| {
@@ -74,7 +74,7 @@ impl ManagerMonitor {
     /// Plans the forced removal of the first demoted manager that has not left Raft in time. Plans nothing if
     /// the other managers would lose their quorum. Never removes `leader`, which must transfer leadership
     /// first.
-    pub(super) fn evict_overdue(&self, state: &State, leader: u64, members: &Members) -> Option<Step> {
+    pub(crate) fn evict_overdue(&self, state: &State, leader: u64, members: &Members) -> Option<Step> {
         let mut late = self.demoting.0.iter();
         late.find_map(|(member, checks)| {
             let late = *checks >= MAX_DEMOTION_CHECKS && *member != leader;

@@ -1,7 +1,7 @@
 //! Opens connections to tasks on this node, and enforces the inbound policy of the task's service.
 
-use crate::http;
 use crate::inbound::connect::{self, ClientKind, StreamEndpoint};
+use crate::inbound::http;
 use crate::mesh::Mesh;
 use crate::routing_table::RoutingTable;
 use crate::stats::{ServiceGraphEdge, TrafficCounters};

@@ -1,6 +1,6 @@
 use super::*;
+use crate::forward_proxy::ForwardProxy;
 use crate::ipc::WorkerClient;
-use crate::outbound::forward_proxy::ForwardProxy;
 use crate::routing_table::{RoutingTable, TaskRoutes};
 use bulkhead_launcher_client::Launcher;
 use bulkhead_launcher_protocol::message::{Reply, Request};

@@ -6,7 +6,7 @@
 //! cluster node is denied.
 
 use crate::address;
-use crate::outbound::forward_proxy::ForwardProxy;
+use crate::forward_proxy::ForwardProxy;
 use crate::routing_table::TaskRoutes;
 use bulkhead_platform::sync::lock;
 use bulkhead_proto::egress::{self, Egress, Host};

@@ -3,15 +3,13 @@
 use crate::address;
 use crate::balancer::{Backend, Balancer};
 use crate::inbound::authorize::{InboundConnection, TaskSocket, wait_for_table};
-use crate::inbound::connect::{self, ClientKind, ExternalClient, StreamEndpoint as _};
+use crate::inbound::connect::{self, ClientKind, StreamEndpoint as _};
 use crate::mesh::Mesh;
-use crate::tunnel::TunnelStream;
+use crate::tunnel::{CONNECT_TIMEOUT, ConnectionOrigin, LAUNCHER_RESTARTING, TunnelStream, frame_datagrams};
 use crate::udp;
 use bulkhead_platform::sync::lock;
-use bulkhead_proto::TaskId;
 use bulkhead_proto::port::HostPort;
 use std::io;
-use std::net::SocketAddrV4;
 use std::sync::Mutex;
 use std::time::Duration;
 use tokio::net::TcpStream;
@@ -20,25 +18,11 @@ use tokio::time::{Instant, sleep, timeout};
 /// The minimum and maximum number of attempts to find a service replica that accepts a connection. Within
 /// this range, the proxy makes as many attempts as the service has replicas.
 const ATTEMPTS: std::ops::RangeInclusive<usize> = 3..=16;
-/// Timeout of one attempt to connect to a service replica. The replica's node may be unreachable while others are
-/// available.
-pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Delay between attempts after an error that may be transient.
 const RETRY_DELAY: Duration = Duration::from_millis(200);
 
 /// Maximum time a connection waits for a replica whose launcher is restarting.
 const LAUNCHER_RESTART_TIMEOUT: Duration = Duration::from_secs(30);
-/// The error with which another node reports that its launcher is restarting.
-pub(crate) const LAUNCHER_RESTARTING: io::ErrorKind = io::ErrorKind::ResourceBusy;
-
-/// The source of a connection.
-#[derive(Debug, Clone, Copy)]
-pub(crate) enum ConnectionOrigin {
-    /// A task on this node, and the address that it connected to.
-    Task { task: TaskId, to: SocketAddrV4 },
-    /// An external client on a published port.
-    External(ExternalClient),
-}
 
 /// An established connection to a replica.
 enum ReplicaConnection<S> {
@@ -82,7 +66,7 @@ impl Mesh {
         match connection {
             ReplicaConnection::Local(inbound) => inbound.relay(&mut client).await,
             ReplicaConnection::Remote(stream) => {
-                udp::relay(&mut client, &mut udp::frame_datagrams(stream), self.revoked(from)).await
+                udp::relay(&mut client, &mut frame_datagrams(stream), self.revoked(from)).await
             }
         }
     }

@@ -362,13 +362,13 @@ fn service_spec_versions_that_no_task_uses_are_deleted() {
 
 #[test]
 fn node_is_marked_ready_or_down_according_to_its_heartbeats() {
-    use super::super::liveness::LivenessVerdict;
+    use crate::workers::liveness::{LivenessVerdict, plan_node_status};
     let id = |node: u8| NodeId::from_bytes([node; 16]);
     let mut cluster = TestCluster::new(3);
     cluster.disconnect_node(3);
     let plan_for = |cluster: &TestCluster, alive: &[u8], verdict: LivenessVerdict| {
         let alive = alive.iter().map(|&node| id(node)).collect();
-        super::super::plan_node_status(&cluster.state, &alive, &verdict, 7).steps
+        plan_node_status(&cluster.state, &alive, &verdict, 7).steps
     };
     let down = || LivenessVerdict::Down([id(2)].into());
     let steps = plan_for(&cluster, &[1, 3], down());

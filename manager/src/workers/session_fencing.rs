@@ -15,15 +15,15 @@ use tokio::time::{sleep, timeout};
 use tonic::Status;
 
 /// Time for which messages may still arrive after a worker has abandoned a session.
-pub(super) const IN_FLIGHT_GRACE: Duration = Duration::from_millis(300);
+pub(crate) const IN_FLIGHT_GRACE: Duration = Duration::from_millis(300);
 /// Maximum time between two messages from a worker on a session that it is still using. It equals two
 /// heartbeat intervals.
-pub(super) const ACTIVITY_TIMEOUT: Duration =
+pub(crate) const ACTIVITY_TIMEOUT: Duration =
     bulkhead_proto::limits::WORKER_HEARTBEAT_INTERVAL.saturating_mul(2);
 
 /// The state of a worker's session, according to the worker's node object in the cluster state.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum SessionState {
+pub(crate) enum SessionState {
     /// The worker's current session.
     Current,
     /// The session is not yet recorded in the worker's node object, so the worker receives no tasks on it.
@@ -33,7 +33,7 @@ pub(super) enum SessionState {
 }
 
 /// Returns the state of `session`. `was_current` specifies whether it was committed earlier.
-pub(super) fn session_state(
+pub(crate) fn session_state(
     state: &State,
     worker: NodeId,
     session: &WorkerSession,
@@ -51,7 +51,7 @@ pub(super) fn session_state(
 
 /// Returns whether messages still arrive on a worker session that has been replaced. A worker that moved to
 /// another manager stops sending, so `true` means that two processes use its key.
-pub(super) async fn is_still_sending(
+pub(crate) async fn is_still_sending(
     up: &mut (impl Stream<Item = Result<SessionUp, Status>> + Unpin),
 ) -> bool {
     let drain = async { while let Some(Ok(_)) = up.next().await {} };
@@ -64,7 +64,7 @@ pub(super) async fn is_still_sending(
 }
 
 /// Formats an address for a node record.
-pub(super) fn format_address(address: Option<IpAddr>) -> String {
+pub(crate) fn format_address(address: Option<IpAddr>) -> String {
     address.map_or_else(String::new, |ip| ip.to_string())
 }
 

@@ -35,7 +35,7 @@ pub struct SentAssignments {
 
 /// The task fields that the worker acts on. The other fields change with the worker's own reports.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct TaskIntent {
+pub(crate) struct TaskIntent {
     desired: i32,
     spec_version: u64,
     start_after: i64,
@@ -212,7 +212,7 @@ fn secrets<'a>(
 }
 
 /// Returns the task as it is sent to its worker, or `None` if its spec no longer exists.
-pub(super) fn to_assigned_task(state: &State, task: &Task) -> Option<AssignedTask> {
+pub(crate) fn to_assigned_task(state: &State, task: &Task) -> Option<AssignedTask> {
     let spec = queries::spec_of(state, task)?;
     let newest = queries::newest_spec_of(state, task);
     let volume = |stored: Option<&Volume>| {
@@ -233,7 +233,7 @@ pub(super) fn to_assigned_task(state: &State, task: &Task) -> Option<AssignedTas
 ///
 /// A terminated or lost task is always sent as shut down, whatever its desired state. Otherwise a worker that
 /// lost its own records would start it again. A task that waits for preempted tasks is only prepared.
-pub(super) fn task_intent(task: &Task) -> TaskIntent {
+pub(crate) fn task_intent(task: &Task) -> TaskIntent {
     let desired = match task.is_live() {
         false => task.desired.max(DesiredState::Shutdown.into()),
         true if !task.preempted_task_ids.is_empty() && task.desired() == DesiredState::Running => {

@@ -57,11 +57,11 @@ struct SessionTableState {
 }
 
 /// State shared between a session and the session table.
-pub(super) struct SharedSessionState {
+pub(crate) struct SharedSessionState {
     /// Signaled when the worker's assignments may have changed.
-    pub(super) wake: Notify,
+    pub(crate) wake: Notify,
     /// Canceled when the worker opens another session.
-    pub(super) replaced: CancellationToken,
+    pub(crate) replaced: CancellationToken,
     requests: mpsc::Sender<Down>,
     last_received: Mutex<Instant>,
 }
@@ -81,16 +81,16 @@ impl fmt::Debug for WorkerSessionTable {
 }
 
 /// A session's registration in the table. Dropping it removes the entry.
-pub(super) struct SessionEntry {
+pub(crate) struct SessionEntry {
     sessions: WorkerSessionTable,
     node: NodeId,
-    pub(super) link: Arc<SharedSessionState>,
-    pub(super) requests: mpsc::Receiver<Down>,
+    pub(crate) link: Arc<SharedSessionState>,
+    pub(crate) requests: mpsc::Receiver<Down>,
 }
 
 impl SessionEntry {
     /// Records that a message was received from the worker.
-    pub(super) fn record_activity(&self) {
+    pub(crate) fn record_activity(&self) {
         *lock(&self.link.last_received) = Instant::now();
     }
 }
@@ -112,7 +112,7 @@ impl Drop for SessionEntry {
 
 impl WorkerSessionTable {
     /// Registers a worker's session. A worker has only one session, so the previous one is closed.
-    pub(super) fn register(&self, node: NodeId) -> SessionEntry {
+    pub(crate) fn register(&self, node: NodeId) -> SessionEntry {
         let (sender, requests) = mpsc::channel(REQUEST_QUEUE_CAPACITY);
         let link = Arc::new(SharedSessionState {
             wake: Notify::new(),
@@ -158,7 +158,7 @@ impl WorkerSessionTable {
 
     /// Asks another manager whether the worker is still using a session there. Returns `false` if it does not
     /// respond.
-    pub(super) async fn is_active_on_peer(&self, member: u64, node: NodeId) -> bool {
+    pub(crate) async fn is_active_on_peer(&self, member: u64, node: NodeId) -> bool {
         let client = self.0.peers.get().and_then(|peers| peers.client(member));
         let Some(mut client) = client else { return false };
         let request = HasSessionRequest {
@@ -193,42 +193,42 @@ impl WorkerSessionTable {
 
     /// Allocates an id for a stream that a worker will open, and a guard that cancels the request when
     /// dropped.
-    pub(super) fn allocate_stream(&self) -> (u64, StreamRegistrationGuard) {
+    pub(crate) fn allocate_stream(&self) -> (u64, StreamRegistrationGuard) {
         let stream = self.0.next.fetch_add(1, Ordering::Relaxed);
         (stream, StreamRegistrationGuard(self.clone(), stream))
     }
 
     /// Queues a request to a worker. Returns `false` if it has no session here or its queue is full.
-    pub(super) fn try_send(&self, node: NodeId, message: Down) -> bool {
+    pub(crate) fn try_send(&self, node: NodeId, message: Down) -> bool {
         let open = self.open();
         open.get(&node)
             .is_some_and(|link| link.requests.try_send(message).is_ok())
     }
 
     /// Locks the table of execs whose workers have not opened their stream yet.
-    pub(super) fn pending_execs(&self) -> MutexGuard<'_, BTreeMap<u64, PendingExec>> {
+    pub(crate) fn pending_execs(&self) -> MutexGuard<'_, BTreeMap<u64, PendingExec>> {
         lock(&self.0.execs)
     }
 
     /// Returns the task and the reader's channel, if this log stream was requested from this worker.
-    pub(super) fn requested_log(&self, node: NodeId, stream: u64) -> Option<(TaskId, mpsc::Sender<LogUp>)> {
+    pub(crate) fn requested_log(&self, node: NodeId, stream: u64) -> Option<(TaskId, mpsc::Sender<LogUp>)> {
         let logs = lock(&self.0.logs);
         let log = logs.get(&stream).filter(|log| log.node == node)?;
         Some((log.task, log.parts.clone()))
     }
 
     /// Closes a log stream, which signals the end to the reader.
-    pub(super) fn close_log(&self, stream: u64) {
+    pub(crate) fn close_log(&self, stream: u64) {
         lock(&self.0.logs).remove(&stream);
     }
 
     /// Returns the manager list and root CA certificates for workers, or `None` if there are no managers yet.
-    pub(super) fn managers(&self) -> Option<Arc<Managers>> {
+    pub(crate) fn managers(&self) -> Option<Arc<Managers>> {
         lock(&self.0.managers).clone()
     }
 
     /// Returns the published ports list for workers.
-    pub(super) fn published(&self, state: &State) -> Arc<Published> {
+    pub(crate) fn published(&self, state: &State) -> Arc<Published> {
         let workers = self.open().len();
         lock(&self.0.published_cache).list(state, workers)
     }
@@ -259,7 +259,7 @@ impl WorkerSessionTable {
     }
 
     /// Locks the report rate limiter. It outlives sessions, so reconnecting does not reset a worker's budget.
-    pub(super) fn rate_limiter(&self) -> MutexGuard<'_, ReportRateLimiter> {
+    pub(crate) fn rate_limiter(&self) -> MutexGuard<'_, ReportRateLimiter> {
         lock(&self.0.rate_limiter)
     }
 
@@ -305,7 +305,7 @@ fn affected_workers<'a>(difference: &ObjectDifference<'a>) -> Vec<&'a [u8]> {
 }
 
 /// Guard that keeps a requested log or exec stream registered.
-pub(super) struct StreamRegistrationGuard(WorkerSessionTable, u64);
+pub(crate) struct StreamRegistrationGuard(WorkerSessionTable, u64);
 
 impl Drop for StreamRegistrationGuard {
     fn drop(&mut self) {

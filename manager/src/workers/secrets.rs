@@ -7,7 +7,7 @@ use bulkhead_raft::state::{Key, State};
 use crate::keys::key_ring::KeyRing;
 
 /// Decrypts a secret or copies a config. Returns `None` if it no longer exists or cannot be decrypted now.
-pub(super) fn load_value(state: &State, ring: &KeyRing, id: SecretId) -> Option<AssignedSecret> {
+pub(crate) fn load_value(state: &State, ring: &KeyRing, id: SecretId) -> Option<AssignedSecret> {
     if let Some(config) = state.by_id::<Config>(id.as_bytes()) {
         return Some(AssignedSecret {
             id: id.to_wire(),

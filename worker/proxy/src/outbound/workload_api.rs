@@ -160,9 +160,9 @@ impl SpiffeWorkloadApi for WorkloadApiService {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::forward_proxy::ForwardProxy;
     use crate::ipc::WorkerClient;
     use crate::mesh::Mesh;
-    use crate::outbound::forward_proxy::ForwardProxy;
     use crate::routing_table::{RoutingTable, TaskRoutes};
     use bulkhead_identity::x509::csr::PublicKey;
     use bulkhead_identity::x509::workload::{self, TrustedWorkloadIssuers, Workload, WorkloadCertIssuer};

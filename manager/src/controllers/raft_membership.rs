@@ -9,9 +9,9 @@ use bulkhead_raft::{MembershipError, ReconcileProgress, Replica};
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
-use super::monitor::ManagerMonitor;
-use super::{LeaveError, MembershipAction, plan};
 use crate::context::Context;
+use crate::replication::membership::monitor::ManagerMonitor;
+use crate::replication::membership::{self, LeaveError, MembershipAction, plan};
 use crate::replication::proposer::propose_error_status;
 use crate::status_error::{contention_error, failed_precondition, no_quorum};
 use crate::ticker::Ticker;
@@ -30,7 +30,7 @@ pub(crate) async fn leave(context: &Context, member: u64) -> Result<(), Status> 
         let message = "the leader must transfer leadership before it leaves";
         return Err(no_quorum(message, "try again in a moment"));
     }
-    let step = super::leave(&replica.state(), member, &members.alive).map_err(|error| {
+    let step = membership::leave(&replica.state(), member, &members.alive).map_err(|error| {
         let hint = match error {
             LeaveError::Unknown(_) => "`bulkhead node ls` shows the managers",
             LeaveError::Last => "to destroy the cluster, delete this manager's data directory",

@@ -1,4 +1,4 @@
-//! Computes the upstreams and allowed clients of a node's tasks, and issues certificates for those tasks.
+//! Computes the upstreams and allowed clients of a node's tasks, and the identities of those tasks.
 //!
 //! The upstream service decides which clients may connect to it. A node learns a service's endpoints only if
 //! one of its tasks declares that upstream and is allowed by it, so the nodes to notify of a change can be
@@ -8,21 +8,16 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 
-use bulkhead_identity::x509::csr::PublicKey;
-use bulkhead_identity::x509::workload::{Workload, WorkloadPath};
+use bulkhead_identity::x509::workload::WorkloadPath;
 use bulkhead_proto::egress::Host;
 use bulkhead_proto::wire::{
-    AccessPolicy, CertifyTasksRequest, CertifyTasksResponse, Kind, NetworkMember, Node, Service,
-    ServiceAliases, ServiceEndpoints, ServiceSpec, Task, TaskEndpoint, TaskKey, TaskState, UpstreamCheck,
-    UpstreamServices,
+    AccessPolicy, Kind, NetworkMember, Node, Service, ServiceAliases, ServiceEndpoints, ServiceSpec, Task,
+    TaskEndpoint, TaskKey, TaskState, UpstreamCheck, UpstreamServices,
 };
-use bulkhead_proto::{ClusterId, Code, NodeId, TaskId, limits, policy};
+use bulkhead_proto::{NodeId, TaskId, limits, policy};
 use bulkhead_raft::state::{Key, ObjectDifference, State, StateObject as _, current_spec};
-use tonic::Status;
 
 use super::ownership;
-use crate::auth::authz::stale_replica_error;
-use crate::context::Context;
 use crate::queries;
 
 /// Maximum number of tasks to scan for a service's endpoints. Larger than the endpoint limit, because most
@@ -31,7 +26,7 @@ const MAX_SCANNED_TASKS: usize = 16 * limits::MAX_UPSTREAM_ENDPOINTS;
 
 /// Returns the routing and access data that a node needs: for the services of its own tasks, and for the services that
 /// those tasks connect to (their upstreams).
-pub(super) fn services_for_node(state: &State, node: NodeId) -> UpstreamServices {
+pub(crate) fn services_for_node(state: &State, node: NodeId) -> UpstreamServices {
     // Include stopping tasks, whose connections are still draining, and lost tasks, which may still be
     // running and need their service's inbound policy. Most tasks on a node share their spec with other
     // tasks.
@@ -309,7 +304,7 @@ fn service_by_name<'a>(state: &'a State, name: &str) -> Option<(&'a Service, &'a
 /// Returns the serving tasks of a service in id order, starting at the id `from` and wrapping around. The
 /// list for one node starts at that node's id. Ids are random, so different nodes get different subsets of a
 /// large service.
-pub(super) fn serving_tasks<'a>(
+pub(crate) fn serving_tasks<'a>(
     state: &'a State,
     service: &'a Service,
     from: &'a [u8],
@@ -323,7 +318,7 @@ pub(super) fn serving_tasks<'a>(
 }
 
 /// Returns the task's endpoint, or `None` if its node's mesh address is not known yet.
-pub(super) fn task_endpoint(state: &State, task: &Task) -> Option<TaskEndpoint> {
+pub(crate) fn task_endpoint(state: &State, task: &Task) -> Option<TaskEndpoint> {
     let node = state.by_id(&task.node_id)?;
     Some(TaskEndpoint {
         task_id: task.id.clone(),
@@ -332,12 +327,12 @@ pub(super) fn task_endpoint(state: &State, task: &Task) -> Option<TaskEndpoint> 
 }
 
 /// Returns the address on which a node accepts mesh connections.
-pub(super) fn mesh_address(node: &Node) -> Option<SocketAddr> {
+pub(crate) fn mesh_address(node: &Node) -> Option<SocketAddr> {
     let port = node.description.as_ref()?.mesh_port;
     Some((node_ip(node)?, u16::try_from(port).ok()?).into())
 }
 
-pub(super) fn node_ip(node: &Node) -> Option<IpAddr> {
+pub(crate) fn node_ip(node: &Node) -> Option<IpAddr> {
     match node.address.parse::<SocketAddr>() {
         Ok(address) => Some(address.ip()),
         Err(_) => node.address.parse().ok(),
@@ -383,7 +378,7 @@ pub fn check_upstreams(state: &State, spec: &ServiceSpec) -> Vec<UpstreamCheck> 
 }
 
 /// If the change is a task that started or stopped serving, returns the latest spec of its service.
-pub(super) fn serving_changed<'a>(
+pub(crate) fn serving_changed<'a>(
     state: &'a State,
     difference: &ObjectDifference<'_>,
 ) -> Option<&'a ServiceSpec> {
@@ -394,7 +389,7 @@ pub(super) fn serving_changed<'a>(
 
 /// Returns the names of the services whose workers need new routing data after a state change. If a service's
 /// endpoints or inbound rules change, the services that connect to it are included.
-pub(super) fn affected_services<'a>(state: &'a State, difference: &ObjectDifference<'a>) -> Vec<&'a str> {
+pub(crate) fn affected_services<'a>(state: &'a State, difference: &ObjectDifference<'a>) -> Vec<&'a str> {
     let mut upstreams = Vec::from_iter(serving_changed(state, difference));
     if let Some((old, new)) = difference.of::<Node>() {
         if old.is_some() && old.and_then(mesh_address) != new.and_then(mesh_address) {
@@ -418,7 +413,7 @@ pub(super) fn affected_services<'a>(state: &'a State, difference: &ObjectDiffere
 }
 
 /// Returns the nodes that have tasks of these services.
-pub(super) fn nodes_of(state: &State, services: &BTreeSet<&str>) -> BTreeSet<NodeId> {
+pub(crate) fn nodes_of(state: &State, services: &BTreeSet<&str>) -> BTreeSet<NodeId> {
     let services = services.iter().filter_map(|name| state.named::<Service>(name));
     let tasks = services.flat_map(|service| state.users_of::<Task>(service));
     tasks
@@ -429,7 +424,7 @@ pub(super) fn nodes_of(state: &State, services: &BTreeSet<&str>) -> BTreeSet<Nod
 /// Returns the workload identity for which a worker may get a certificate. If the request names a task, this
 /// is the task's identity, and the task must be live and assigned to the worker. Otherwise it is the identity
 /// with which the worker forwards traffic from published ports.
-fn authorized_identity(state: &State, node: NodeId, task_key: &TaskKey) -> Option<WorkloadPath> {
+pub(crate) fn authorized_identity(state: &State, node: NodeId, task_key: &TaskKey) -> Option<WorkloadPath> {
     if task_key.task_id.is_empty() {
         return Some(WorkloadPath::Ingress(node));
     }
@@ -444,48 +439,14 @@ fn authorized_identity(state: &State, node: NodeId, task_key: &TaskKey) -> Optio
     }
 }
 
-/// Issues certificates for the keys of a node's own tasks.
-pub(super) fn certify(
-    context: &Context,
-    node: NodeId,
-    request: &CertifyTasksRequest,
-) -> Result<CertifyTasksResponse, Status> {
-    let keys = request.tasks.len();
-    let limit = limits::MAX_TASK_KEYS;
-    if keys > limit {
-        let why = format!("too many task keys in one request: {keys} (the limit is {limit})");
-        return Err(Code::Invalid.to_status(why, "send the remaining keys in another request"));
-    }
-    let state = context.replica.state();
-    let cluster = state.cluster().ok_or_else(stale_replica_error)?;
-    let issuers = context.key_ring.issuers(cluster).map_err(|error| {
-        tracing::error!(%error, "cannot issue task certificates");
-        stale_replica_error()
-    })?;
-    let issuer = issuers.last().ok_or_else(stale_replica_error)?;
-    let now = context.now_ms();
-    let certificate = |task_key: &TaskKey| {
-        let workload = Workload {
-            cluster: ClusterId::try_from(&cluster.id[..]).ok()?,
-            path: authorized_identity(&state, node, task_key)?,
-        };
-        let key = PublicKey::from_spki(&task_key.public_key).ok()?;
-        issuer.issue(&workload, &key, now).ok()
-    };
-    let certificates = request.tasks.iter().map(certificate);
-    Ok(CertifyTasksResponse {
-        certificates: certificates.map(Option::unwrap_or_default).collect(),
-        issuers: issuers.iter().map(|issuer| issuer.der().to_vec()).collect(),
-    })
-}
 #[cfg(test)]
-pub(super) mod testing {
+pub(crate) mod testing {
     use bulkhead_proto::wire::{DesiredState, NodeDescription, Role, ServiceVersion, TaskStatus, Upstream};
 
     use super::*;
-    pub(in crate::dispatcher) use crate::testing::commit;
+    pub(crate) use crate::testing::commit;
 
-    pub(in crate::dispatcher) fn node(n: u8) -> Node {
+    pub(crate) fn node(n: u8) -> Node {
         Node {
             id: vec![n; 16],
             name: format!("n{n}"),
@@ -499,7 +460,7 @@ pub(super) mod testing {
         }
     }
 
-    pub(in crate::dispatcher) fn service(n: u8, name: &str, upstreams: &[&str], callers: &[&str]) -> Service {
+    pub(crate) fn service(n: u8, name: &str, upstreams: &[&str], callers: &[&str]) -> Service {
         let upstreams = upstreams.iter().map(|name| Upstream {
             service: (*name).into(),
             port: 0,
@@ -522,7 +483,7 @@ pub(super) mod testing {
         }
     }
 
-    pub(in crate::dispatcher) fn task(n: u8, service: u8, node: u8, run: TaskState) -> Task {
+    pub(crate) fn task(n: u8, service: u8, node: u8, run: TaskState) -> Task {
         Task {
             id: vec![n; 16],
             service_id: vec![service; 16],

@@ -12,8 +12,8 @@ use bulkhead_proto::{NodeId, limits};
 use bulkhead_raft::state::{Key, State, StateObject as _};
 use prost::Message as _;
 
-use super::{KeyRing, KeyRingError, cluster_object_key};
 use crate::ca::{CaError, rotation};
+use crate::keys::key_ring::{KeyRing, KeyRingError, cluster_object_key};
 use crate::plan::Step;
 use crate::queries;
 

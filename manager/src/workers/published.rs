@@ -30,7 +30,7 @@ const MAX_ENDPOINTS: usize = 8_192;
 
 /// The cached list of published ports and node addresses that every worker receives, and whether the list is outdated.
 #[derive(Debug, Default)]
-pub(super) struct PublishedPortsCache {
+pub(crate) struct PublishedPortsCache {
     list: Arc<Published>,
     built_at: Option<Instant>,
     outdated: bool,
@@ -38,13 +38,13 @@ pub(super) struct PublishedPortsCache {
 
 impl PublishedPortsCache {
     /// Marks the cached list of published ports as outdated if the state change affects the list.
-    pub(super) fn observe(&mut self, state: &State, difference: &ObjectDifference<'_>) {
+    pub(crate) fn observe(&mut self, state: &State, difference: &ObjectDifference<'_>) {
         self.outdated |= affects_list(state, difference);
     }
 
     /// Returns the list of published ports. An outdated list is rebuilt first, if the rate limit for this many workers
     /// allows a rebuild.
-    pub(super) fn list(&mut self, state: &State, workers: usize) -> Arc<Published> {
+    pub(crate) fn list(&mut self, state: &State, workers: usize) -> Arc<Published> {
         let seconds = self.list.encoded_len().saturating_mul(workers) / MAX_BYTES_PER_SECOND;
         let pause = MIN_REBUILD_INTERVAL.max(Duration::from_secs(u64::try_from(seconds).unwrap_or(u64::MAX)));
         if self.outdated && self.built_at.is_none_or(|at| at.elapsed() >= pause) {

@@ -34,7 +34,7 @@ pub enum NotOwnerError {
 }
 
 /// Returns the task if it is assigned to `node`, or `None` if it no longer exists.
-pub(super) fn assigned_task(state: &State, node: NodeId, id: TaskId) -> Result<Option<&Task>, NotOwnerError> {
+pub(crate) fn assigned_task(state: &State, node: NodeId, id: TaskId) -> Result<Option<&Task>, NotOwnerError> {
     match state.task(id) {
         Some(task) if task.node_id != node.as_bytes() => Err(NotOwnerError::Task(id)),
         found => Ok(found),
@@ -44,7 +44,7 @@ pub(super) fn assigned_task(state: &State, node: NodeId, id: TaskId) -> Result<O
 /// Checks that log lines from a worker belong to the requested task, and clamps their timestamps. A reader
 /// resumes after the newest timestamp that it received, so a timestamp in the future would make it skip later
 /// lines of all tasks.
-pub(super) fn validate_log(mut part: LogUp, requested: TaskId, now_ms: i64) -> Result<LogUp, NotOwnerError> {
+pub(crate) fn validate_log(mut part: LogUp, requested: TaskId, now_ms: i64) -> Result<LogUp, NotOwnerError> {
     let foreign = part.lines.iter().any(|line| line.task_id != requested.as_bytes());
     if foreign && !is_injected(Bug::AcceptsForeignLogLines) {
         return Err(NotOwnerError::Line);
@@ -58,7 +58,7 @@ pub(super) fn validate_log(mut part: LogUp, requested: TaskId, now_ms: i64) -> R
 }
 
 /// Keeps only the traffic statistics that involve a service with tasks on this node, up to the limit.
-pub(super) fn retain_own_traffic(state: &State, node: NodeId, traffic: &mut Vec<TrafficStats>) {
+pub(crate) fn retain_own_traffic(state: &State, node: NodeId, traffic: &mut Vec<TrafficStats>) {
     let tasks = queries::tasks_of(state, node).filter(|task| queries::spec_of(state, task).is_some());
     let specs = tasks.filter_map(|task| queries::newest_spec_of(state, task));
     let local_services: BTreeSet<&str> = specs.map(|spec| &*spec.name).collect();
@@ -69,13 +69,13 @@ pub(super) fn retain_own_traffic(state: &State, node: NodeId, traffic: &mut Vec<
 }
 
 /// Truncates a worker's message to the stored length.
-pub(super) fn truncate_message(message: &str) -> String {
+pub(crate) fn truncate_message(message: &str) -> String {
     message.chars().take(MAX_MESSAGE_CHARS).collect()
 }
 
 /// Returns the address of a worker's published ports: the advertised address, or else the connection's source
 /// address. A worker may not advertise another worker's address unless it connects from that address.
-pub(super) fn validate_address(
+pub(crate) fn validate_address(
     state: &State,
     node: NodeId,
     advertised: &str,

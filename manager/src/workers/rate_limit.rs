@@ -29,7 +29,7 @@ const COMMIT_OVERHEAD_BYTES: usize = 32 << 10;
 
 /// The rate limiter for the reports of each worker.
 #[derive(Debug)]
-pub(super) struct ReportRateLimiter(KeyedRateLimiter<NodeId>);
+pub(crate) struct ReportRateLimiter(KeyedRateLimiter<NodeId>);
 
 impl Default for ReportRateLimiter {
     fn default() -> Self {
@@ -43,7 +43,7 @@ impl Default for ReportRateLimiter {
 
 impl ReportRateLimiter {
     /// Returns how long a worker must wait before it may commit more reports. Usually zero.
-    pub(super) fn wait(&self, worker: NodeId, now: Duration) -> Duration {
+    pub(crate) fn wait(&self, worker: NodeId, now: Duration) -> Duration {
         if is_injected(Bug::SkipsReportRateLimit) {
             return Duration::ZERO;
         }
@@ -51,12 +51,12 @@ impl ReportRateLimiter {
     }
 
     /// Counts `bytes` against a worker's rate limit. Exceeding the limit delays the worker's next commit.
-    pub(super) fn spend(&mut self, worker: NodeId, bytes: usize, now: Duration) {
+    pub(crate) fn spend(&mut self, worker: NodeId, bytes: usize, now: Duration) {
         self.0.spend(worker, bytes as u64, now);
     }
 
     /// Charges one commit to a worker's budget. Returns `false`, and charges nothing, if the worker must wait.
-    pub(super) fn try_charge_commit(&mut self, worker: NodeId, now: Duration) -> bool {
+    pub(crate) fn try_charge_commit(&mut self, worker: NodeId, now: Duration) -> bool {
         let is_allowed = self.wait(worker, now).is_zero();
         if is_allowed {
             self.spend(worker, COMMIT_OVERHEAD_BYTES, now);
@@ -67,18 +67,18 @@ impl ReportRateLimiter {
 
 /// A worker's reports that have not been proposed yet.
 #[derive(Debug, Default)]
-pub(super) struct PendingReports {
+pub(crate) struct PendingReports {
     /// The latest report for each task id.
-    pub(super) by_task: BTreeMap<Vec<u8>, TaskObserved>,
+    pub(crate) by_task: BTreeMap<Vec<u8>, TaskObserved>,
     /// Number of the worker's batches of task status reports that were merged into this pending commit. After
     /// the commit, the manager acknowledges them all with `sequence`, the number of the last batch.
-    pub(super) batches: usize,
-    pub(super) sequence: u64,
+    pub(crate) batches: usize,
+    pub(crate) sequence: u64,
 }
 
 impl PendingReports {
     /// Adds a validated batch, keeping only the latest report for each task.
-    pub(super) fn add(&mut self, observed: Vec<TaskObserved>, sequence: u64) {
+    pub(crate) fn add(&mut self, observed: Vec<TaskObserved>, sequence: u64) {
         let state = |report: &TaskObserved| report.status.as_ref().map_or(0, |status| status.state);
         for report in observed {
             let old = self.by_task.get(&report.task_id);
@@ -91,7 +91,7 @@ impl PendingReports {
     }
 
     /// Returns the number of bytes to charge to the worker's budget.
-    pub(super) fn bytes(&self) -> usize {
+    pub(crate) fn bytes(&self) -> usize {
         let reports = self
             .by_task
             .values()

@@ -48,7 +48,7 @@ pub type ExecInputStream = BoxStream<'static, ExecInput>;
 pub type ExecOutputStream = BoxStream<'static, Result<ExecOutput, Status>>;
 
 /// An operator's exec stream that is waiting for the worker's stream.
-pub(super) struct PendingExec {
+pub(crate) struct PendingExec {
     node: NodeId,
     input: ExecInputStream,
     output: oneshot::Sender<ExecOutputStream>,
@@ -122,7 +122,7 @@ impl WorkerSessionTable {
 
     /// Connects an output stream that a worker opened to the exec request that is waiting for it. Returns the
     /// stream of the command's input. Returns `None` if this worker was not asked to open the stream.
-    pub(super) fn attach_exec(
+    pub(crate) fn attach_exec(
         &self,
         node: NodeId,
         stream: u64,

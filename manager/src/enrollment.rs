@@ -23,12 +23,12 @@ use bulkhead_raft::state::State;
 use tokio::sync::Semaphore;
 use tonic::{Request, Response, Status};
 
-use super::admission::{self, AdmissionDecision, AdmissionRequest};
-use super::clone_detection::{self, CloneReport};
-use super::proof::{IdentityClaim, ProofError};
-use super::renewal::{self, RenewalDecision};
-use super::{Ca, CaError, CertificateValidity, listed_key, manager_addresses, trust};
 use crate::auth::authz::{Principal, stale_replica_error};
+use crate::ca::admission::{self, AdmissionDecision, AdmissionRequest};
+use crate::ca::clone_detection::{self, CloneReport};
+use crate::ca::proof::{IdentityClaim, ProofError};
+use crate::ca::renewal::{self, RenewalDecision};
+use crate::ca::{Ca, CaError, CertificateValidity, listed_key, manager_addresses, trust};
 use crate::context::{Context, MAX_CONFLICT_ATTEMPTS};
 use crate::keys::autolock;
 use crate::plan::Step;

@@ -7,7 +7,7 @@ use std::time::Duration;
 use bulkhead_platform::sync::lock;
 use bulkhead_proto::NodeId;
 
-use crate::controllers::orchestrator::liveness::FailureDetector;
+use super::liveness::FailureDetector;
 
 /// Time after which the leader considers another manager lost if that manager has not reported its workers' heartbeats.
 /// Spans several report intervals.
@@ -99,7 +99,7 @@ impl WorkerHeartbeats {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::controllers::orchestrator::liveness::LivenessVerdict;
+    use crate::workers::liveness::LivenessVerdict;
 
     const TIMEOUT: Duration = Duration::from_millis(2_500);
 

@@ -1,0 +1,20 @@
+//! What a manager keeps and computes for its workers: their sessions, assignments, reports and liveness.
+//!
+//! The `dispatcher` module has the gRPC service that workers call.
+
+pub mod assignments;
+pub mod endpoints;
+pub mod execs;
+mod heartbeats;
+pub(crate) mod liveness;
+pub(crate) mod ownership;
+pub(crate) mod published;
+pub(crate) mod rate_limit;
+pub mod reports;
+pub(crate) mod secrets;
+pub(crate) mod session_fencing;
+mod sessions;
+
+pub use heartbeats::WorkerHeartbeats;
+pub use reports::{ReportCommitter, ReportSender, reports};
+pub use sessions::WorkerSessionTable;

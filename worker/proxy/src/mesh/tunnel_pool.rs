@@ -1,0 +1,52 @@
+//! The pool of open tunnels to tasks on other nodes.
+
+use crate::identity::SourceTask;
+use bulkhead_identity::x509::workload;
+use bulkhead_platform::sync::lock;
+use bulkhead_proto::TaskId;
+use bytes::Bytes;
+use h2::client::SendRequest;
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// A tunnel is removed from the pool if no stream was opened in it for this long.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// A shared slot for one mTLS tunnel to a task on another node, with the certificate that established the tunnel. It is
+/// `None` while there is no tunnel.
+pub(crate) type TunnelSlot = Arc<tokio::sync::Mutex<Option<(Arc<workload::Svid>, SendRequest<Bytes>)>>>;
+
+/// The tunnel to one task, and the time at which its last stream was opened.
+struct PooledConnection {
+    slot: TunnelSlot,
+    last_used: Instant,
+}
+
+/// Tunnels to tasks on other nodes, keyed by source and destination task.
+#[derive(Default)]
+pub(crate) struct TunnelPool(Mutex<BTreeMap<(SourceTask, TaskId), PooledConnection>>);
+
+impl TunnelPool {
+    /// Removes tunnels that are idle or whose source or destination task is gone. Their open streams run to
+    /// completion.
+    pub(crate) fn retain(&self, both_exist: impl Fn(SourceTask, TaskId) -> bool) {
+        let mut pool = lock(&self.0);
+        pool.retain(|(source, destination), entry| {
+            entry.last_used.elapsed() < IDLE_TIMEOUT && both_exist(*source, *destination)
+        });
+    }
+
+    pub(crate) fn slot_for(&self, source: SourceTask, destination: TaskId) -> TunnelSlot {
+        let mut pool = lock(&self.0);
+        let entry = pool
+            .entry((source, destination))
+            .or_insert_with(|| PooledConnection {
+                slot: TunnelSlot::default(),
+                last_used: Instant::now(),
+            });
+        entry.last_used = Instant::now();
+        entry.slot.clone()
+    }
+}
