@@ -258,8 +258,7 @@ pub const UPDATE_MONITOR: Duration = Duration::from_secs(5);
 /// Maximum time that a new service waits for the services that it depends on before its first tasks start.
 pub const DEPENDENCY_TIMEOUT: Duration = Duration::from_secs(600);
 pub const DEPENDENCY_POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// Maximum time that a task keeps running while its replacement starts on another node. It applies to
-/// services with the start-first update order.
+/// Maximum time that an evicted task keeps running while it waits for its replacement on another node.
 pub const MOVE_TIMEOUT: Duration = Duration::from_secs(600);
 /// Default number of replicas that an update replaces concurrently.
 pub const UPDATE_PARALLELISM: u32 = 1;

@@ -18,7 +18,8 @@ pub(crate) fn respond(assignments: Assignments, sequence: &mut u64, now_ms: i64)
     let reports: Vec<TaskReport> = tasks
         .map(|task| {
             let state = match task.desired() {
-                DesiredState::Unspecified | DesiredState::Ready | DesiredState::Running => TaskState::Running,
+                DesiredState::Ready => TaskState::Ready,
+                DesiredState::Unspecified | DesiredState::Running => TaskState::Running,
                 DesiredState::Shutdown | DesiredState::Remove => TaskState::Shutdown,
             };
             let status = TaskStatus {
@@ -69,6 +70,7 @@ mod tests {
         };
         let mut sequence = 0;
         for (desired, state) in [
+            (DesiredState::Ready, TaskState::Ready),
             (DesiredState::Running, TaskState::Running),
             (DesiredState::Shutdown, TaskState::Shutdown),
             (DesiredState::Remove, TaskState::Shutdown),

@@ -1,19 +1,18 @@
 //! `node`: the machines of the cluster, managers and workers.
 
+mod drain;
 mod machine;
 mod role;
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use bulkhead_platform::backoff::BackoffPolicy;
 use bulkhead_platform::environment::millis;
 use bulkhead_proto::limits;
 use bulkhead_proto::wire::Role;
 use bulkhead_proto::wire::{
-    self, Availability, ClusterStatus, ExposedSecret, GetExposureRequest, JoinToken, Kind, Label, ListItem,
-    ListRequest, Node, NodeChange, NodeRequest, NodeStatus, RemoveRequest, Secret, Task, TaskState,
-    UpdateNodeRequest,
+    self, Availability, ClusterStatus, ExposedSecret, GetExposureRequest, JoinToken, Kind, Label, Node,
+    NodeChange, NodeRequest, NodeStatus, RemoveRequest, Secret, UpdateNodeRequest,
 };
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
@@ -22,7 +21,7 @@ pub(crate) use self::machine::ClusterHost;
 use crate::app::CliInvocation;
 use crate::args::field;
 use crate::client::connection::{ApiConnection, Control, RequestTimeouts, removal};
-use crate::client::wait::{self, WaitOptions};
+use crate::client::wait::WaitOptions;
 use crate::commands::host::ssh;
 use crate::commands::secret;
 use crate::commands::task;
@@ -75,7 +74,9 @@ pub(crate) enum NodeCommand {
     },
     /// Update a node's labels or availability, or clear a manager's clone alarm
     Update(UpdateNodeArgs),
-    /// Move all tasks off nodes, schedule no new ones there, and wait until the tasks have stopped
+    /// Move all tasks off nodes, schedule no new ones there, and wait until the replicas run elsewhere
+    ///
+    /// Replicas move as in a rolling update. A replica that no other node can run is stopped with a warning.
     Drain(NodeChangeArgs),
     /// Stop scheduling new tasks on nodes
     Pause(SelectorArgs<Node>),
@@ -208,7 +209,7 @@ pub(crate) async fn run(command: NodeCommand, app: &mut CliInvocation<'_>) -> Re
             };
             update_nodes(app, &[update.node], request).await
         }
-        NodeCommand::Drain(options) => drain(app, options).await,
+        NodeCommand::Drain(options) => drain::run(app, options).await,
         NodeCommand::Pause(which) => {
             update_nodes(app, &which.selectors, availability_update(Availability::Pause)).await
         }
@@ -401,50 +402,6 @@ async fn update_nodes(
         app.print_id(&changed.await?.id)?;
     }
     Ok(())
-}
-
-/// Drains nodes, and waits until no task runs on them.
-async fn drain(
-    app: &mut CliInvocation<'_>,
-    NodeChangeArgs { which, waiting }: NodeChangeArgs,
-) -> Result<(), CliError> {
-    let nodes = &which.selectors;
-    update_nodes(app, nodes, availability_update(Availability::Drain)).await?;
-    if waiting.detach {
-        return Ok(());
-    }
-    let mut connection = app.connect()?;
-    let mut progress = app.progress();
-    let poll = async {
-        let mut backoff = BackoffPolicy {
-            initial: wait::POLL_INTERVAL / 8,
-            max: wait::POLL_INTERVAL,
-        }
-        .start(); // most tasks stop quickly
-        loop {
-            let mut left = 0;
-            for node in nodes {
-                let request = ListRequest {
-                    node: node.clone(),
-                    ..ListRequest::of(Kind::Task)
-                };
-                let tasks = connection.list(request).await?;
-                let state = |task: &Task| task.status.as_ref().map_or(0, |status| status.state);
-                let tasks = tasks.iter().filter_map(ListItem::of);
-                let count = tasks
-                    .filter(|task| state(task) < TaskState::Complete.into())
-                    .count();
-                progress.set(node, &format!("{count} tasks left"));
-                left += count;
-            }
-            if left == 0 {
-                return Ok(());
-            }
-            tokio::time::sleep(backoff.next_delay()).await;
-        }
-    };
-    let help = "the drain continues; 'bulkhead node ls' and 'bulkhead task ls' show its progress";
-    wait::with_timeout(waiting.patience, "node drain", help, poll).await
 }
 
 async fn ls(app: &mut CliInvocation<'_>, filters: &FilterArgs) -> Result<(), CliError> {

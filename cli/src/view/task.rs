@@ -80,6 +80,7 @@ pub(crate) fn state(status: Option<&TaskStatus>) -> &'static str {
         TaskState::Unspecified | TaskState::Pending => "pending",
         TaskState::Assigned => "assigned",
         TaskState::Preparing => "preparing",
+        TaskState::Ready => "ready",
         TaskState::Starting => "starting",
         TaskState::Running => "running",
         TaskState::Complete => "complete",

@@ -1,13 +1,15 @@
 //! Decides which tasks should exist. Its plans are pure functions of a state and a time.
 //!
 //! Each slot of a service has a sequence of attempts, and each attempt is a task. Only the latest attempt is
-//! meant to run. Unless the update policy starts replacements first, it is created only when the previous one
-//! cannot be running: it terminated, its node is down, or it was never assigned.
+//! meant to run. Unless the update policy starts replacements first, it starts only when the previous one
+//! cannot be running: it terminated, its node is down, or it was never assigned. A planned replacement is
+//! created earlier, with the desired state *ready*, so that its node unpacks the image before the old task stops.
 
 mod cleanup;
 pub(crate) mod cron;
 mod desired_slots;
 mod dirty_slots;
+mod drain;
 mod enforcer;
 pub(crate) mod removal;
 mod replicated;

@@ -22,7 +22,7 @@ pub(crate) use cache::{SchedulerCache, needs_node};
 pub(crate) use explain::explain;
 pub(crate) use filter::{PlacementRequest, is_equivalent_for_scheduling};
 pub(crate) use placement::plan;
-pub(crate) use volumes::{SLOT_PLACEHOLDER, may_use};
+pub(crate) use volumes::{SLOT_PLACEHOLDER, has_volumes, may_use};
 
 #[cfg(test)]
 mod tests;

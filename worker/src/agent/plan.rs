@@ -205,7 +205,7 @@ fn plan_absent_task(
         _ if assignment.desired >= DesiredState::Shutdown => {
             plan.events.push((task, Event::Canceled));
         }
-        State::Unspecified | State::Pending | State::Assigned | State::Preparing => {
+        State::Unspecified | State::Pending | State::Assigned | State::Preparing | State::Ready => {
             if prepare_layers(agent_state, assignment, plan)
                 && !has_orphans
                 && can_start(agent_state, assignment, plan)
@@ -243,9 +243,9 @@ fn prepare_layers(agent_state: &AgentState, assignment: &Assignment, plan: &mut 
 }
 
 /// Returns whether the task may start now: its desired state is running, its restart delay has expired, and
-/// its secrets are available.
+/// its secrets are available. A task that only lacks the managers' permission to start is reported as ready.
 fn can_start(agent_state: &AgentState, assignment: &Assignment, plan: &mut AgentPlan) -> bool {
-    if assignment.desired != DesiredState::Running || agent_state.host_shutting_down {
+    if agent_state.host_shutting_down {
         return false;
     }
     if assignment.start_after_ms > agent_state.now_ms {
@@ -254,7 +254,11 @@ fn can_start(agent_state: &AgentState, assignment: &Assignment, plan: &mut Agent
         return false;
     }
     let secrets = &agent_state.assignments.secrets;
-    assignment.required_secrets().all(|id| secrets.get(id).is_some())
+    let has_secrets = assignment.required_secrets().all(|id| secrets.get(id).is_some());
+    if has_secrets && assignment.desired == DesiredState::Ready {
+        plan.events.push((assignment.task, Event::Ready));
+    }
+    has_secrets && assignment.desired == DesiredState::Running
 }
 
 #[cfg(test)]

@@ -597,7 +597,7 @@ impl<F: BlobFetcher, N: Fn() -> i64> Agent<F, N> {
             image.is_some_and(|image| image.layers.contains(layer))
         };
         // A task that is already running is not affected if its layer cannot be unpacked again.
-        let waits = |task| self.world.state_of(task) <= State::Preparing;
+        let waits = |task| self.world.state_of(task) < State::Starting;
         let tasks = self.world.assignments.tasks();
         let waiting = tasks.filter(|assignment| waits(assignment.task) && uses(assignment));
         waiting.map(|assignment| assignment.task).collect()

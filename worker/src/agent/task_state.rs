@@ -11,6 +11,8 @@ pub(crate) use bulkhead_proto::wire::{TaskState as State, TaskStatus as Observed
 pub enum Event {
     /// The download or unpacking of the task's image has started.
     Preparing,
+    /// The image is unpacked, and the task waits for the managers to let it start.
+    Ready,
     /// The worker is about to ask the launcher to start the task. From this state on, the task may already
     /// have run, so the worker never starts the same task ID again.
     Starting,
@@ -56,6 +58,7 @@ pub(crate) fn assigned(now_ms: i64) -> Observed {
 pub(crate) fn next_state(state: State, event: &Event) -> Option<State> {
     let after = match event {
         Event::Preparing => State::Preparing,
+        Event::Ready => State::Ready,
         Event::Starting => State::Starting,
         Event::Running { .. } => State::Running,
         Event::Exited { exit, stop_requested } => exit_state(exit, *stop_requested),
@@ -88,7 +91,7 @@ pub(crate) fn apply_event(before: &Observed, event: &Event, now_ms: i64) -> Opti
         ..before.clone()
     };
     match event {
-        Event::Preparing | Event::Starting => {}
+        Event::Preparing | Event::Ready | Event::Starting => {}
         Event::Running { pid } => status.pid = *pid,
         Event::Exited { exit, .. } => record_exit(&mut status, exit),
         Event::Rejected { reason } | Event::Unhealthy { reason } => status.message.clone_from(reason),
@@ -195,6 +198,7 @@ mod tests {
     fn any_event() -> impl Strategy<Value = Event> {
         prop_oneof![
             Just(Event::Preparing),
+            Just(Event::Ready),
             Just(Event::Starting),
             Just(Event::Running { pid: 1 }),
             (-2..3i32, any::<bool>()).prop_map(|(code, was_stopped)| Event::Exited {

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 
 use bulkhead_proto::grant::HostAccess;
-use bulkhead_proto::wire::{Cluster, Grant, Kind, Node, Service, Task, Volume};
+use bulkhead_proto::wire::{Cluster, DesiredState, Grant, Kind, Node, Service, Task, Volume};
 use bulkhead_raft::state::{Key, ObjectDifference, State, StateObject as _, current_spec};
 
 use crate::controllers::orchestrator::update::{is_in_progress, policy};
@@ -275,7 +275,8 @@ fn is_routine_progress(state: &State, old: &Task, new: &Task) -> bool {
     let service = state.by_id::<Service>(&new.service_id);
     let starts_first =
         |candidate: &Service| current_spec(candidate).is_some_and(|spec| policy(candidate, spec).start_first);
-    let may_have_predecessor = new.attempt > 1 && service.is_some_and(starts_first);
+    let may_have_predecessor =
+        new.desired() == DesiredState::Ready || new.attempt > 1 && service.is_some_and(starts_first);
     let is_same = (old.desired, &old.eviction_reason) == (new.desired, &new.eviction_reason);
     old.is_live() && new.is_live() && is_same && !may_have_predecessor && !service.is_some_and(is_in_progress)
 }

@@ -13,7 +13,7 @@ use super::cron::DueCronRuns;
 use super::desired_slots::{DesiredSlots, next_dependency_check};
 use super::enforcer::{EvictionDecision, PlacementRules};
 use super::restart::{self, RestartDecision};
-use super::{revision, task, update};
+use super::{drain, revision, task, update};
 use crate::controllers::scheduler::SchedulerCache;
 use crate::plan::{Plan, Step};
 use crate::queries::find_port_conflict;
@@ -31,8 +31,8 @@ const MAX_SLOTS_PER_PASS: usize = 4_096;
 const MAX_DELETIONS_PER_PASS: usize = 500;
 
 /// Returns a service's tasks in the slots (replica positions) that need reconciliation, including slots above
-/// the replica count. If the service is global, is being updated or is being removed, all slots are included,
-/// because they then depend on each other.
+/// the replica count. If the service is global, is being updated, is being removed or must leave a drained node,
+/// all slots are included, because they then depend on each other.
 fn collect_slots<'a>(
     cache: &'a SchedulerCache,
     service: &wire::Service,
@@ -51,7 +51,16 @@ fn collect_slots<'a>(
     for task in individual.chain(cache.tasks_of(service, from..=u32::MAX)) {
         slots.entry(task.slot).or_default().push(task);
     }
+    if !dirty.is_all() && has_task_to_move(cache.state(), &slots) {
+        *dirty = DirtySlots::all();
+        return collect_slots(cache, service, dirty);
+    }
     slots
+}
+
+/// Returns whether any of the tasks is serving on a drained node.
+fn has_task_to_move(state: &State, slots: &Slots<'_>) -> bool {
+    slots.values().flatten().any(|task| drain::must_move(state, task))
 }
 
 /// Plans the task changes for one service at `now_ms` (Unix milliseconds). It creates, replaces, stops and
@@ -192,11 +201,29 @@ impl<'a> ReconcilePass<'a> {
         if rolls_back {
             return plan;
         }
+        let mut waiting = BTreeSet::new();
+        if has_task_to_move(self.state, slots) {
+            let (service, renew) = (self.service, &update.renew);
+            waiting = drain::waiting_slots(
+                self.state,
+                service,
+                self.spec,
+                &desired,
+                slots,
+                renew,
+                self.now_ms,
+            );
+        }
+        if !waiting.is_empty() {
+            plan.wake_at(self.now_ms.saturating_add(drain::RECHECK_INTERVAL_MS));
+        }
         while plan.steps.len() < MAX_SLOTS_PER_PASS
             && let Some(slot) = desired.next(dirty)
         {
             plan.steps.extend(match slots.get(&slot) {
-                Some(tasks) => self.reconcile_slot(tasks, update.renew.contains(&slot)),
+                Some(tasks) => {
+                    self.reconcile_slot(tasks, update.renew.contains(&slot), waiting.contains(&slot))
+                }
                 None if due.as_ref().is_some_and(|due| !due.should_start(None)) => None,
                 None => Some(self.fill_slot(slot)),
             });
@@ -263,12 +290,16 @@ impl<'a> ReconcilePass<'a> {
     }
 
     /// Reconciles a slot (replica position) that should have a task. Keeps, stops or replaces the slot's
-    /// latest task, and deletes terminated tasks beyond the history limit.
-    fn reconcile_slot(&self, tasks: &[&wire::Task], renew: bool) -> Option<Step> {
+    /// latest task, and deletes terminated tasks beyond the history limit. `waits_to_move` delays a graceful
+    /// eviction.
+    fn reconcile_slot(&self, tasks: &[&wire::Task], renew: bool, waits_to_move: bool) -> Option<Step> {
         let (latest_task, older) = tasks.split_last()?;
         let mut step = self.step();
-        let eviction = self.rules.eviction(self.state, latest_task);
-        let moves = renew || (eviction == EvictionDecision::Graceful && can_overlap_when_moved(self.spec));
+        let eviction = match self.eviction(latest_task) {
+            EvictionDecision::Graceful if waits_to_move => EvictionDecision::No,
+            eviction => eviction,
+        };
+        let moves = renew || eviction == EvictionDecision::Graceful;
         let (predecessors, history): (Vec<&wire::Task>, Vec<&wire::Task>) =
             older.iter().rev().partition(|old| !task::is_over(old));
         // Keep the first replacement of an evicted task: it records when the wait began.
@@ -281,22 +312,30 @@ impl<'a> ReconcilePass<'a> {
                 step.delete(old);
             }
         }
-        if !predecessors.is_empty() {
+        if latest_task.is_live() && latest_task.desired() == DesiredState::Ready {
+            self.reconcile_stop_first(latest_task, tasks, &predecessors, renew, &mut step);
+        } else if !predecessors.is_empty() {
             self.reconcile_overlapping(latest_task, tasks, &predecessors, renew, &mut step);
         } else if !latest_task.is_live() {
             let survivor = older.iter().rev().copied().find(|old| outlived(old, latest_task));
             // If the failed replacement never took over, restart from the task that was serving.
             let template =
                 survivor.filter(|_| self.is_paused() && !renew && update::has_failed(latest_task, self.spec));
-            self.replace_terminated(latest_task, template.unwrap_or(latest_task), renew, &mut step);
-        } else if moves && latest_task.state() == TaskState::Running && starts_first(self.spec, &self.policy)
+            let template = template.unwrap_or(latest_task);
+            self.replace_terminated(latest_task, template, renew, DesiredState::Running, &mut step);
+        } else if moves
+            && latest_task.state() == TaskState::Running
+            && let Some(desired) = self.replacement_state(renew)
         {
             let number = if renew {
                 self.latest_version
             } else {
                 latest_task.spec_version
             };
-            step.create(self.next_attempt(latest_task, number));
+            step.create(wire::Task {
+                desired: desired.into(),
+                ..self.next_attempt(latest_task, number)
+            });
         } else if renew && task::is_over(latest_task) {
             // The task was unassigned when it was read, but the scheduler may have assigned it since.
             step.unless_changed(*latest_task);
@@ -306,6 +345,67 @@ impl<'a> ReconcilePass<'a> {
             self.shut_down(latest_task, &mut step);
         }
         step.if_any()
+    }
+
+    /// Returns the desired state for a replacement that is created while the old task still runs: running for
+    /// start-first, and ready for stop-first. Returns `None` if the old task must stop before it is replaced.
+    fn replacement_state(&self, is_update: bool) -> Option<DesiredState> {
+        if starts_first(self.spec, &self.policy) && (is_update || can_overlap_when_moved(self.spec)) {
+            return Some(DesiredState::Running);
+        }
+        let runs_once = self.spec.restart.is_some_and(|restart| restart.once);
+        (!runs_once && self.spec.schedule.is_none()).then_some(DesiredState::Ready)
+    }
+
+    /// Returns whether and how a task must leave its node. A task does not wait for a stop-first replacement
+    /// that no other node could run.
+    fn eviction(&self, task: &wire::Task) -> EvictionDecision {
+        match self.rules.eviction(self.state, task) {
+            EvictionDecision::Graceful => match self.replacement_state(false) {
+                Some(DesiredState::Running) => EvictionDecision::Graceful,
+                Some(_) if drain::can_move(self.state, task, self.spec.replicas) => {
+                    EvictionDecision::Graceful
+                }
+                Some(_) | None => EvictionDecision::Immediate,
+            },
+            eviction => eviction,
+        }
+    }
+
+    /// Reconciles a replica whose newest task may not start yet. The old task stops once the new one has its
+    /// image, and the new one starts once the old one has stopped.
+    fn reconcile_stop_first(
+        &self,
+        replacement: &wire::Task,
+        tasks: &[&wire::Task],
+        predecessors: &[&wire::Task],
+        renew: bool,
+        step: &mut Step,
+    ) {
+        let is_obsolete = renew || self.eviction(replacement) != EvictionDecision::No;
+        if is_obsolete || predecessors.is_empty() {
+            let desired = if is_obsolete {
+                DesiredState::Shutdown
+            } else {
+                DesiredState::Running
+            };
+            step.unless_changed(replacement); // the scheduler may have assigned it since it was read
+            step.replace(task::with_desired_state(replacement, desired, self.now_ms));
+        }
+        let can_start = !is_obsolete
+            && replacement.state() == TaskState::Ready
+            && replacement.preempted_task_ids.is_empty();
+        for old in predecessors {
+            let is_held = self.is_paused() && old.spec_version != replacement.spec_version;
+            let must_stop = match self.eviction(old) {
+                EvictionDecision::No => can_start && !is_held,
+                EvictionDecision::Graceful => can_start || eviction_deadline(tasks, old) <= self.now_ms,
+                EvictionDecision::Immediate => true,
+            };
+            if must_stop {
+                self.shut_down(old, step);
+            }
+        }
     }
 
     /// Reconciles a replica whose newest task was started while its older tasks were still running.
@@ -320,11 +420,12 @@ impl<'a> ReconcilePass<'a> {
         let predecessor_runs = predecessors
             .iter()
             .any(|old| old.desired() < DesiredState::Shutdown);
-        let starts_first = starts_first(self.spec, &self.policy);
         // A task that is only being moved is restarted normally.
         let is_update = predecessors
             .iter()
             .any(|old| old.spec_version != latest_task.spec_version);
+        let replacement_state = self.replacement_state(renew || is_update);
+        let starts_first = replacement_state == Some(DesiredState::Running);
         let failed = update::has_failed(latest_task, self.spec) && !renew && is_update;
         let is_ready = self.is_ready_at(latest_task).is_some_and(|at| at <= self.now_ms);
         let mut stop_predecessors = is_ready && !renew;
@@ -333,24 +434,26 @@ impl<'a> ReconcilePass<'a> {
             // stopped. Its own replacement then starts alongside it.
             let is_only_serving_task =
                 starts_first && !predecessor_runs && latest_task.state() == TaskState::Running;
-            let eviction = self.rules.eviction(self.state, latest_task);
+            let eviction = self.eviction(latest_task);
             if ((renew || eviction == EvictionDecision::Graceful) && !is_only_serving_task)
                 || eviction == EvictionDecision::Immediate
             {
                 self.shut_down(latest_task, step);
             }
         } else if failed && (predecessor_runs || self.is_paused()) {
-            // The predecessor keeps serving, unless the update policy continues on failure.
-            stop_predecessors |= update::continues_on_failure(&self.policy);
-        } else if starts_first {
-            self.replace_terminated(latest_task, latest_task, renew, step);
+            // The predecessor keeps serving, unless a start-first update continues on failure.
+            stop_predecessors |= starts_first && update::continues_on_failure(&self.policy);
+        } else if let Some(desired) = replacement_state {
+            self.replace_terminated(latest_task, latest_task, renew, desired, step);
         } else {
             stop_predecessors = true; // they must stop before the next attempt
         }
         for old in predecessors {
-            let is_evicted = match self.rules.eviction(self.state, old) {
+            let is_evicted = match self.eviction(old) {
                 EvictionDecision::No => false,
-                EvictionDecision::Graceful => !starts_first || eviction_deadline(tasks, old) <= self.now_ms,
+                EvictionDecision::Graceful => {
+                    (failed && !starts_first) || eviction_deadline(tasks, old) <= self.now_ms
+                }
                 EvictionDecision::Immediate => true,
             };
             if stop_predecessors || is_evicted {
@@ -400,15 +503,17 @@ impl<'a> ReconcilePass<'a> {
     }
 
     /// Creates the successor of a terminated task. `template` is the task from which the successor takes its
-    /// spec version and restart count.
+    /// spec version and restart count, and `desired` is the successor's desired state.
     fn replace_terminated(
         &self,
         latest_task: &wire::Task,
         template: &wire::Task,
         renew: bool,
+        desired: DesiredState,
         step: &mut Step,
     ) {
         let mut next = self.next_attempt(latest_task, self.latest_version);
+        next.set_desired(desired);
         if !renew && latest_task.desired() != DesiredState::Remove {
             // Only the updater moves a slot to another spec, unless the old spec no longer exists.
             if self

@@ -3,4 +3,5 @@
 mod cases;
 mod cluster;
 mod converge;
+mod planned_moves;
 mod updates;

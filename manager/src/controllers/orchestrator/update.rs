@@ -1,7 +1,7 @@
 //! Rolling updates: moves a service's slots to its latest spec, a few at a time, and applies the failure
 //! policy.
 //!
-//! The old task stops before the new one is created, unless the policy is start-first. A slot is in progress
+//! The old task stops before the new one starts, unless the policy is start-first. A slot is in progress
 //! until its new task has run unchanged for the monitor period. That period is measured from the task
 //! record's last write, which uses a manager's clock and never a worker's. While an update is paused, the
 //! other slots keep their current spec, also when they restart.
@@ -149,8 +149,7 @@ pub(super) fn plan(
         }
         if is_running {
             let settled_at = monitor_deadline(latest_task, policy);
-            // The next slot must also wait for the update delay.
-            let next_at = settled_at.saturating_add(i64::try_from(policy.delay_ms).unwrap_or(i64::MAX));
+            let next_at = delay_deadline(latest_task, policy);
             if settled_at > now_ms {
                 wakes.push(settled_at);
                 in_progress += 1;
@@ -216,6 +215,12 @@ pub(super) fn monitor_deadline(running: &wire::Task, policy: &UpdatePolicy) -> i
     })
 }
 
+/// Returns the time at which the next replica may be replaced: the update delay after the monitor period of
+/// this running task.
+pub(super) fn delay_deadline(running: &wire::Task, policy: &UpdatePolicy) -> i64 {
+    monitor_deadline(running, policy).saturating_add(i64::try_from(policy.delay_ms).unwrap_or(i64::MAX))
+}
+
 /// Returns whether the task counts as a failure of the update.
 pub(super) fn has_failed(task: &wire::Task, spec: &wire::ServiceSpec) -> bool {
     match task.state() {
@@ -227,6 +232,7 @@ pub(super) fn has_failed(task: &wire::Task, spec: &wire::ServiceSpec) -> bool {
         | TaskState::Pending
         | TaskState::Assigned
         | TaskState::Preparing
+        | TaskState::Ready
         | TaskState::Starting
         | TaskState::Running
         | TaskState::Shutdown

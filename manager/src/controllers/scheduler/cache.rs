@@ -136,6 +136,16 @@ impl SchedulerCache {
         tasks.filter_map(|(_, task)| self.state.one(Key::new(Kind::Task, task.to_be_bytes())))
     }
 
+    /// Returns the live task that must stop before `task` may start, if `task` is a stop-first replacement.
+    pub(super) fn predecessor_of(&self, task: &Task) -> Option<&Task> {
+        if task.desired() != DesiredState::Ready {
+            return None;
+        }
+        let service = self.state.by_id::<Service>(&task.service_id)?;
+        let mut slot = self.tasks_of(service, task.slot..=task.slot);
+        slot.find(|old| old.attempt < task.attempt && old.is_live() && !old.node_id.is_empty())
+    }
+
     /// Adds a new task to the slot index, or removes a deleted one. A task's slot and attempt never change.
     fn update_slot_index(&mut self, old: Option<&Task>, new: Option<&Task>) {
         let slot_key = |task: &Task| Some((id(&task.service_id)?, task.slot, task.attempt));

@@ -10,7 +10,7 @@ use bulkhead_raft::state::{Key, unchanged_since};
 use super::PlacementRequest;
 use super::cache::{self, SchedulerCache};
 use super::filter::fits;
-use super::node_info::{NodeClass, NodeInfo};
+use super::node_info::{NodeClass, NodeInfo, NodeUsageAdjustment};
 use super::preemption::{self, PreemptionCandidate, PreemptionPlanner};
 use super::ranking::NodeRanking;
 use super::reservations::{NodeIndex, TentativeReservations};
@@ -29,6 +29,10 @@ const MAX_REASON_UPDATES_PER_PASS: usize = PLACEMENTS_PER_PASS / 4;
 
 /// Maximum number of tasks that one pass considers for a move to a node with free capacity.
 const MAX_MOVES_PER_PASS: usize = 64;
+
+/// Maximum number of stop-first replacements that one pass places. Each of them needs its own ranking of the
+/// nodes.
+const MAX_REPLACEMENTS_PER_PASS: usize = 128;
 
 /// Maximum number of node checks that one scheduling pass spends on explaining why tasks are pending. Once
 /// the limit is reached, the remaining tasks keep their old explanation or wait for the next pass. Half of
@@ -55,8 +59,9 @@ pub(crate) fn plan(cache: &SchedulerCache, now_ms: i64) -> Plan {
         .extend(plan_moves_to_free_nodes(cache, &mut reservations, now_ms));
     let mut volumes = VolumePlacements::new(cache.state());
     let mut group: Option<TaskGroup<'_>> = None;
+    let mut replacements = 0;
     for task in cache.pending_tasks() {
-        if plan.steps.len() >= PLACEMENTS_PER_PASS {
+        if plan.steps.len() >= PLACEMENTS_PER_PASS || replacements >= MAX_REPLACEMENTS_PER_PASS {
             plan.is_partial = true;
             break;
         }
@@ -73,11 +78,16 @@ pub(crate) fn plan(cache: &SchedulerCache, now_ms: i64) -> Plan {
         let mut step = Step::default();
         // If the task or the node has changed in the meantime, the step fails and is planned again.
         step.unless_changed(task);
+        // A stop-first replacement never runs together with its predecessor, so it may use the same resources.
+        let predecessor = cache.predecessor_of(task);
+        group.adjust_predecessor(cache, &mut reservations, predecessor, NodeUsageAdjustment::Remove);
         let candidate = group
             .reserve_node(&mut reservations, now_ms)
             .map(PreemptionCandidate::without_preemption);
         let candidate = candidate.or_else(|| group.reserve_by_preemption(&mut reservations, &mut preemptor));
+        group.adjust_predecessor(cache, &mut reservations, predecessor, NodeUsageAdjustment::Add);
         let changed = if let Some(candidate) = candidate {
+            replacements += usize::from(predecessor.is_some());
             let node_index = candidate.node_index;
             let node = reservations.id(node_index).to_be_bytes();
             let record = Key::new(Kind::Node, node);
@@ -201,6 +211,22 @@ impl<'a> TaskGroup<'a> {
         if volumes != self.request.volumes {
             self.request.volumes = volumes;
             (self.ranking, self.pending_reasons) = (None, None);
+        }
+    }
+
+    /// Removes the reservations of the task that the next task replaces, or adds them back.
+    fn adjust_predecessor(
+        &mut self,
+        cache: &SchedulerCache,
+        reservations: &mut TentativeReservations<'_>,
+        predecessor: Option<&wire::Task>,
+        adjustment: NodeUsageAdjustment,
+    ) {
+        if let Some(old) = predecessor
+            && let Some((node, spec)) = cache::id(&old.node_id).zip(spec_of(cache.state(), old))
+        {
+            reservations.adjust(node, self.request.service, spec, adjustment);
+            self.ranking = None;
         }
     }
 

@@ -121,6 +121,27 @@ impl<'a> TentativeReservations<'a> {
         self.placed.insert((service, node_index));
     }
 
+    /// Adds or removes the reservations of a task that is already on its node. Any [`super::ranking::NodeRanking`]
+    /// must be rebuilt afterward.
+    pub(super) fn adjust(
+        &mut self,
+        node: Id,
+        service: Id,
+        spec: &ServiceSpec,
+        adjustment: NodeUsageAdjustment,
+    ) {
+        let Some(node_index) = self.find(node) else {
+            return;
+        };
+        self.workers[node_index]
+            .1
+            .to_mut()
+            .adjust(service, spec, adjustment);
+        self.restart();
+        self.visited.retain(|Reverse((_, other))| *other != node_index);
+        self.visited.push(Reverse((self.load(node_index), node_index)));
+    }
+
     /// Returns all workers, ordered by id.
     pub(super) fn all(&mut self) -> Vec<NodeIndex> {
         while self.least_loaded().is_some() {}

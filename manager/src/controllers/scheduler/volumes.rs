@@ -38,7 +38,7 @@ pub(crate) fn may_use(mount: &wire::VolumeMount, name: &str) -> bool {
 }
 
 /// Returns whether a spec mounts a named volume, which outlives its task.
-pub(super) fn has_volumes(spec: &wire::ServiceSpec) -> bool {
+pub(crate) fn has_volumes(spec: &wire::ServiceSpec) -> bool {
     spec.volumes.iter().any(|mount| !mount.source.is_empty())
 }
 

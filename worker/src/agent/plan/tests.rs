@@ -68,6 +68,18 @@ fn exited() -> TaskState {
 }
 
 #[test]
+fn task_that_may_not_start_yet_is_reported_as_ready_once_its_image_is_unpacked() {
+    let without_image = AgentState::with(&[(1, Wanted::Ready)]).plan();
+    assert_eq!(without_image.events, [(id(1), Event::Preparing)]);
+    let unpacked = AgentState::with(&[(1, Wanted::Ready)]).ready().plan();
+    assert_eq!(unpacked.events, [(id(1), Event::Ready)]);
+    assert_eq!(unpacked.actions, []);
+    let released = AgentState::with(&[(1, Wanted::Running)]).ready();
+    let released = released.with_observed(1, State::Ready).plan();
+    assert_eq!(released.actions, [AgentAction::Start(id(1))]);
+}
+
+#[test]
 fn task_image_is_fetched_and_unpacked_and_then_the_task_is_started() {
     let mut agent_state = AgentState::with(&[(1, Wanted::Running), (2, Wanted::Running)]);
     let first = agent_state.plan();

@@ -218,29 +218,6 @@ fn terminated_task_history_is_trimmed_oldest_first() {
 }
 
 #[test]
-fn drain_moves_tasks_to_other_nodes() {
-    let mut cluster = running(2, 4);
-    cluster.change_node(1, |node| node.availability = Availability::Drain.into());
-    cluster.settle();
-    let leaving = |cluster: &TestCluster| {
-        let tasks = cluster.tasks();
-        tasks
-            .iter()
-            .filter(|task| task.desired() == DesiredState::Shutdown)
-            .count()
-    };
-    assert_eq!(
-        (leaving(&cluster), cluster.tasks().len()),
-        (2, 4),
-        "old tasks stop before their replacements are created"
-    );
-    cluster.run(5);
-    assert_eq!(cluster.running().len(), 4);
-    let live = cluster.tasks().into_iter().filter(wire::Task::is_live);
-    assert!(live.into_iter().all(|task| task.node_id == [2; 16]));
-}
-
-#[test]
 fn paused_node_keeps_its_tasks() {
     let mut cluster = running(2, 2);
     cluster.change_node(1, |node| node.availability = Availability::Pause.into());

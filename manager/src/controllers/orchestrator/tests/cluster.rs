@@ -30,6 +30,8 @@ pub(super) struct TestCluster {
     /// Numbers of the simulated workers that are connected and run their assigned tasks.
     pub(super) reachable: BTreeSet<u8>,
     created: BTreeSet<Vec<u8>>,
+    /// The tasks whose desired state has ever been running.
+    released: BTreeSet<Vec<u8>>,
 }
 
 impl TestCluster {
@@ -41,6 +43,7 @@ impl TestCluster {
             queue: WorkQueue::default(),
             reachable: (1..=nodes).collect(),
             created: BTreeSet::new(),
+            released: BTreeSet::new(),
         };
         for node in 1..=nodes {
             let node = wire::Node {
@@ -103,6 +106,11 @@ impl TestCluster {
             let used_once = creates.into_iter().all(|id| self.created.insert(id));
             assert!(used_once, "an id is used once");
         }
+        let released = self
+            .state
+            .tasks()
+            .filter(|task| task.desired() == DesiredState::Running);
+        self.released.extend(released.map(|task| task.id.clone()));
         self.check_invariants();
         rejection
     }
@@ -239,8 +247,10 @@ impl TestCluster {
             let next = match task.state() {
                 _ if task.desired() >= DesiredState::Shutdown => TaskState::Shutdown,
                 TaskState::Assigned if task.start_after > self.now_ms => continue,
-                TaskState::Assigned if bad && node % 2 == 0 => TaskState::Rejected,
-                TaskState::Assigned => TaskState::Starting,
+                TaskState::Assigned if task.desired() == DesiredState::Ready => TaskState::Ready,
+                TaskState::Ready if task.desired() == DesiredState::Ready => continue,
+                TaskState::Assigned | TaskState::Ready if bad && node % 2 == 0 => TaskState::Rejected,
+                TaskState::Assigned | TaskState::Ready => TaskState::Starting,
                 TaskState::Starting => TaskState::Running,
                 TaskState::Running if bad => TaskState::Failed,
                 _ => continue,
@@ -289,7 +299,10 @@ impl TestCluster {
         // With start-first, a replacement runs alongside its predecessor.
         let max_running_per_slot = 1 + usize::from(updates.into_iter().any(|policy| policy.start_first));
         for (slot, tasks) in slots {
-            let may_run = tasks.iter().filter(|task| !task::is_over(task)).count();
+            let may_run = tasks
+                .iter()
+                .filter(|task| !task::is_over(task) && self.released.contains(&task.id))
+                .count();
             let wanted = tasks
                 .iter()
                 .filter(|task| task.is_live() && task.desired() == DesiredState::Running)

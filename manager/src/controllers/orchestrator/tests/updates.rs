@@ -12,7 +12,7 @@ fn rolling_update_monitors_each_new_replica_before_replacing_the_next() {
     let mut cluster = running(3, 3);
     cluster.revise(TestCluster::spec(3, "better"));
     for replaced in 1..=3 {
-        cluster.settle();
+        cluster.run(1); // the new task's node unpacks the image
         let stopping: Vec<_> = cluster
             .tasks()
             .into_iter()
@@ -52,7 +52,7 @@ fn update_parallelism_limits_replicas_being_replaced_at_once() {
         ..Default::default()
     });
     cluster.revise(spec);
-    cluster.settle();
+    cluster.run(1);
     assert_eq!(cluster.running().len(), 3);
     cluster.run(60);
     assert_eq!(update_state(&cluster), Some(UpdateState::Completed));
