@@ -4,6 +4,7 @@
 pub(crate) mod cert_renewal;
 pub mod config;
 mod error;
+mod health_endpoint;
 pub(crate) mod key_store;
 pub(crate) mod local_api;
 pub(crate) mod member;

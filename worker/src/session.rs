@@ -113,6 +113,8 @@ pub struct Session {
     pub managers: watch::Sender<wire::Managers>,
     /// Publishes the current connection to other components.
     pub connected: watch::Sender<Option<ManagerConnection>>,
+    /// Publishes the node's availability, as last reported by a manager.
+    pub availability: watch::Sender<wire::Availability>,
     /// The launcher client, for logs and exec.
     pub runtime: LauncherClient,
     /// Sends requests for this node's traffic statistics.
@@ -345,6 +347,7 @@ impl Session {
                     let down = down.map_err(Box::new)?.ok_or(SessionError::Closed)?;
                     match down.message {
                         Some(Down::Heartbeat(beat)) => {
+                            send_if_changed(&self.availability, beat.availability());
                             *node_timeout = timeouts::clamp(beat.node_timeout_ms, &NODE_TIMEOUTS);
                             clock_is_off = clock_is_off || self.check_clock_skew(manager, beat.now);
                         }

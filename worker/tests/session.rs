@@ -73,6 +73,7 @@ impl WorkerUnderTest {
             },
             managers: managers_sender,
             connected,
+            availability: watch::Sender::default(),
             runtime,
             stats_requests: mpsc::channel(1).0,
             agent_summary: known_seen,

@@ -109,13 +109,13 @@ impl TrackedConnection {
 
 /// A size-limited set of connections of one kind, such as those in handshake.
 #[derive(Debug)]
-struct ConnectionPool {
+pub(super) struct ConnectionPool {
     limit: usize,
     connections: Vec<TrackedConnection>,
 }
 
 impl ConnectionPool {
-    fn new(limit: usize) -> Self {
+    pub(super) fn new(limit: usize) -> Self {
         Self {
             limit,
             connections: Vec::new(),
@@ -124,7 +124,7 @@ impl ConnectionPool {
 
     /// Adds a connection to the pool. Returns `true` if the pool was full and another connection was closed
     /// to make room.
-    fn insert(&mut self, connection: TrackedConnection, now: Duration) -> bool {
+    pub(super) fn insert(&mut self, connection: TrackedConnection, now: Duration) -> bool {
         let full = self.connections.len() >= self.limit && {
             self.connections.retain(TrackedConnection::is_open);
             self.connections.len() >= self.limit

@@ -32,7 +32,7 @@ pub type TlsConnection = Connection<TlsStream<Stream>>;
 /// Interval at which unauthenticated connections are checked for timeouts.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
 /// Delay before accepting again when the process is out of file descriptors.
-const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(20);
+pub(super) const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(20);
 
 /// Returns the stream of incoming connections, for `serve_with_incoming_shutdown`.
 ///
@@ -166,7 +166,7 @@ fn log_eviction(evicted: bool, kind: &'static str) {
 
 /// Returns whether the error affects only one connection, so that accepting can continue immediately
 /// (accept(2)).
-fn is_per_connection_error(error: &io::Error) -> bool {
+pub(super) fn is_per_connection_error(error: &io::Error) -> bool {
     use io::ErrorKind::{ConnectionAborted, ConnectionRefused, ConnectionReset};
     matches!(
         error.kind(),

@@ -2,7 +2,7 @@
 
 use crate::logs::forward::LogSink;
 use clap::Parser;
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 
 /// Runs the tasks that the cluster assigns to this node; started by bulkhead-launcher
@@ -34,6 +34,9 @@ pub struct Config {
     /// CA certificate (PEM) to trust for --send-logs, in addition to the public roots
     #[arg(long, value_name = "FILE", requires = "send_logs")]
     pub send_logs_ca: Option<PathBuf>,
+    /// Serve GET /health on this address for load balancers. The check fails while the node is drained
+    #[arg(long, value_name = "IP:PORT")]
+    pub health_address: Option<SocketAddr>,
     /// Name of this node [default: the host name]
     #[arg(long, value_name = "NAME")]
     pub name: Option<String>,

@@ -5,6 +5,7 @@ use crate::daemon::key_store::KeyStoreError;
 use crate::logs::forward::LoadTrustAnchorsError;
 use bulkhead_launcher_client::RuntimeError;
 use std::io;
+use std::net::SocketAddr;
 use tokio::task::JoinError;
 use tokio::time::error::Elapsed;
 
@@ -15,6 +16,10 @@ pub enum WorkerError {
     OpenLocalSocket(#[source] io::Error),
     #[error("the API server on the worker's local socket failed")]
     LocalSocket(#[source] tonic::transport::Error),
+    #[error(
+        "could not listen on --health-address {0}; choose a free port above 1023 on an address of this host"
+    )]
+    HealthAddress(SocketAddr, #[source] io::Error),
     #[error("the connection to the launcher failed")]
     LauncherConnection(#[source] io::Error),
     #[error(transparent)]

@@ -5,6 +5,7 @@ use crate::agent::Agent;
 use crate::agent::AgentError;
 use crate::agent::records::TaskRecords;
 use crate::daemon::cert_renewal;
+use crate::daemon::health_endpoint::{self, NodeHealth};
 use crate::daemon::key_store::KeyStore;
 use crate::daemon::local_api::{LocalApiCommand, NodePhase, ProgressSender};
 use crate::daemon::proxy_client;
@@ -71,7 +72,7 @@ pub(crate) async fn run(
         key_store,
     });
     phase.send_replace(NodePhase::Member(member.clone()));
-    let mut components = spawn_components(&member, events)?;
+    let mut components = spawn_components(&member, events).await?;
     let _joining =
         joined.map(|steps| AbortOnDropHandle::new(tokio::spawn(report_first_session(member.clone(), steps))));
     loop {
@@ -119,11 +120,12 @@ pub(crate) async fn run(
 }
 
 /// Starts all components. If any of them exits, the worker exits.
-fn spawn_components(
+async fn spawn_components(
     member: &Arc<Member>,
     events: mpsc::Receiver<Event>,
 ) -> Result<JoinSet<Result<(), AgentError>>, WorkerError> {
     let node = &member.node;
+    let health_listener = health_endpoint::bind(node).await?;
     let clock = member.node.clock.clone();
     let records = TaskRecords::open(&node.config.records()).map_err(AgentError::Disk)?;
     let blobs =
@@ -141,6 +143,7 @@ fn spawn_components(
         description: node.description.clone(),
         managers: member.managers.clone(),
         connected: member.connected.clone(),
+        availability: watch::Sender::default(),
         runtime: node.runtime.clone(),
         stats_requests: count,
         agent_summary: agent.summary.subscribe(),
@@ -174,6 +177,13 @@ fn spawn_components(
         )
         .map(Ok),
     );
+    if let Some(listener) = health_listener {
+        let health = NodeHealth {
+            availability: session.availability.subscribe(),
+            agent_summary: agent.summary.subscribe(),
+        };
+        components.spawn(health_endpoint::serve(listener, health).map(Ok));
+    }
     components.spawn(session.run(seed).map(Ok));
     components.spawn(cert_renewal::run(member.clone()).map(Ok));
     components.spawn(agent.run(from_session, to_session, events));

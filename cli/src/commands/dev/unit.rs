@@ -29,6 +29,8 @@ const FATAL_EXIT_CODES: [i32; 2] = [65, 78];
 /// The number that is added to a development worker's user ID to get the user ID of its proxy. It is larger
 /// than the maximum number of nodes, so that the IDs never collide.
 const PROXY_UID_OFFSET: u32 = 0x100;
+/// The port of each worker's health check, on the worker's loopback address.
+const HEALTH_PORT: u16 = 7445;
 /// Prefix of the log lines that a node's supervisor process writes, as opposed to the daemon's lines.
 const EXIT_LOG_PREFIX: &str = "unit: ";
 
@@ -199,6 +201,7 @@ fn command(directory: &ClusterDir, cluster: &DevCluster, node: &DevNode) -> Resu
         }
         command.args(["--", "--publish-address", &node.address.to_string()]);
         command.args(["--name", &node.name]);
+        command.args(["--health-address", &format!("{}:{HEALTH_PORT}", node.address)]);
         command.args(
             cluster
                 .send_logs
