@@ -44,13 +44,13 @@ impl From<TranslateError> for ApiError {
 
 /// A translator for the bodies of service requests.
 #[derive(Debug, Clone, Copy)]
-pub struct SpecTranslator<'a> {
+pub struct DockerServiceSpecTranslator<'a> {
     /// The cluster's networks, which a request may refer to by ID.
     pub networks: &'a [DockerObject],
     pub load_compose: ComposeLoader,
 }
 
-impl SpecTranslator<'_> {
+impl DockerServiceSpecTranslator<'_> {
     /// Translates the body of a request that creates a service.
     pub fn translate(&self, body: &Value) -> Result<TranslatedSpec, TranslateError> {
         let request: request::service::ServiceSpec = request::parse(body);

@@ -63,7 +63,7 @@ pub enum CaError {
         source: Box<SignerError>,
     },
     /// An external signer holds the root CA key, but this operation needs a key stored in the cluster.
-    #[error("the root CA's private key is held by an external signer")]
+    #[error("cannot use the root CA's private key, because an external signer holds it")]
     ExternalKey,
 }
 

@@ -307,7 +307,7 @@ mod tests {
         assert!(query_uid(&path).await.is_ok());
         let link = directory.path().join("worker.sock");
         symlink(&path, &link).expect("a link");
-        assert_eq!(dial_error(&link).await, "this is a symlink, not a socket");
+        assert_eq!(dial_error(&link).await, "the path is a symlink, not a socket");
         fs::remove_file(&link).expect("ours");
         assert_eq!(dial_error(&link).await, "there is no such socket");
         fs::hard_link(&path, &link).expect("root may, and the owner");
@@ -318,7 +318,7 @@ mod tests {
         assert!(
             dial_error(&directory.path().join("x.sock"))
                 .await
-                .contains("name does not identify")
+                .contains("file name must end with")
         );
     }
 
@@ -342,7 +342,7 @@ mod tests {
         let _listener = listener.join().expect("no panic");
         assert_eq!(
             dial_error(&path).await,
-            "the socket is served by user 77100, but its directory belongs to user 0"
+            "cannot trust the socket: it is served by user 77100, but its directory belongs to user 0"
         );
     }
 

@@ -11,7 +11,7 @@ use serde_json::Value;
 
 use crate::command_output::CommandOutput;
 use crate::isolation::TestSlot;
-use crate::leaks::{self, LeakCheck};
+use crate::leaks::{self, ResourceLeakCheck};
 use crate::wait::eventually;
 
 /// The read timeout for a task's web server.
@@ -345,7 +345,7 @@ impl Drop for TestCluster {
         if failed {
             eprintln!("{}", self.logs());
         }
-        let leftovers = LeakCheck::record(&self.dev());
+        let leftovers = ResourceLeakCheck::record(&self.dev());
         if self.dev().exists() {
             let down = self.run("dev down");
             if down.code != 0 {

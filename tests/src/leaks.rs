@@ -8,11 +8,11 @@ use bulkhead_harness::claims_of;
 
 /// A check that a test cluster leaves no resources behind when it is removed.
 #[derive(Debug)]
-pub(crate) struct LeakCheck {
+pub(crate) struct ResourceLeakCheck {
     groups: BTreeSet<PathBuf>,
 }
 
-impl LeakCheck {
+impl ResourceLeakCheck {
     /// Records the cgroups of a running cluster for a later leak check. They cannot be identified after the
     /// cluster is removed.
     pub(crate) fn record(dev: &Path) -> Self {

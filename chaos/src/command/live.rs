@@ -32,7 +32,7 @@ struct RandomScenarioArgs {
 
 /// The directories of a run.
 #[derive(Debug, clap::Args)]
-struct RunDirectoryArgs {
+struct ChaosRunDirectoryArgs {
     /// Directory for the report.
     #[arg(long, value_name = "DIR", default_value = "chaos-report")]
     report: PathBuf,
@@ -55,7 +55,7 @@ pub(super) struct LiveRunArgs {
     #[command(flatten)]
     random_scenario: RandomScenarioArgs,
     #[command(flatten)]
-    paths: RunDirectoryArgs,
+    paths: ChaosRunDirectoryArgs,
 }
 
 #[derive(Debug, clap::Args)]
@@ -69,7 +69,7 @@ pub(super) struct ComposeArgs {
     #[command(flatten)]
     random_scenario: RandomScenarioArgs,
     #[command(flatten)]
-    paths: RunDirectoryArgs,
+    paths: ChaosRunDirectoryArgs,
 }
 
 #[derive(Debug, clap::Args)]
@@ -87,7 +87,7 @@ pub(super) struct RunScenarioArgs {
     #[arg(long, value_name = "NAME", requires = "compose")]
     project: Option<String>,
     #[command(flatten)]
-    paths: RunDirectoryArgs,
+    paths: ChaosRunDirectoryArgs,
 }
 
 impl LiveRunArgs {
@@ -129,7 +129,7 @@ impl RandomScenarioArgs {
         self,
         cluster_kind: ClusterKind,
         line: &str,
-        paths: RunDirectoryArgs,
+        paths: ChaosRunDirectoryArgs,
     ) -> anyhow::Result<RunVerdict> {
         let Self { plan, minutes, seed } = self;
         let seed = seed.unwrap_or_else(|| std::process::id().into()); // differs for each run; the report includes it
@@ -184,7 +184,7 @@ impl RunScenarioArgs {
     }
 }
 
-impl RunDirectoryArgs {
+impl ChaosRunDirectoryArgs {
     /// Runs a fault injection scenario in the directories that these options name, and prints its progress.
     fn run(
         self,

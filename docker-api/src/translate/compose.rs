@@ -24,7 +24,7 @@ const DURATION_KEYS: [&str; 7] = [
 
 /// The top-level sections of a Compose file, which declare the objects that the service refers to.
 #[derive(Default)]
-struct TopLevelDeclarations {
+struct ComposeTopLevelSections {
     volumes: JsonObject,
     secrets: JsonObject,
     configs: JsonObject,
@@ -40,7 +40,7 @@ pub(super) fn to_compose_file(
         .container_spec
         .as_ref()
         .ok_or(TranslateError::NotAContainer)?;
-    let mut declared = TopLevelDeclarations::default();
+    let mut declared = ComposeTopLevelSections::default();
     let volumes: Value = container
         .mounts
         .iter()

@@ -174,7 +174,7 @@ pub(crate) fn check_authority(x509: &X509Certificate<'_>) -> Result<Option<u32>,
 #[derive(Debug, Clone)]
 pub struct Bundle {
     roots: Arc<[Root]>,
-    verifiers: ChainVerifiers,
+    verifiers: CertificateChainVerifiers,
     previous: Option<Arc<PreviousRoot>>,
 }
 
@@ -183,17 +183,17 @@ pub struct Bundle {
 struct PreviousRoot {
     root: Root,
     /// Certificate verifiers that trust the previous root CA as well as the current root CAs.
-    verifiers: ChainVerifiers,
+    verifiers: CertificateChainVerifiers,
 }
 
 /// Chain verifiers for a set of root CAs.
 #[derive(Debug, Clone)]
-struct ChainVerifiers {
+struct CertificateChainVerifiers {
     servers: Arc<WebPkiServerVerifier>,
     clients: Arc<dyn ClientCertVerifier>,
 }
 
-impl ChainVerifiers {
+impl CertificateChainVerifiers {
     fn of<'a>(roots: impl Iterator<Item = &'a Root>) -> Result<Self, RootError> {
         let mut store = RootCertStore::empty();
         for root in roots {
@@ -255,7 +255,7 @@ impl Bundle {
             return Err(BundleError::Clusters);
         }
         Ok(Self {
-            verifiers: ChainVerifiers::of(roots.iter())?,
+            verifiers: CertificateChainVerifiers::of(roots.iter())?,
             roots,
             previous: None,
         })
@@ -278,7 +278,7 @@ impl Bundle {
         if root.cluster != self.cluster() {
             return Err(BundleError::Clusters);
         }
-        let verifiers = ChainVerifiers::of(self.roots.iter().chain([&root]))?;
+        let verifiers = CertificateChainVerifiers::of(self.roots.iter().chain([&root]))?;
         let previous = Some(Arc::new(PreviousRoot { root, verifiers }));
         Ok(Self { previous, ..self })
     }
@@ -391,7 +391,11 @@ impl Bundle {
     /// Returns the verifiers for `certificate`, and the time at which to check its validity. For a manager's
     /// certificate, the previous root CA is trusted too. If a manager's certificate expired recently, the
     /// returned time is its expiry time.
-    fn lenient_verifiers(&self, certificate: &Certificate, now: UnixTime) -> (&ChainVerifiers, UnixTime) {
+    fn lenient_verifiers(
+        &self,
+        certificate: &Certificate,
+        now: UnixTime,
+    ) -> (&CertificateChainVerifiers, UnixTime) {
         if !certificate.subject.role.serves_api() {
             return (&self.verifiers, now);
         }

@@ -42,7 +42,7 @@ pub(crate) fn is_note(der: &[u8]) -> bool {
 /// it signed a certificate (a rollover note) that names its successor. At most [`MAX_ROLLOVER_NOTES`] notes
 /// are read.
 pub(crate) fn key_lineage<'a>(key: KeyId, presented: &'a [CertificateDer<'a>]) -> Vec<KeyId> {
-    let mut notes: Vec<KeyRolloverNote> = presented
+    let mut notes: Vec<KeyRolloverCertificate> = presented
         .iter()
         .filter_map(|der| parse_note(der))
         .take(MAX_ROLLOVER_NOTES)
@@ -60,16 +60,16 @@ pub(crate) fn key_lineage<'a>(key: KeyId, presented: &'a [CertificateDer<'a>]) -
     keys
 }
 
-struct KeyRolloverNote<'a> {
+struct KeyRolloverCertificate<'a> {
     der: &'a [u8],
     signer: KeyId,
     next: String,
 }
 
-fn parse_note(der: &[u8]) -> Option<KeyRolloverNote<'_>> {
+fn parse_note(der: &[u8]) -> Option<KeyRolloverCertificate<'_>> {
     let x509 = parse(der).ok()?;
     let [next] = attributes(x509.subject(), [OID_X509_COMMON_NAME])?;
-    Some(KeyRolloverNote {
+    Some(KeyRolloverCertificate {
         der,
         signer: KeyId::of_spki(x509.public_key().raw),
         next: next.to_owned(),

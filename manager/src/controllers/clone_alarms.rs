@@ -29,8 +29,8 @@ pub(crate) async fn watch(context: Arc<Context>, stop: CancellationToken) {
     stop.run_until_cancelled(process_queue).await;
 }
 
-/// Commits a report of a cloned node, unless another manager has already done so. A failed commit is retried
-/// a limited number of times, because the clone might never connect again.
+/// Commits an alarm about a cloned node, unless another manager has already done so. The clone might never connect
+/// again, so a failed commit is retried a few times.
 async fn commit_alarm(context: &Context, report: &CloneReport) {
     let actor = format!("manager/{}", context.node);
     let decide = |state: &State| Ok(alarm(state, report, context.now_ms()));

@@ -20,7 +20,7 @@ pub(super) fn certify(
     let limit = limits::MAX_TASK_KEYS;
     if keys > limit {
         let why = format!("too many task keys in one request: {keys} (the limit is {limit})");
-        return Err(Code::Invalid.to_status(why, "send the remaining keys in another request"));
+        return Err(Code::Invalid.to_status(why, "split the tasks' keys into several certificate requests"));
     }
     let state = context.replica.state();
     let cluster = state.cluster().ok_or_else(stale_replica_error)?;

@@ -84,7 +84,7 @@ pub(crate) enum RemoteRegistryError {
     #[error("refused to follow an unsafe redirect from the registry to {0}")]
     Redirect(String),
     /// A document exceeds the size limit.
-    #[error("the registry sent a document of more than {0} bytes")]
+    #[error("the registry sent a JSON response of more than {0} bytes")]
     TooLarge(usize),
     /// The response violates the specification.
     #[error("the registry sent {0}")]

@@ -160,7 +160,7 @@ mod tests {
     }
 
     #[test]
-    fn late_response_to_an_older_read_index_request_does_not_make_a_replica_stale_sooner() {
+    fn late_response_to_an_old_read_index_request_does_not_shorten_the_read_lease() {
         let mut freshness = ReplicaFreshnessTracker::new(FRESH_FOR);
         freshness.record_read_index(ms(250), 0);
         freshness.record_read_index(ms(100), 0);

@@ -25,7 +25,7 @@ pub struct LayerLimits {
     pub bytes: u64,
     /// The size of the uncompressed archive.
     pub archive_bytes: u64,
-    /// The number of entries, including implied directories.
+    /// The number of entries in the layer, including parent directories that its archive does not list.
     pub entries: u64,
     /// The nesting depth of directories.
     pub depth: usize,
@@ -152,7 +152,7 @@ pub enum EntryKind {
 /// The entry counts, total size and digest of an image layer that has been read completely.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct LayerSummary {
-    /// The number of entries, including implied directories.
+    /// The number of entries in the layer, including parent directories that its archive does not list.
     pub entries: u64,
     /// Sum of file sizes.
     pub bytes: u64,

@@ -45,13 +45,13 @@ pub enum SocketError {
     #[error("there is no such socket")]
     Missing,
     /// The file name is not that of a manager's or worker's socket.
-    #[error("the file name does not identify a manager or worker socket")]
+    #[error("the socket's file name must end with manager.sock or worker.sock")]
     Unnamed,
     /// The path is not a socket.
     #[error("the path is {0}, not a socket")]
     NotSocket(&'static str),
     /// The server's user is not root, the caller or the directory's owner.
-    #[error("the socket is served by user {uid}, but its directory belongs to user {owner}")]
+    #[error("cannot trust the socket: it is served by user {uid}, but its directory belongs to user {owner}")]
     UntrustedUser {
         /// The server's user.
         uid: u32,

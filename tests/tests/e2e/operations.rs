@@ -280,7 +280,7 @@ fn worker_is_quarantined(cluster: &TestCluster) {
         .assert_contains("it held: db");
     eventually("the worker's stream is closed and its key is denied", || {
         let log = &cluster.log(&node)[log..];
-        log.contains("does not list this worker's key")
+        log.contains("the key of this worker is not registered")
             .then_some(())
             .ok_or(log.to_owned())
     });

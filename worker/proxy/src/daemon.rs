@@ -177,7 +177,7 @@ impl ProxyState {
                 () = sleep(RETRY_INTERVAL), if retries => self.publish(worker).await,
             };
             if let Err(error) = sent {
-                tracing::info!(%error, "the worker has disconnected; continuing with the last configuration");
+                tracing::info!(%error, "the worker has disconnected; the proxy keeps its current routes and certificates");
                 return Ok(());
             }
         }

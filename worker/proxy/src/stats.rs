@@ -52,7 +52,7 @@ impl ServiceGraphEdge {
 }
 
 #[derive(Debug, Default)]
-struct EdgeCounters {
+struct ServicePairTrafficCounters {
     /// The counters, in the form that is sent to the managers.
     stats: TrafficStats,
     total_duration: Duration,
@@ -65,7 +65,7 @@ type KernelDenials = BTreeMap<(NetworkDestination, bool), u64>;
 /// The traffic counters of this node. Clones share them.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct TrafficCounters {
-    edges: Arc<Mutex<BTreeMap<ServiceGraphEdge, EdgeCounters>>>,
+    edges: Arc<Mutex<BTreeMap<ServiceGraphEdge, ServicePairTrafficCounters>>>,
     denied_by_kernel: Arc<Mutex<BTreeMap<TaskId, KernelDenials>>>,
 }
 
@@ -88,7 +88,7 @@ impl Drop for OpenConnectionGuard {
 }
 
 impl TrafficCounters {
-    fn update(&self, edge: &ServiceGraphEdge, change: impl FnOnce(&mut EdgeCounters)) {
+    fn update(&self, edge: &ServiceGraphEdge, change: impl FnOnce(&mut ServicePairTrafficCounters)) {
         let mut edges = lock(&self.edges);
         if let Some(count) = edges.get_mut(edge) {
             return change(count);
@@ -189,7 +189,7 @@ impl TrafficCounters {
     /// Returns a snapshot of all counters for the managers.
     pub(crate) fn snapshot(&self) -> Vec<TrafficStats> {
         let millis = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
-        let one = |(edge, count): (&ServiceGraphEdge, &EdgeCounters)| TrafficStats {
+        let one = |(edge, count): (&ServiceGraphEdge, &ServicePairTrafficCounters)| TrafficStats {
             source: edge.source.clone(),
             destination: edge.destination.clone(),
             port: edge.port.into(),

@@ -1,12 +1,12 @@
 //! Connects the translation of Docker service specs to the Compose loader, and tests the two together.
 
 use bulkhead_docker_api::DockerObject;
-use bulkhead_docker_api::translate::{SpecTranslator, TranslateError, TranslatedSpec};
+use bulkhead_docker_api::translate::{DockerServiceSpecTranslator, TranslateError, TranslatedSpec};
 use serde_json::Value;
 
 /// Returns a translator for a cluster with these networks.
-pub(super) fn translator(networks: &[DockerObject]) -> SpecTranslator<'_> {
-    SpecTranslator {
+pub(super) fn translator(networks: &[DockerObject]) -> DockerServiceSpecTranslator<'_> {
+    DockerServiceSpecTranslator {
         networks,
         load_compose,
     }

@@ -294,7 +294,7 @@ mod tests {
         assert!(
             missing
                 .iter()
-                .any(|reason| reason.contains("node gone: no manager")),
+                .any(|reason| reason.contains(&format!("node gone: {WORKER_UNREACHABLE}"))),
             "{missing:?}"
         );
         assert!(

@@ -142,7 +142,7 @@ mod tests {
     }
 
     #[test]
-    fn pending_join_is_found_by_name_id_or_key_unless_ambiguous() {
+    fn join_awaiting_approval_is_found_by_node_name_or_node_id_or_public_key() {
         let id = id_text(&[0xA5; 16]);
         let key = HEXLOWER.encode(&[0xA5; 32]);
         for selector in ["db", &id, &id[..12], &key, &key[..12]] {

@@ -168,7 +168,7 @@ mod tests {
     }
 
     #[test]
-    fn manager_with_up_to_date_state_allows_a_caller_with_a_registered_key_and_permitted_role() {
+    fn request_from_a_registered_key_with_a_permitted_role_is_allowed() {
         each(|method, caller, key, age, got| {
             let called_rightly = method.callers().contains(caller);
             let proven = key == CallerKeyStatus::Listed || caller == Caller::Local;

@@ -303,7 +303,7 @@ fn replicas_of_one_service_can_share_a_host_port_but_different_services_cannot()
 }
 
 #[test]
-fn unavailable_nodes_and_managers_get_no_tasks() {
+fn tasks_are_not_scheduled_on_managers_or_on_unavailable_workers() {
     let mut down = node(1, 400);
     down.status = wire::NodeStatus::Down as i32;
     let mut paused = node(2, 400);

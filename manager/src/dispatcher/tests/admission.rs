@@ -107,7 +107,7 @@ async fn worker_whose_key_is_newer_than_the_backup_can_reenroll_in_the_restored_
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn reenrollment_is_denied_unless_the_node_presents_its_key_from_the_cluster_state() {
+async fn reenrollment_requires_the_key_that_the_cluster_recorded_for_the_node() {
     let manager = Manager::start().await;
     let (one, two) = (
         manager.add_node(Role::Worker, "one").await,

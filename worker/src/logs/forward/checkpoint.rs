@@ -44,7 +44,7 @@ impl LogForwardCheckpoints {
         self.advance(task, COMPLETE);
     }
 
-    /// Drops the checkpoints of tasks that no longer exist, and saves the rest if they changed.
+    /// Forgets the log positions of tasks that no longer exist, and saves the other positions if they changed.
     pub(super) fn prune_and_save(&mut self, exists: impl Fn(TaskId) -> bool) {
         self.until.retain(|task, _| exists(*task));
         let lines = self.until.iter().map(|(task, until)| format!("{task} {until}\n"));

@@ -114,7 +114,7 @@ impl<L: PartialEq> BpfAssembler<L> {
         }
     }
 
-    /// Returns the encoded program.
+    /// Returns the BPF program as 64-bit instructions for the kernel.
     pub(super) fn finish(self) -> Vec<u64> {
         assert!(self.unresolved_jumps.is_empty(), "every label follows its jumps");
         self.code.iter().map(BpfInstruction::encode).collect()
