@@ -131,9 +131,9 @@ impl SimTaskLauncher {
             return;
         };
         let exit = ExitRecord {
+            stopped_by_host: cause == ExitCause::Lost, // only a power loss has this cause
             cause,
             out_of_memory: false,
-            stopped_by_host: false,
             ended_at_ms: SimClock::Turmoil.wall_millis(),
             message: String::new(),
         };

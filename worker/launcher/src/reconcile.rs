@@ -7,7 +7,7 @@ use crate::server::{Server, Task, lost_exit_record};
 use crate::storage::volumes;
 use crate::tasks::{ProcessId, TaskRecord};
 use bulkhead_launcher_protocol::connection::Connection;
-use bulkhead_launcher_protocol::message::TaskState;
+use bulkhead_launcher_protocol::message::{ExitRecord, TaskState};
 use std::io;
 
 /// Returns whether a task from an earlier launcher is still running. That requires that the task has no exit
@@ -36,10 +36,16 @@ pub(crate) fn reconcile(server: &mut Server, records: Vec<TaskRecord>) -> io::Re
             continue;
         }
         let end = recorded_exit.unwrap_or_else(|| {
-            if record.boot_id == server.boot_id {
-                lost_exit_record("the task's supervisor exited without recording the exit status")
+            let message = if record.boot_id == server.boot_id {
+                "the task's supervisor exited without recording the exit status"
             } else {
-                lost_exit_record("the host rebooted while the task was running")
+                "the host rebooted while the task was running"
+            };
+            // The launcher and the supervisor are both gone, so the host stopped the task. A node that runs in a
+            // container keeps its boot id when it restarts.
+            ExitRecord {
+                stopped_by_host: true,
+                ..lost_exit_record(message)
             }
         });
         record.kill()?;

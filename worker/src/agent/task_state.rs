@@ -63,8 +63,9 @@ pub(crate) fn next_state(state: State, event: &Event) -> Option<State> {
         Event::Running { .. } => State::Running,
         Event::Exited { exit, stop_requested } => exit_state(exit, *stop_requested),
         Event::Rejected { .. } => State::Rejected,
-        Event::Canceled => State::Shutdown,
-        Event::Unhealthy { .. } | Event::Vanished => State::Failed,
+        // A task vanishes with its host, which is not a failure of the application.
+        Event::Canceled | Event::Vanished => State::Shutdown,
+        Event::Unhealthy { .. } => State::Failed,
     };
     (state < State::Complete && after > state).then_some(after)
 }
@@ -173,6 +174,14 @@ mod tests {
             };
             assert_eq!(exit_state(&exit, false), State::Shutdown, "{exit:?}");
         }
+    }
+
+    #[test]
+    fn task_that_vanished_with_its_host_is_shut_down_and_not_failed() {
+        assert_eq!(
+            next_state(State::Running, &Event::Vanished),
+            Some(State::Shutdown)
+        );
     }
 
     #[test]
