@@ -248,7 +248,7 @@ services:
         constraints: [node.labels.zone==eu, "node.labels.cores>=8"]
         preferences: [{spread: node.labels.rack}]
         max_replicas_per_node: 2
-      restart_policy: {condition: on-failure, delay: 1s, max_attempts: 3, window: 1m}
+      restart_policy: {condition: on-failure, delay: 1s, max_attempts: 3, window: 1m, x-lost-after: never}
       update_config: {parallelism: 0, delay: 10s, order: start-first, failure_action: rollback, max_failure_ratio: 0.1}
       rollback_config: {parallelism: 2, monitor: 1s}
   db: {image: "db:1", volumes: ["shared:/x"]}

@@ -136,7 +136,8 @@ fn apply_differences(current: &ServiceSpec, before: &ServiceSpec, after: &Servic
 }
 
 /// Copies back the Bulkhead settings that an update through Docker's API would otherwise erase. These are the
-/// TLS certificates and listen addresses of published ports, and the at-most-once flag of the restart policy.
+/// TLS certificates and listen addresses of published ports, and the restart policy's at-most-once flag and
+/// lost-after time.
 fn preserve_native_settings(current: &ServiceSpec, updated: &mut ServiceSpec) {
     if updated.secrets != current.secrets {
         let certificates = current.secrets.iter().filter(|secret| secret.tls_port != 0);
@@ -170,6 +171,7 @@ fn preserve_native_settings(current: &ServiceSpec, updated: &mut ServiceSpec) {
     if let Some((restart, current_restart)) = updated.restart.as_mut().zip(current.restart) {
         let RestartPolicy {
             once,
+            lost_after_ms,
             // The request sets these.
             condition: _,
             delay_ms: _,
@@ -177,6 +179,7 @@ fn preserve_native_settings(current: &ServiceSpec, updated: &mut ServiceSpec) {
             window_ms: _,
         } = current_restart;
         restart.once = once;
+        restart.lost_after_ms = lost_after_ms;
     }
 }
 

@@ -134,6 +134,7 @@ fn node(node: &wire::Node, status: &ClusterStatus) -> Node {
         .find(|member| [&node.id, &node.companion_id].contains(&&member.node_id));
     let state = match node.status() {
         wire::NodeStatus::Ready => "ready",
+        wire::NodeStatus::Suspect => "disconnected",
         wire::NodeStatus::Down | wire::NodeStatus::NotReady => "down",
         // Managers and standbys do not report a status. Raft members are shown as ready.
         wire::NodeStatus::Unspecified | wire::NodeStatus::Unknown if member.is_some() => "ready",

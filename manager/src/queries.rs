@@ -4,7 +4,7 @@ use bulkhead_identity::Certificate;
 use bulkhead_proto::port::HostPort;
 use bulkhead_proto::timeouts::Timeouts;
 use bulkhead_proto::wire::{
-    Kind, Node, NodeKey, PublishMode, PublishedPort, Service, ServiceSpec, Task, Volume,
+    Kind, Node, NodeKey, NodeStatus, PublishMode, PublishedPort, Service, ServiceSpec, Task, Volume,
 };
 use bulkhead_proto::{NodeId, Role};
 use bulkhead_raft::state::{Key, State, current_spec};
@@ -22,6 +22,12 @@ pub fn managers(state: &State) -> impl Iterator<Item = &Node> {
 /// Returns the stored tasks that were assigned to a node.
 pub fn tasks_of(state: &State, node: NodeId) -> impl Iterator<Item = &Task> {
     state.users(Key::new(Kind::Node, *node.as_bytes()))
+}
+
+/// Returns whether a task's node is down, so that the task's last reported state may be outdated.
+pub fn is_on_down_node(state: &State, task: &Task) -> bool {
+    let node = state.by_id::<Node>(&task.node_id);
+    node.is_some_and(|node| node.status() == NodeStatus::Down)
 }
 
 /// Returns the volumes on a node.

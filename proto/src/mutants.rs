@@ -179,6 +179,11 @@ bugs! {
         ReleasesReservationTwice,
         /// Injected bug: the scheduler places a task according to the spec of the task that it placed before.
         SchedulesWithPreviousSpec,
+        /// Injected bug: the scheduler places the replacement of a task on a down node, but does not mark that
+        /// task as lost, so the replica runs twice.
+        RunsTaskTwice,
+        /// Injected bug: the tasks of a suspect node are replaced, as if the node were down.
+        ReplacesTasksOfSuspectNode,
     }
     Defenses {
         /// Injected bug: Raft accepts any manager certificate, without checking that the manager is a member.

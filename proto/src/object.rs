@@ -434,6 +434,13 @@ impl wire::Task {
     }
 }
 
+impl wire::Node {
+    /// Returns whether the managers have stopped receiving the node's heartbeats: it is suspect or down.
+    pub fn is_silent(&self) -> bool {
+        matches!(self.status(), wire::NodeStatus::Suspect | wire::NodeStatus::Down)
+    }
+}
+
 impl wire::Service {
     /// Returns the spec with this version number, if the service still keeps it.
     pub fn spec(&self, number: u64) -> Option<&wire::ServiceSpec> {

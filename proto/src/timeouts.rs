@@ -10,12 +10,15 @@ pub const ELECTION_TIMEOUTS: RangeInclusive<Duration> = Timeouts::SHORTEST.elect
 /// The allowed values of [`Timeouts::node`].
 pub const NODE_TIMEOUTS: RangeInclusive<Duration> = Timeouts::SHORTEST.node..=Duration::from_secs(600);
 
+/// The value of `lost_after_ms` with which the tasks of a down node are never replaced.
+pub const NEVER_MS: u64 = u64::MAX;
+
 /// The cluster's two heartbeat timeouts: one for Raft leader election, and one for marking a worker down.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Timeouts {
     /// The longest time that a follower waits for a heartbeat of the leader before it starts an election.
     pub election: Duration,
-    /// The time without a heartbeat after which a worker is marked down and its tasks are replaced.
+    /// The time without a heartbeat after which a worker is marked down.
     pub node: Duration,
 }
 
@@ -67,6 +70,12 @@ impl Timeouts {
     /// manager may still accept a revoked key for this long.
     pub const fn freshness(election: Duration) -> Duration {
         election.saturating_mul(10).checked_div(9).expect("9 is not zero")
+    }
+
+    /// Returns the time without a heartbeat after which a worker is suspect: 3 s, or less if the node timeout
+    /// is very short.
+    pub fn suspect(node: Duration) -> Duration {
+        Duration::from_secs(3).min(node * 4 / 5)
     }
 
     /// Returns the idle time after which a worker or a manager closes the session between them. It is shorter

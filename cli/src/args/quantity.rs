@@ -3,7 +3,9 @@
 use std::time::Duration;
 
 pub use bulkhead_compose::value::quantity::{cpus, duration, size};
-pub(crate) use bulkhead_compose::value::quantity::{in_millis, millis, nonzero};
+pub(crate) use bulkhead_compose::value::quantity::{
+    in_millis, millis, millis_or_never, millis_or_never_text, nonzero,
+};
 
 /// An absolute or relative point in time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -98,7 +98,7 @@ pub(crate) struct TimeoutFlags {
     /// Time without a heartbeat from the leader after which the managers elect a new one: 450ms to 10s [initially 3s]
     #[arg(long, value_name = "DURATION", value_parser = duration_in(ELECTION_TIMEOUTS))]
     pub(crate) election_timeout: Option<Duration>,
-    /// Time without a heartbeat after which a worker is down and its tasks are replaced: 2500ms to 10m [initially 15s]
+    /// Time without a heartbeat after which a worker is down: 2500ms to 10m [initially 15s]
     #[arg(long, value_name = "DURATION", value_parser = duration_in(NODE_TIMEOUTS))]
     pub(crate) node_timeout: Option<Duration>,
 }

@@ -582,6 +582,7 @@ fn state(node: &Node) -> &'static str {
         NodeStatus::Unspecified | NodeStatus::Unknown => "unknown",
         NodeStatus::Ready => "ready",
         NodeStatus::NotReady => "not-ready",
+        NodeStatus::Suspect => "suspect",
         NodeStatus::Down => "down",
     }
 }

@@ -1,6 +1,7 @@
 //! Formats a service spec for `inspect` and `diff`.
 
 use bulkhead_compose::value::file::SECRETS_DIR;
+use bulkhead_compose::value::quantity::millis_or_never_text;
 use bulkhead_compose::value::service::egress_text;
 use bulkhead_proto::wire::{
     ConfigReference, FileOwner, HealthCheck, PublishMode, PublishedPort, Schedule, SecretReference,
@@ -84,6 +85,7 @@ pub(crate) fn spec_json(spec: &ServiceSpec) -> Value {
             "delay_ms": restart.delay_ms,
             "max_attempts": restart.max_attempts,
             "window_ms": restart.window_ms,
+            "lost_after": restart.lost_after_ms.map(millis_or_never_text),
             "at_most_once": restart.once,
         },
         "schedule": spec.schedule.as_ref().map(schedule_json),

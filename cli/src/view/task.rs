@@ -111,6 +111,9 @@ pub(crate) fn reason(listed: &ListItem) -> String {
     if state <= TaskState::Pending {
         return task.pending_reasons.join("; ");
     }
+    if listed.node_is_down && task.is_live() {
+        return "its node is down, so this is the last known state".to_owned();
+    }
     // For a task that exited on its own, the eviction reason would hide the real cause.
     if !task.eviction_reason.is_empty() && state <= TaskState::Shutdown && state != TaskState::Complete {
         return task.eviction_reason.clone();

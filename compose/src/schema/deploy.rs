@@ -14,6 +14,7 @@ use crate::schema::key::{SchemaKey, exported};
 use crate::schema::reader::StackFileReader;
 use crate::syntax::yaml::YamlNode;
 use crate::value::keyword::{FAILURE_ACTION, RESTART_CONDITION};
+use crate::value::quantity::{millis_or_never, millis_or_never_text};
 use crate::value::service::{self as value, defaults};
 
 pub(crate) const DEPLOY: &[SchemaKey<ServiceBuilder>] = &[
@@ -154,6 +155,12 @@ pub(crate) const RESTART: &[SchemaKey<RestartPolicy>] = &[
     SchemaKey::field("max_attempts", Number(|object| &mut object.max_attempts)),
     SchemaKey::<RestartPolicy>::field("window", Time(|object| &mut object.window_ms))
         .note("the attempt count is reset once a task has run for this long"),
+    SchemaKey::<RestartPolicy>::custom("x-lost-after", |reader, node, to| {
+        to.lost_after_ms = reader.quantity(node, millis_or_never);
+        reader.show("lost_after", to.lost_after_ms.map(millis_or_never_text));
+    })
+    .note("how long a node must be down before its tasks are replaced: a duration, or never")
+    .export(|object| object.lost_after_ms.map(millis_or_never_text).into()),
 ];
 
 pub(crate) const UPDATE: &[SchemaKey<UpdatePolicy>] = &[

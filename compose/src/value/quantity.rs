@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use bulkhead_proto::timeouts::NEVER_MS;
+
 use crate::error::ComposeError;
 
 /// The units of a duration, with their length in nanoseconds. The parser takes the first unit that matches,
@@ -68,6 +70,23 @@ pub fn duration(text: &str) -> Result<Duration, ComposeError> {
 /// Parses a [`duration`] and returns it in milliseconds.
 pub fn millis(text: &str) -> Result<u64, ComposeError> {
     duration(text).map(in_millis)
+}
+
+/// Parses a [`duration`] or the word `never`, and returns milliseconds or [`NEVER_MS`].
+pub fn millis_or_never(text: &str) -> Result<u64, ComposeError> {
+    if text == "never" {
+        Ok(NEVER_MS)
+    } else {
+        millis(text)
+    }
+}
+
+/// Formats a value that [`millis_or_never`] has parsed.
+pub fn millis_or_never_text(millis: u64) -> String {
+    match millis {
+        NEVER_MS => "never".to_owned(),
+        millis => format!("{millis}ms"),
+    }
 }
 
 /// Converts a duration to milliseconds, saturating at `u64::MAX`.

@@ -282,6 +282,7 @@ fn restart_policy(policy: wire::RestartPolicy) -> RestartPolicy {
         window_ms: _,
         // Docker has no equivalent.
         once: _,
+        lost_after_ms: _,
     } = policy;
     RestartPolicy {
         condition: match policy.condition() {

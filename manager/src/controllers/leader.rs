@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use bulkhead_platform::backoff::BackoffPolicy;
 use bulkhead_platform::environment::blocking;
+use bulkhead_proto::timeouts::Timeouts;
 use bulkhead_proto::wire::{NodeStatus, RejectionCode};
 use bulkhead_proto::{NodeId, limits};
 use bulkhead_raft::state::State;
@@ -92,16 +93,16 @@ struct Leader<'a> {
 struct ProposalFailedError;
 
 impl Leader<'_> {
-    /// Periodically checks worker heartbeats, and commits status changes (ready or down).
+    /// Periodically checks worker heartbeats, and commits status changes (ready, suspect or down).
     async fn run_liveness_loop(&self) {
         let context = self.context;
         // A stale manager closes its streams after this grace period, so after a longer outage no worker has
         // a session.
         let sessions_survived = context.fresh.stale_duration() <= limits::STREAM_GRACE;
-        let ready = ready_workers(&context.replica.state());
+        let live = live_workers(&context.replica.state());
         let timeout = queries::timeouts(&context.replica.state()).node;
         let mut liveness =
-            FailureDetector::for_new_leader(ready, context.clock.monotonic(), sessions_survived, timeout);
+            FailureDetector::for_new_leader(live, context.clock.monotonic(), sessions_survived, timeout);
         let mut was_frozen = false;
         let mut ticks = interval(LIVENESS_CHECK_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -109,9 +110,10 @@ impl Leader<'_> {
             ticks.tick().await;
             let now = context.clock.monotonic();
             let state = context.replica.state();
-            liveness.timeout = queries::timeouts(&state).node;
+            let timeout = queries::timeouts(&state).node;
+            liveness.set_timeout(timeout);
             context.heartbeats.feed(&mut liveness, now);
-            let alive = context.heartbeats.alive(now, liveness.timeout);
+            let alive = context.heartbeats.alive(now, Timeouts::suspect(timeout));
             liveness.retain(|node| {
                 // Raft tracks the liveness of a standby that was promoted to manager.
                 let tracked = state.node(node).filter(|record| !record.role().is_raft_member());
@@ -127,7 +129,8 @@ impl Leader<'_> {
                 );
             }
             was_frozen = matches!(verdict, LivenessVerdict::Frozen { .. });
-            let plan = plan_node_status(&state, &alive, &verdict, context.now_ms());
+            let suspects = liveness.find_suspects(now);
+            let plan = plan_node_status(&state, &alive, &suspects, &verdict, context.now_ms());
             drop(state);
             // The next tick retries anything that was not committed.
             let _retried_next_tick = self.propose(plan).await;
@@ -226,10 +229,16 @@ impl Leader<'_> {
     }
 }
 
-fn ready_workers(state: &State) -> Vec<NodeId> {
+/// Returns the workers that have sent heartbeats and are not down.
+fn live_workers(state: &State) -> Vec<NodeId> {
     let tracked = state.nodes().filter(|node| node.role().sends_heartbeats());
-    let ready = tracked.filter(|node| matches!(node.status(), NodeStatus::Ready | NodeStatus::NotReady));
-    ready.filter_map(|node| node.id[..].try_into().ok()).collect()
+    let live = tracked.filter(|node| {
+        matches!(
+            node.status(),
+            NodeStatus::Ready | NodeStatus::NotReady | NodeStatus::Suspect
+        )
+    });
+    live.filter_map(|node| node.id[..].try_into().ok()).collect()
 }
 
 /// Returns the workers that have announced a restart. Skips workers whose host is shutting down: they

@@ -2,8 +2,9 @@
 //!
 //! Each slot of a service has a sequence of attempts, and each attempt is a task. Only the latest attempt is
 //! meant to run. Unless the update policy starts replacements first, it starts only when the previous one
-//! cannot be running: it terminated, its node is down, or it was never assigned. A planned replacement is
+//! cannot be running: it terminated, it is lost, or it was never assigned. A planned replacement is
 //! created earlier, with the desired state *ready*, so that its node unpacks the image before the old task stops.
+//! The replacement of a task on a down node is also created earlier; see [`outage`].
 
 mod cleanup;
 pub(crate) mod cron;
@@ -11,6 +12,7 @@ mod desired_slots;
 mod dirty_slots;
 mod drain;
 mod enforcer;
+pub(crate) mod outage;
 pub(crate) mod removal;
 mod replicated;
 mod restart;

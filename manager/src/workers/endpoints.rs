@@ -323,6 +323,7 @@ pub(crate) fn task_endpoint(state: &State, task: &Task) -> Option<TaskEndpoint> 
     Some(TaskEndpoint {
         task_id: task.id.clone(),
         address: mesh_address(node)?.to_string(),
+        suspect: node.is_silent(),
     })
 }
 
@@ -392,7 +393,8 @@ pub(crate) fn serving_changed<'a>(
 pub(crate) fn affected_services<'a>(state: &'a State, difference: &ObjectDifference<'a>) -> Vec<&'a str> {
     let mut upstreams = Vec::from_iter(serving_changed(state, difference));
     if let Some((old, new)) = difference.of::<Node>() {
-        if old.is_some() && old.and_then(mesh_address) != new.and_then(mesh_address) {
+        let route = |node: &Node| (mesh_address(node), node.is_silent());
+        if old.is_some() && old.map(route) != new.map(route) {
             let tasks = new.into_iter().flat_map(|node| state.users_of(node));
             let services = tasks.filter_map(|task| queries::newest_spec_of(state, task));
             let services: BTreeMap<&str, _> = services.map(|spec| (&*spec.name, spec)).collect();

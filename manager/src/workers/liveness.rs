@@ -1,6 +1,9 @@
 //! The leader's failure detector for workers, based on the age of the last heartbeat that each manager
 //! received.
 //!
+//! A silent worker is first *suspect*: it gets no new tasks, and new connections avoid it. After the node
+//! timeout it is *down*, and the orchestrator may replace its tasks.
+//!
 //! Managers report ages rather than timestamps, so no two clocks are compared. Uncertainty is resolved in the
 //! worker's favor: a new leader, or one that lost a reporting manager, waits an extra
 //! [`bulkhead_proto::limits::LIVENESS_EXTENSION`], because the worker may be moving to another manager. If many workers time
@@ -11,6 +14,7 @@ use std::time::Duration;
 
 use bulkhead_proto::ids::NodeId;
 use bulkhead_proto::limits;
+use bulkhead_proto::timeouts::Timeouts;
 use bulkhead_proto::wire::{self, NodeStatus};
 use bulkhead_raft::state::State;
 
@@ -32,12 +36,15 @@ const FREEZE_THRESHOLD_PERCENT: usize = 20;
 /// timeout.
 const RESTART_EXTENSION_TIMEOUTS: u32 = 2;
 
+/// A leader that did not run its failure detector for this long was stalled. It then suspects no worker for
+/// the same time, in which it reads the heartbeats that have arrived meanwhile.
+const LEADER_STALL: Duration = Duration::from_secs(1);
+
 /// The heartbeat deadlines of the workers, on the leader's monotonic clock.
 #[derive(Debug)]
 pub(crate) struct FailureDetector {
-    /// Time without a heartbeat after which a worker is marked as down. A new value applies to each worker
-    /// from its next heartbeat on.
-    pub(crate) timeout: Duration,
+    /// Time without a heartbeat after which a worker is marked as down.
+    timeout: Duration,
     deadlines: BTreeMap<NodeId, Duration>,
     /// Workers from which this leader has not seen a heartbeat yet.
     awaiting_first_heartbeat: BTreeSet<NodeId>,
@@ -46,6 +53,10 @@ pub(crate) struct FailureDetector {
     /// The time until which a new leader waits for the other managers to start sending it their workers'
     /// heartbeats.
     grace_until: Duration,
+    /// When the leader last looked for suspect workers.
+    last_check: Duration,
+    /// The time until which no worker becomes suspect, because the leader was stalled.
+    catching_up_until: Duration,
 }
 
 /// The result of checking which workers have missed their heartbeat deadlines.
@@ -87,6 +98,18 @@ impl FailureDetector {
             deadlines,
             restarting: BTreeMap::new(),
             grace_until,
+            last_check: now,
+            catching_up_until: now,
+        }
+    }
+
+    /// Changes the node timeout, and moves every deadline by the difference.
+    pub(crate) fn set_timeout(&mut self, timeout: Duration) {
+        let old = std::mem::replace(&mut self.timeout, timeout);
+        if old != timeout {
+            for deadline in self.deadlines.values_mut().chain([&mut self.grace_until]) {
+                *deadline = (*deadline + timeout).saturating_sub(old);
+            }
         }
     }
 
@@ -140,15 +163,35 @@ impl FailureDetector {
             .retain(|node, _| self.deadlines.contains_key(node));
     }
 
+    /// Returns the workers that have been silent for long enough to be suspect. A worker that announced a restart
+    /// is not suspect, because its tasks and its proxy keep running.
+    pub(crate) fn find_suspects(&mut self, now: Duration) -> BTreeSet<NodeId> {
+        if std::mem::replace(&mut self.last_check, now) + LEADER_STALL <= now {
+            self.catching_up_until = now + LEADER_STALL;
+        }
+        if now < self.catching_up_until {
+            return BTreeSet::new();
+        }
+        let time_until_down = self.timeout.saturating_sub(Timeouts::suspect(self.timeout));
+        self.deadlines
+            .iter()
+            .filter(|(node, deadline)| {
+                **deadline <= now + time_until_down && !self.is_restarting(**node, now)
+            })
+            .map(|(node, _)| *node)
+            .collect()
+    }
+
+    fn is_restarting(&self, node: NodeId, now: Duration) -> bool {
+        self.restarting
+            .get(&node)
+            .is_some_and(|seen| now < *seen + self.timeout)
+    }
+
     /// Returns the workers that are down at `now`. This has no side effects, so the same workers are returned
     /// again if the status change fails to commit. After a successful commit, the caller stops tracking them
     /// with [`retain`](Self::retain).
     pub(crate) fn verdict(&self, now: Duration) -> LivenessVerdict {
-        let is_restarting = |node| {
-            self.restarting
-                .get(node)
-                .is_some_and(|seen| now < *seen + self.timeout)
-        };
         let live = self.deadlines.len();
         let extension = self.timeout * RESTART_EXTENSION_TIMEOUTS;
         let silent_by = |at: Duration| {
@@ -157,7 +200,7 @@ impl FailureDetector {
                 .filter(move |(_, deadline)| **deadline <= at)
         };
         let down: BTreeSet<_> = silent_by(now)
-            .filter(|(node, deadline)| **deadline + extension <= now || !is_restarting(*node))
+            .filter(|(node, deadline)| **deadline + extension <= now || !self.is_restarting(**node, now))
             .map(|(node, _)| *node)
             .collect();
         // Restarting workers count too, so that their announcements cannot hide a mass failure.
@@ -174,10 +217,11 @@ impl FailureDetector {
 }
 
 /// Plans the status updates of worker and standby nodes. Nodes in `alive` count as connected. Nodes that the
-/// failure detector's `verdict` lists as down are marked as down.
+/// failure detector's `verdict` lists as down are marked as down, and the other `suspects` as suspect.
 pub(crate) fn plan_node_status(
     state: &State,
     alive: &BTreeSet<NodeId>,
+    suspects: &BTreeSet<NodeId>,
     verdict: &LivenessVerdict,
     now_ms: i64,
 ) -> Plan {
@@ -196,7 +240,10 @@ pub(crate) fn plan_node_status(
             LivenessVerdict::Frozen { silent, .. } if silent.contains(&id) => {
                 let reason = "no heartbeats, but not marked as down: many workers timed out together, so the fault is \
                  more likely in the network between them and the managers";
-                (node.status(), reason.to_owned())
+                (NodeStatus::Suspect, reason.to_owned())
+            }
+            _ if suspects.contains(&id) => {
+                (NodeStatus::Suspect, "it has missed several heartbeats".to_owned())
             }
             LivenessVerdict::Down(_) | LivenessVerdict::Frozen { .. } => continue,
         };
@@ -279,6 +326,28 @@ mod tests {
         check(&with_workers(1), 2_500, &[0]);
     }
 
+    /// Runs the detector every 100 ms from the start, and returns when worker 0 first is suspect.
+    fn suspect_after_ms(liveness: &mut FailureDetector, from_ms: u64) -> Option<u64> {
+        (from_ms..15_000)
+            .step_by(100)
+            .find(|ms| liveness.find_suspects(millis(*ms)).contains(&id(0)))
+    }
+
+    #[test]
+    fn silent_worker_is_suspect_after_three_seconds_unless_it_restarts_or_the_leader_stalled() {
+        let with_default_timeout = || {
+            let mut liveness = with_workers(1);
+            liveness.set_timeout(Timeouts::DEFAULT.node);
+            liveness
+        };
+        assert_eq!(suspect_after_ms(&mut with_default_timeout(), 0), Some(3_000));
+        assert_eq!(suspect_after_ms(&mut with_workers(1), 0), Some(2_000));
+        assert_eq!(suspect_after_ms(&mut with_default_timeout(), 5_000), Some(6_000));
+        let mut restarting = with_default_timeout();
+        restarting.record_restart(id(0), START);
+        assert_eq!(suspect_after_ms(&mut restarting, 0), None);
+    }
+
     #[test]
     fn worker_timeout_counts_from_latest_heartbeat() {
         let mut liveness = with_workers(1);
@@ -291,10 +360,12 @@ mod tests {
     #[test]
     fn silent_worker_is_down_only_after_the_configured_timeout() {
         let mut liveness = with_workers(1);
-        liveness.timeout = Duration::from_secs(15);
+        liveness.set_timeout(Duration::from_secs(15));
         liveness.record_heartbeat(id(0), Duration::ZERO, START);
         check(&liveness, 14_999, &[]);
         check(&liveness, 15_000, &[0]);
+        liveness.set_timeout(TIMEOUT);
+        check(&liveness, 2_500, &[0]);
     }
 
     #[test]
@@ -350,6 +421,7 @@ mod tests {
         for step in plan_node_status(
             &state,
             &[id(1)].into(),
+            &BTreeSet::new(),
             &LivenessVerdict::Down(BTreeSet::new()),
             0,
         )

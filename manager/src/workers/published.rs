@@ -197,7 +197,13 @@ fn is_published(spec: &ServiceSpec) -> bool {
 
 fn affects_list(state: &State, difference: &ObjectDifference<'_>) -> bool {
     if let Some((old, new)) = difference.of::<Node>() {
-        let at = |node: &Node| (mesh_address(node), hosts(node).collect::<Vec<_>>());
+        let at = |node: &Node| {
+            (
+                mesh_address(node),
+                node.is_silent(),
+                hosts(node).collect::<Vec<_>>(),
+            )
+        };
         old.map(at) != new.map(at)
     } else if let Some((old, new)) = difference.of::<Service>() {
         let [old, new] = [old, new].map(|service| service.and_then(current_spec));

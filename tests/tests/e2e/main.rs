@@ -36,6 +36,7 @@ mod mesh;
 mod mtls;
 mod openssl;
 mod operations;
+mod outages;
 mod planned_changes;
 mod readiness;
 mod removed_manager;

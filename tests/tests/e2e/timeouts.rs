@@ -15,7 +15,7 @@ fn longer_timeouts_tolerate_a_stalled_leader_and_worker() {
     if !may_run() {
         return;
     }
-    let cluster = TestCluster::up(3, 1);
+    let cluster = TestCluster::up(3, 2);
     cluster.ok("cluster update --election-timeout 10s --node-timeout 2m");
     for manager in ["manager-1", "manager-2", "manager-3"] {
         eventually("the manager restarts its replica", || {
@@ -32,7 +32,10 @@ fn longer_timeouts_tolerate_a_stalled_leader_and_worker() {
     cluster.until_all_ready();
     cluster.secret("before", b"the cluster has a leader");
     let status = cluster.json("cluster status");
-    let worker = cluster.json("node inspect worker-1")[0].clone();
+    cluster.pack("web:1");
+    cluster.ok("service create -d --name web --replicas 2 web:1");
+    cluster.until_running("web", 2);
+    let tasks = cluster.pids("web");
     let leader = status["leader"].as_str().expect("a leader");
 
     let stalled = [
@@ -47,10 +50,9 @@ fn longer_timeouts_tolerate_a_stalled_leader_and_worker() {
 
     cluster.secret("after", b"the cluster has the same leader");
     assert_eq!(cluster.json("cluster status")["term"], status["term"]);
-    assert_eq!(
-        cluster.json("node inspect worker-1")[0]["state_since"],
-        worker["state_since"]
-    );
+    // The worker may have been suspect. If it had been down, its task would have moved to the other worker.
+    cluster.until_all_ready();
+    assert_eq!(cluster.pids("web"), tasks);
 }
 
 #[test]

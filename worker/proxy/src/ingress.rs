@@ -136,9 +136,10 @@ impl IngressProxy {
 }
 
 /// Returns the backends of each port on this host: local tasks, and tasks on other nodes whose service is
-/// published on every worker. A stopping task gets new connections only if there is no other backend.
+/// published on every worker. A task that is stopping or on a suspect node gets new connections only if there
+/// is no other backend.
 pub(crate) fn backends_by_port(config: &ProxyConfig) -> BTreeMap<BindAddress, Vec<Backend>> {
-    /// The name of the service that publishes a port, and the port's backends as (is stopping, backend)
+    /// The name of the service that publishes a port, and the port's backends as (is avoided, backend)
     /// pairs.
     type Port<'a> = (&'a str, Vec<(bool, Backend)>);
     let mut ports: BTreeMap<BindAddress, Port<'_>> = BTreeMap::new();
@@ -160,20 +161,20 @@ pub(crate) fn backends_by_port(config: &ProxyConfig) -> BTreeMap<BindAddress, Ve
     }
     let is_local = |task: &TaskId| config.tasks.iter().any(|local| local.task_id == task.as_bytes());
     for service in config.published.iter().flat_map(|published| &published.services) {
-        let remote = routing_table::parse_endpoints(&service.tasks).filter(|(task, _)| !is_local(task));
-        let remote: Vec<_> = remote.map(|(task, at)| (task, Some(at))).collect();
+        let remote = routing_table::parse_endpoints(&service.tasks).filter(|(task, ..)| !is_local(task));
+        let remote: Vec<_> = remote.collect();
         for (host, port) in port_mappings(&service.ports) {
             let (owner, backends) = ports.entry(host).or_insert((&service.name, Vec::new()));
             // The managers allocate a port to one service. If two services have it at the same time, the
             // local tasks win.
             if *owner == service.name {
-                backends.extend(remote.iter().map(|&(task, at)| {
+                backends.extend(remote.iter().map(|&(task, at, suspect)| {
                     (
-                        false,
+                        suspect,
                         Backend {
                             task,
                             port,
-                            node_address: at,
+                            node_address: Some(at),
                         },
                     )
                 }));
@@ -181,8 +182,8 @@ pub(crate) fn backends_by_port(config: &ProxyConfig) -> BTreeMap<BindAddress, Ve
         }
     }
     let chosen = |all: Vec<(bool, Backend)>| {
-        let all_stop = all.iter().all(|(stops, _)| *stops);
-        let chosen = all.into_iter().filter(|(stops, _)| all_stop || !stops);
+        let all_avoided = all.iter().all(|(avoided, _)| *avoided);
+        let chosen = all.into_iter().filter(|(avoided, _)| all_avoided || !avoided);
         chosen.map(|(_, backend)| backend).collect::<Vec<_>>()
     };
     let ports = ports.into_iter().map(|(port, (_, all))| (port, chosen(all)));

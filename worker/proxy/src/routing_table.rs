@@ -31,9 +31,20 @@ pub struct ServiceRoutes {
     pub allowed_sources: BTreeSet<String>,
     /// The service's ready tasks, with the mesh addresses of their nodes. Empty if no local task connects to it.
     pub(crate) tasks: BTreeMap<TaskId, SocketAddr>,
+    /// The tasks whose nodes are suspect or down.
+    pub(crate) suspects: BTreeSet<TaskId>,
     /// The DNS aliases of this service, keyed by client service. A client service is listed if it has tasks
     /// on this node and shares a network with this service.
     pub(crate) aliases: BTreeMap<String, Vec<String>>,
+}
+
+impl ServiceRoutes {
+    /// Returns the tasks that get new connections. Tasks on suspect nodes get them only if there are no others.
+    pub(crate) fn preferred_tasks(&self) -> impl Iterator<Item = (TaskId, SocketAddr)> {
+        let has_others = self.tasks.len() > self.suspects.len();
+        let tasks = self.tasks.iter().map(|(task, at)| (*task, *at));
+        tasks.filter(move |(task, _)| !(has_others && self.suspects.contains(task)))
+    }
 }
 
 /// The routing data, by service name, for the services that have tasks on this node or that those tasks
@@ -54,7 +65,10 @@ pub fn parse_services(message: &UpstreamServices) -> Services {
         let routes = ServiceRoutes {
             inbound_policy: InboundPolicy::new(allow_from, policy.as_ref()),
             allowed_sources: local_sources.iter().cloned().collect(),
-            tasks: parse_endpoints(tasks).collect(),
+            tasks: parse_endpoints(tasks).map(|(task, at, _)| (task, at)).collect(),
+            suspects: parse_endpoints(tasks)
+                .filter_map(|(task, _, suspect)| suspect.then_some(task))
+                .collect(),
             aliases: aliases
                 .iter()
                 .map(|ServiceAliases { service, names }| (service.clone(), names.clone()))
@@ -65,12 +79,20 @@ pub fn parse_services(message: &UpstreamServices) -> Services {
     message.services.iter().map(convert).collect()
 }
 
-/// Returns each task's ID and the mesh address of its node, skipping malformed entries.
-pub(crate) fn parse_endpoints(endpoints: &[TaskEndpoint]) -> impl Iterator<Item = (TaskId, SocketAddr)> {
-    endpoints.iter().filter_map(|TaskEndpoint { task_id, address }| {
-        let id = TaskId::try_from(task_id.as_slice()).ok()?;
-        Some((id, address.parse().ok()?))
-    })
+/// Returns each task's ID, the mesh address of its node, and whether that node is suspect. Skips malformed entries.
+pub(crate) fn parse_endpoints(
+    endpoints: &[TaskEndpoint],
+) -> impl Iterator<Item = (TaskId, SocketAddr, bool)> {
+    endpoints.iter().filter_map(
+        |TaskEndpoint {
+             task_id,
+             address,
+             suspect,
+         }| {
+            let id = TaskId::try_from(task_id.as_slice()).ok()?;
+            Some((id, address.parse().ok()?, *suspect))
+        },
+    )
 }
 
 /// The routing and access settings of a task that runs on this node with a mesh network.
@@ -301,8 +323,8 @@ pub(crate) struct RoutingTable {
     pub(crate) nodes: BTreeSet<IpAddr>,
     /// The routes of each local task.
     pub(crate) local_tasks: BTreeMap<TaskId, TaskRoutes>,
-    /// Whether a published port of this node routes to tasks on other nodes.
-    pub(crate) has_remote_ingress: bool,
+    /// The tasks on other nodes to which the published ports of this node route.
+    pub(crate) ingress_tasks: BTreeSet<TaskId>,
 }
 
 impl RoutingTable {
@@ -351,13 +373,38 @@ impl RoutingTable {
         let routes_by_task: BTreeMap<_, _> = tasks.iter().filter_map(task_routes).collect();
         let nodes = published.iter().flat_map(|published| &published.nodes);
         let published = published.iter().flat_map(|published| &published.services);
-        let mut published = published.flat_map(|service| parse_endpoints(&service.tasks));
+        let published = published.flat_map(|service| parse_endpoints(&service.tasks));
         Self {
             services,
             nodes: nodes.filter_map(|address| address.parse().ok()).collect(),
-            has_remote_ingress: published.any(|(task, _)| !routes_by_task.contains_key(&task)),
+            ingress_tasks: published
+                .map(|(task, ..)| task)
+                .filter(|task| !routes_by_task.contains_key(task))
+                .collect(),
             local_tasks: routes_by_task,
         }
+    }
+
+    /// Returns whether a published port of this node routes to tasks on other nodes.
+    pub(crate) fn has_remote_ingress(&self) -> bool {
+        !self.ingress_tasks.is_empty()
+    }
+
+    /// Returns whether a task is an endpoint of an upstream service or of a published port.
+    pub(crate) fn has_endpoint(&self, task: TaskId) -> bool {
+        let mut services = self.services.values();
+        self.ingress_tasks.contains(&task) || services.any(|service| service.tasks.contains_key(&task))
+    }
+
+    /// Returns whether the task `source` may connect to a port of `service`.
+    pub(crate) fn may_connect(&self, source: TaskId, service: &str, port: u16) -> bool {
+        self.local_tasks.get(&source).is_some_and(|routes| {
+            routes.upstreams.iter().any(|upstream| {
+                upstream.service == service
+                    && (upstream.port == 0 || upstream.port == u32::from(port))
+                    && routes.allowed_upstream(upstream, &self.services).is_some()
+            })
+        })
     }
 
     /// Returns the routes of a local task. Fails if the task has just exited.
@@ -410,8 +457,8 @@ impl RoutingTable {
         let peer = task_routes.and_then(|task_routes| {
             task_routes.allowed_upstream(task_routes.upstream_named(name)?, &self.services)
         });
-        let tasks = peer.into_iter().flat_map(|service| service.tasks.keys());
-        tasks.map(|task| address::of_task(*task)).collect()
+        let tasks = peer.into_iter().flat_map(ServiceRoutes::preferred_tasks);
+        tasks.map(|(task, _)| address::of_task(task)).collect()
     }
 
     /// Returns the backend through which this node reaches a task.
@@ -514,7 +561,7 @@ mod tests {
                 .map(|n| (task(n), ([10, 0, 0, n], 7_444).into()))
                 .into_iter()
                 .collect(),
-            aliases: BTreeMap::new(),
+            ..Default::default()
         };
         let upstream = |service: &str, port| Upstream {
             service: service.into(),
@@ -562,8 +609,29 @@ mod tests {
                 (task(2), task_routes("api", api)),
             ]
             .into(),
-            has_remote_ingress: false,
+            ingress_tasks: BTreeSet::new(),
         }
+    }
+
+    #[test]
+    fn task_on_a_suspect_node_gets_new_connections_only_if_its_service_has_no_other() {
+        for (suspects, expected) in [(&[][..], &[1, 2][..]), (&[1], &[2]), (&[1, 2], &[1, 2])] {
+            let routes = ServiceRoutes {
+                tasks: [1, 2].map(|n| (task(n), ([10, 0, 0, n], 7_444).into())).into(),
+                suspects: suspects.iter().copied().map(task).collect(),
+                ..Default::default()
+            };
+            let preferred = routes.preferred_tasks().map(|(task, _)| task);
+            assert!(preferred.eq(expected.iter().copied().map(task)), "{suspects:?}");
+        }
+    }
+
+    #[test]
+    fn open_connection_stays_allowed_without_endpoints_but_not_without_permission() {
+        let table = table();
+        assert!(table.may_connect(task(1), "cache", 6_379), "it has no endpoints");
+        assert!(!table.may_connect(task(1), "api", 8_081), "another port");
+        assert!(!table.may_connect(task(1), "db", 5_432), "it does not allow web");
     }
 
     #[test]

@@ -9,6 +9,7 @@ use crate::address;
 use crate::inbound::authorize::{InboundConnection, wait_for_table};
 use crate::inbound::connect::{ClientKind, ExternalClient, StreamEndpoint};
 use crate::mesh::{Mesh, accept_loop};
+use crate::routing_table::RoutingTable;
 use crate::udp::DatagramEndpoint;
 use bulkhead_identity::x509::workload::{self, Workload, WorkloadPath};
 use bulkhead_proto::TaskId;
@@ -30,7 +31,7 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::{TcpListener, TcpStream, UdpSocket};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use tokio_rustls::{TlsAcceptor, TlsConnector};
@@ -52,8 +53,14 @@ const MAX_STREAMS: u32 = 10_000;
 /// Maximum number of inbound tunnels, and of connections that have not authenticated yet.
 const MAX_INBOUND_TUNNELS: usize = 16_384;
 const MAX_PENDING_HANDSHAKES: usize = 256;
-/// A tunnel and its streams fail if the peer node does not respond for this long.
-const PEER_TIMEOUT: Duration = Duration::from_secs(3);
+/// A tunnel and its streams fail if the peer node does not respond for this long. Linux retransmits on a plain
+/// TCP connection for about as long.
+const PEER_TIMEOUT: Duration = Duration::from_secs(15 * 60);
+/// Interval between TCP keepalive probes on an idle tunnel.
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(15);
+/// A tunnel to a task that is no longer an endpoint of its service fails if the peer node does not answer a
+/// ping within this time. The clients of a lost task then reconnect to its replacement.
+const REMOVED_PEER_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Header with the address of the external client.
 const CLIENT_HEADER: &str = "client";
@@ -77,6 +84,16 @@ pub(crate) enum ConnectionOrigin {
     External(ExternalClient),
 }
 
+impl ConnectionOrigin {
+    /// Returns the task that connects, or `None` for an external client.
+    pub(crate) fn source_task(self) -> Option<TaskId> {
+        match self {
+            Self::Task { task, .. } => Some(task),
+            Self::External(_) => None,
+        }
+    }
+}
+
 impl Mesh {
     /// Opens a TCP or UDP stream to a port of a task on another node, whose mesh listener is at `at`.
     pub(crate) async fn open_tunnel_stream(
@@ -87,15 +104,12 @@ impl Mesh {
         port: HostPort,
     ) -> io::Result<TunnelStream> {
         let mut request = Request::connect(format!("task:{}", port.port()));
-        let mut source = None;
-        match from {
-            ConnectionOrigin::Task { task, .. } => source = Some(task),
-            ConnectionOrigin::External(ExternalClient { address, port }) => {
-                request = request
-                    .header(CLIENT_HEADER, address.to_string())
-                    .header(ENTRY_PORT_HEADER, port);
-            }
+        if let ConnectionOrigin::External(ExternalClient { address, port }) = from {
+            request = request
+                .header(CLIENT_HEADER, address.to_string())
+                .header(ENTRY_PORT_HEADER, port);
         }
+        let source = from.source_task();
         let slot = self.pool.slot_for(source, destination);
         let source_svid = self.identities.svid(source).ok_or(io::ErrorKind::NotConnected)?;
         let mut slot = slot.lock().await;
@@ -138,7 +152,7 @@ async fn connect(
     set_keepalive(&stream)?;
     let stream = connector.connect(workload::server_name(task), stream).await?;
     let (window, windows) = window_sizes(&source_svid.workload.path);
-    let (send, connection) = h2::client::Builder::new()
+    let (send, mut connection) = h2::client::Builder::new()
         .initial_window_size(window)
         .initial_connection_window_size(windows)
         .max_frame_size(MAX_FRAME_SIZE)
@@ -148,8 +162,29 @@ async fn connect(
         .map_err(io::Error::other)?;
     // The tunnel closes when the peer closes it, or with its last stream after it has left the pool.
     let ended = |error| tracing::debug!(%error, "outbound tunnel closed");
-    tokio::spawn(connection.unwrap_or_else(ended));
+    let pings = connection.ping_pong().expect("the connection is new");
+    let lost = wait_until_lost(mesh.table.subscribe(), task, pings);
+    tokio::spawn(async move {
+        tokio::select! {
+            () = connection.unwrap_or_else(ended) => {}
+            () = lost => tracing::debug!(task.id = %task, "closed the tunnel to a removed task on an unreachable node"),
+        }
+    });
     send.ready().await.map_err(io::Error::other)
+}
+
+/// Waits until `task` is no longer an endpoint and its node does not respond.
+async fn wait_until_lost(table: watch::Receiver<Arc<RoutingTable>>, task: TaskId, mut pings: h2::PingPong) {
+    loop {
+        wait_for_table(table.clone(), |table| !table.has_endpoint(task)).await;
+        if timeout(REMOVED_PEER_TIMEOUT, pings.ping(h2::Ping::opaque()))
+            .await
+            .is_err()
+        {
+            return;
+        }
+        sleep(REMOVED_PEER_TIMEOUT).await;
+    }
 }
 
 fn window_sizes(caller: &WorkloadPath) -> (u32, u32) {
@@ -164,10 +199,10 @@ fn set_keepalive(stream: &TcpStream) -> io::Result<()> {
     use rustix::net::sockopt;
     stream.set_nodelay(true)?;
     sockopt::set_socket_keepalive(stream, true)?;
-    sockopt::set_tcp_keepidle(stream, PEER_TIMEOUT / 3)?;
-    sockopt::set_tcp_keepintvl(stream, PEER_TIMEOUT / 3)?;
-    sockopt::set_tcp_keepcnt(stream, 2)?;
-    sockopt::set_tcp_user_timeout(stream, u32::try_from(PEER_TIMEOUT.as_millis()).expect("seconds"))?;
+    sockopt::set_tcp_keepidle(stream, KEEPALIVE_INTERVAL)?;
+    sockopt::set_tcp_keepintvl(stream, KEEPALIVE_INTERVAL)?;
+    // The user timeout also replaces the limit on the number of keepalive probes.
+    sockopt::set_tcp_user_timeout(stream, u32::try_from(PEER_TIMEOUT.as_millis()).expect("minutes"))?;
     Ok(())
 }
 

@@ -15,9 +15,10 @@ use serde_json::{Value, json};
 
 use super::lock;
 use crate::app::CliInvocation;
+use crate::args::field::clap_parser;
 use crate::args::input::{self, InputContent};
 use crate::args::parsers::duration_in;
-use crate::args::quantity::in_millis;
+use crate::args::quantity::{in_millis, millis_or_never};
 use crate::client::connection::{ApiConnection, Control, RequestTimeouts};
 use crate::client::wait::{self, WaitOptions};
 use crate::error::{CHECK_PATH_HINT, CliError, Code};
@@ -82,7 +83,7 @@ pub(crate) struct RotateCaArgs {
 /// Flags of `cluster update`.
 #[derive(Debug, Args)]
 #[command(group = clap::ArgGroup::new("settings").required(true).multiple(true)
-    .args(["cert_expiry", "autolock", "key_rotation", "election_timeout", "node_timeout"]))]
+    .args(["cert_expiry", "autolock", "key_rotation", "election_timeout", "node_timeout", "lost_after"]))]
 pub(crate) struct ClusterUpdateArgs {
     /// Validity period of node certificates, from their next renewal: 5m to 365d
     #[arg(long, value_name = "DURATION", value_parser = duration_in(limits::CERTIFICATE_VALIDITY_RANGE))]
@@ -95,6 +96,9 @@ pub(crate) struct ClusterUpdateArgs {
     key_rotation: Option<Duration>,
     #[command(flatten)]
     timeouts: super::TimeoutFlags,
+    /// Time for which a worker must be down before its tasks are replaced, unless their service sets its own [initially 0s]
+    #[arg(long, value_name = "DURATION|never", value_parser = clap_parser(millis_or_never))]
+    lost_after: Option<u64>,
 }
 
 fn parse_on_off(text: &str) -> Result<bool, String> {
@@ -113,6 +117,7 @@ pub(super) async fn update(update: ClusterUpdateArgs, app: &mut CliInvocation<'_
         key_rotation_ms: update.key_rotation.map_or(0, in_millis),
         election_timeout_ms: update.timeouts.election_timeout.map_or(0, in_millis),
         node_timeout_ms: update.timeouts.node_timeout.map_or(0, in_millis),
+        lost_after_ms: update.lost_after,
     };
     let mut connection = app.connect()?;
     let updated = connection.change("cluster", request, Control::update_cluster);

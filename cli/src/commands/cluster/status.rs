@@ -6,6 +6,7 @@ use serde_json::{Value, json};
 
 use super::ca;
 use crate::app::CliInvocation;
+use crate::args::quantity::millis_or_never_text;
 use crate::commands::node::ClusterHost;
 use crate::error::CliError;
 use crate::output::{lines, table, text};
@@ -282,6 +283,7 @@ fn json(status: &ClusterStatus) -> Value {
         "level": status.feature_version,
         "election_timeout_ms": status.election_timeout_ms,
         "node_timeout_ms": status.node_timeout_ms,
+        "lost_after": millis_or_never_text(status.lost_after_ms),
         "roots": status.roots.iter()
             .map(|der| bulkhead_proto::Digest::of(der).to_string()).collect::<Vec<_>>(),
         "signers": ca::signers_json(&status.signers),

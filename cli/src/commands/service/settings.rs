@@ -69,6 +69,10 @@ struct RolloutFlags {
     /// Reset the restart count once a task has run for this long
     #[arg(long, value_name = "DURATION", value_parser = clap_parser(millis))]
     restart_window: Option<u64>,
+    /// Time for which a node must be down before its tasks are replaced. An empty value restores the cluster's
+    /// setting
+    #[arg(long, value_name = "DURATION|never", value_parser = value::lost_after)]
+    lost_after: Option<value::LostAfter>,
     /// Do not replace a task that the cluster stopped or whose node was lost. With --restart-condition none,
     /// work is never started twice; without this flag, work is done at least once
     #[arg(long, value_name = "true|false", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
@@ -105,6 +109,7 @@ impl RolloutFlags {
         restart.delay_ms = self.restart_delay.unwrap_or(restart.delay_ms);
         restart.max_attempts = self.restart_max_attempts.unwrap_or(restart.max_attempts);
         restart.window_ms = self.restart_window.unwrap_or(restart.window_ms);
+        restart.lost_after_ms = self.lost_after.unwrap_or(restart.lost_after_ms);
         restart.once = self.at_most_once.unwrap_or(restart.once);
         if let Some(cron) = &self.schedule {
             if spec.schedule.is_none() && self.restart_condition.is_none() {

@@ -9,11 +9,20 @@ use bulkhead_proto::wire::{
 };
 use bulkhead_proto::{limits, signal};
 
-use crate::args::field::member_name;
+use crate::args::field::{clap_parser, member_name};
+use crate::args::quantity::millis_or_never;
 
 // Clap treats a `Vec` field as a repeatable flag, so a flag whose single value is a list needs a type alias.
 pub(super) type Command = Vec<String>;
 pub(super) type Ports = Vec<PublishedPort>;
+
+/// The value of `--lost-after` in milliseconds, or `None` for the cluster's setting.
+pub(super) type LostAfter = Option<u64>;
+
+pub(super) fn lost_after(text: &str) -> Result<LostAfter, String> {
+    let given = Some(text).filter(|text| !text.is_empty());
+    given.map(clap_parser(millis_or_never)).transpose()
+}
 
 pub(super) fn scale(text: &str) -> Result<(String, u32), String> {
     let (service, count) = text

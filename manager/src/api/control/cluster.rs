@@ -69,6 +69,9 @@ pub(super) fn update(
     if timeouts != current {
         timeouts.store(new.settings.get_or_insert_default());
     }
+    if let Some(lost_after_ms) = request.lost_after_ms {
+        new.settings.get_or_insert_default().lost_after_ms = lost_after_ms;
+    }
     match request.autolock {
         Some(true) if autolock::generation(cluster) == 0 && autolock::pending(cluster) == 0 => {
             new.autolock = Some(renewed().map_err(|error| autolock_error(&error))?);

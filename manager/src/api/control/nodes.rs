@@ -250,7 +250,10 @@ fn remove_record(
     check_not_needed_for_quorum(node, request.force, raft)?;
     let tasks = state.users_of::<Task>(node).filter(|task| task.is_live()).count();
     let is_drained = node.availability() == Availability::Drain && tasks == 0;
-    let is_connected = matches!(node.status(), NodeStatus::Ready | NodeStatus::NotReady);
+    let is_connected = matches!(
+        node.status(),
+        NodeStatus::Ready | NodeStatus::NotReady | NodeStatus::Suspect
+    );
     if node.role().runs_tasks() && is_connected && !is_drained && !request.force {
         return Err(Code::InUse.to_status(
             format!(

@@ -17,7 +17,7 @@ use super::object::{StateObject, current_spec, find, label};
 use super::{check, grants, networks};
 use crate::controllers::orchestrator::cron;
 use crate::controllers::orchestrator::revision::{self, ServiceRevisionError};
-use crate::queries::find_port_conflict;
+use crate::queries::{find_port_conflict, is_on_down_node};
 use crate::status_error::failed_precondition;
 
 /// Plans a new service.
@@ -247,7 +247,11 @@ fn missing_reference_error<T: StateObject>(status: &Status) -> Status {
 /// Returns the computed fields of a service's list item: replica counts, URLs and the next run.
 pub(super) fn summarize(state: &State, service: &Service, now_ms: i64) -> ListItem {
     let tasks: Vec<&Task> = state.users_of(service).collect();
-    let running: Vec<&Task> = tasks.iter().copied().filter(|task| task.is_serving()).collect();
+    let running: Vec<&Task> = tasks
+        .iter()
+        .copied()
+        .filter(|task| task.is_serving() && !is_on_down_node(state, task))
+        .collect();
     let spec = current_spec(service);
     let done = if spec.is_some_and(runs_to_completion) {
         replicas_done(&tasks)

@@ -70,7 +70,9 @@ pub(super) fn status(context: &Context, state: &State, signers: Option<&SignerCl
         node_certificate_validity_ms: validity_ms(&cluster),
         oldest_certificate_not_after: certificates.min().unwrap_or(0),
         pending_tasks: tasks().filter(|task| task.node_id.is_empty()).count() as u64,
-        running_tasks: tasks().filter(|task| task.state() == TaskState::Running).count() as u64,
+        running_tasks: tasks()
+            .filter(|task| task.state() == TaskState::Running && !queries::is_on_down_node(state, task))
+            .count() as u64,
         node_id: own.map_or_else(Vec::new, |member| member.node.to_wire()),
         feature_version: cluster.feature_version,
         applied: state.index(),
@@ -79,6 +81,7 @@ pub(super) fn status(context: &Context, state: &State, signers: Option<&SignerCl
         audit: Some(state.audit().head().to_wire()),
         election_timeout_ms: as_millis(queries::timeouts(state).election),
         node_timeout_ms: as_millis(queries::timeouts(state).node),
+        lost_after_ms: cluster.settings.unwrap_or_default().lost_after_ms,
         epoch: cluster.epoch,
         recovery_key: cluster.recovery_key,
         reenroll_until: cluster.reenroll_until,

@@ -11,6 +11,7 @@ use super::check;
 use super::list::{page, to_list_item};
 use super::object::{StateObject, current_spec, find, find_if_named, id_text, label};
 use crate::controllers::scheduler::{self, SchedulerCache};
+use crate::queries::is_on_down_node;
 use crate::workers::endpoints;
 
 /// Returns the tasks that match the request, ordered by id.
@@ -49,6 +50,7 @@ pub(super) fn list_details(state: &State, task: &Task) -> ListItem {
         }),
         image_name: image.map_or_else(String::new, |image| image.name.clone()),
         spec: spec.cloned(),
+        node_is_down: is_on_down_node(state, task),
         ..Default::default()
     }
 }

@@ -261,8 +261,8 @@ impl PendingChanges {
             });
             (self.grants_changed, self.capacity_changed) = (true, true);
         } else if let Some((old, new)) = difference.of::<Cluster>() {
-            let history = |cluster: &Cluster| cluster.settings.as_ref().map(|settings| settings.task_history);
-            if old.map(history) != new.map(history) {
+            let settings = |cluster: &Cluster| cluster.settings;
+            if old.map(settings) != new.map(settings) {
                 self.mark_matching_dirty(state, |_| true);
             }
         }

@@ -78,12 +78,13 @@ fn global_slots(state: &State, service: &Service, spec: &ServiceSpec, slots: &Sl
         return BTreeSet::new();
     };
     let workers = state.nodes().filter(|node| node.role().runs_tasks());
-    let ready_workers = workers.filter(|node| node.status() == NodeStatus::Ready && request.suits(node));
+    let workers = workers.filter(|node| node.status() == NodeStatus::Ready || node.is_silent());
     let (mut free, mut paused) = (BTreeSet::new(), BTreeSet::new());
-    for node in ready_workers {
+    for node in workers.filter(|node| request.suits(node)) {
         match node.availability() {
-            Availability::Active => drop(free.insert(&*node.id)),
-            Availability::Pause => drop(paused.insert(&*node.id)),
+            Availability::Active if !node.is_silent() => drop(free.insert(&*node.id)),
+            // Like a paused node, a silent node keeps its task but gets no new one.
+            Availability::Active | Availability::Pause => drop(paused.insert(&*node.id)),
             Availability::Drain | Availability::Unspecified => {}
         }
     }

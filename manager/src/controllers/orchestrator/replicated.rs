@@ -6,14 +6,14 @@ use bulkhead_platform::environment::millis;
 use bulkhead_proto::limits;
 use bulkhead_proto::object::{self, current_spec, with_task_template};
 use bulkhead_proto::wire::{self, DesiredState, TaskState, UpdateState};
-use bulkhead_raft::state::{State, replace, unchanged};
+use bulkhead_raft::state::State;
 
 use super::DirtySlots;
 use super::cron::DueCronRuns;
 use super::desired_slots::{DesiredSlots, next_dependency_check};
 use super::enforcer::{EvictionDecision, PlacementRules};
 use super::restart::{self, RestartDecision};
-use super::{drain, revision, task, update};
+use super::{drain, outage, revision, task, update};
 use crate::controllers::scheduler::SchedulerCache;
 use crate::plan::{Plan, Step};
 use crate::queries::find_port_conflict;
@@ -74,28 +74,15 @@ pub(crate) fn plan(
 ) -> Plan {
     let state = cache.state();
     let slots = collect_slots(cache, service, dirty);
-    let tasks = slots.values().flatten();
-    let mut plan: Plan = tasks.filter_map(|task| mark_lost(state, task, now_ms)).collect();
+    let mut plan = outage::plan(state, service, &slots, now_ms);
+    if !plan.steps.is_empty() {
+        return plan; // the slots stay dirty, and the next pass sees them with these changes
+    }
     match ReconcilePass::new(state, service, now_ms) {
         Some(pass) => plan.append(pass.run(&slots, dirty)),
         None => *dirty = DirtySlots::default(), // the service has no spec
     }
     plan
-}
-
-/// Marks a live task as lost if its node is down, so that a replacement starts on another node.
-fn mark_lost(state: &State, task: &wire::Task, now_ms: i64) -> Option<Step> {
-    let node = task
-        .is_live()
-        .then(|| state.by_id::<wire::Node>(&task.node_id))??;
-    (node.status() == wire::NodeStatus::Down).then(|| {
-        let reason = format!("node {} is down: {}", node.name, node.status_reason);
-        Step {
-            // Do not apply if the node has reconnected in the meantime.
-            preconditions: vec![unchanged(node)],
-            changes: vec![replace(task::lost(task, &reason, now_ms))],
-        }
-    })
 }
 
 /// One reconciliation pass over one service.
@@ -260,18 +247,13 @@ impl<'a> ReconcilePass<'a> {
 
     /// Builds a new task.
     fn task(&self, slot: u32, attempt: u32, spec_version: u64) -> wire::Task {
-        wire::Task {
-            id: task::id(&self.service.id, slot, attempt),
-            slot,
-            attempt,
-            service_id: self.service.id.clone(),
+        task::new(
+            self.state,
+            &self.service.id,
+            (slot, attempt),
             spec_version,
-            desired: DesiredState::Running.into(),
-            desired_since: self.now_ms,
-            // The earliest index at which the task can be committed, so later tasks get higher fences.
-            fence: self.state.index() + 1,
-            ..Default::default()
-        }
+            self.now_ms,
+        )
     }
 
     /// Marks for removal the tasks of a slot (replica position) that the service no longer needs. The slot's
@@ -295,6 +277,14 @@ impl<'a> ReconcilePass<'a> {
     fn reconcile_slot(&self, tasks: &[&wire::Task], renew: bool, waits_to_move: bool) -> Option<Step> {
         let (latest_task, older) = tasks.split_last()?;
         let mut step = self.step();
+        if outage::is_pending_replacement(latest_task) {
+            // The task on the down node keeps the slot, unless it would have to stop on any node.
+            let stranded = older.last()?;
+            if renew || self.eviction(stranded) == EvictionDecision::Immediate {
+                self.shut_down(stranded, &mut step);
+            }
+            return step.if_any();
+        }
         let eviction = match self.eviction(latest_task) {
             EvictionDecision::Graceful if waits_to_move => EvictionDecision::No,
             eviction => eviction,

@@ -1,6 +1,7 @@
 //! Derives task ids, and implements the task transitions that managers make.
 
 use bulkhead_proto::wire::{self, DesiredState, TaskState};
+use bulkhead_raft::state::State;
 use sha2::{Digest as _, Sha256};
 
 /// Returns whether the task cannot be running: it has terminated or was never assigned.
@@ -18,6 +19,28 @@ pub(super) fn id(service: &[u8], slot: u32, attempt: u32) -> Vec<u8> {
         .chain_update(attempt.to_be_bytes())
         .finalize();
     digest[..16].to_vec()
+}
+
+/// Builds a pending task for one attempt of a slot.
+pub(super) fn new(
+    state: &State,
+    service_id: &[u8],
+    (slot, attempt): (u32, u32),
+    spec_version: u64,
+    now_ms: i64,
+) -> wire::Task {
+    wire::Task {
+        id: id(service_id, slot, attempt),
+        slot,
+        attempt,
+        service_id: service_id.to_vec(),
+        spec_version,
+        desired: DesiredState::Running.into(),
+        desired_since: now_ms,
+        // The earliest index at which the task can be committed, so later tasks get higher fences.
+        fence: state.index() + 1,
+        ..Default::default()
+    }
 }
 
 /// Returns the task with its desired state advanced to `desired`. An unassigned task is also marked as shut down,

@@ -3,5 +3,6 @@
 mod cases;
 mod cluster;
 mod converge;
+mod outages;
 mod planned_moves;
 mod updates;

@@ -16,6 +16,7 @@ use super::ranking::NodeRanking;
 use super::reservations::{NodeIndex, TentativeReservations};
 use super::volumes::{VolumeConstraint, VolumePlacements, has_volumes};
 use crate::controllers::orchestrator::can_overlap_when_moved;
+use crate::controllers::orchestrator::outage::{StrandedTask, is_pending_replacement};
 use crate::plan::{Plan, Step};
 use crate::queries::spec_of;
 
@@ -65,6 +66,10 @@ pub(crate) fn plan(cache: &SchedulerCache, now_ms: i64) -> Plan {
             plan.is_partial = true;
             break;
         }
+        let replaced = StrandedTask::replaced_by(cache.state(), task);
+        if replaced.is_none() && is_pending_replacement(task) {
+            continue; // it is no longer needed, and the orchestrator deletes it
+        }
         let group = match &mut group {
             Some(group) if group.includes(task) => group,
             other => match TaskGroup::for_task(cache, task) {
@@ -94,6 +99,9 @@ pub(crate) fn plan(cache: &SchedulerCache, now_ms: i64) -> Plan {
             let version = reservations.node_info(node_index).summary().version;
             step.preconditions
                 .push(unchanged_since(record.to_wire(), version));
+            if let Some(replaced) = replaced.filter(|_| !is_injected(Bug::RunsTaskTwice)) {
+                replaced.mark_lost(&mut step, now_ms);
+            }
             for victim in &candidate.victims {
                 preemption::preempt_task(group.request.spec, victim, now_ms, &mut step);
             }

@@ -73,7 +73,7 @@ pub(super) async fn run(mesh: Arc<Mesh>, node: NodeId, listen_address: SocketAdd
                 }
             }
         }
-        let has_routes = now.has_remote_ingress || !now.local_tasks.is_empty();
+        let has_routes = now.has_remote_ingress() || !now.local_tasks.is_empty();
         let wake = next_wake_time(Instant::now(), retry, has_routes, mesh.identities.next_renewal());
         tokio::select! {
             biased;
@@ -95,7 +95,7 @@ fn required_identities(table: &RoutingTable, node: NodeId) -> BTreeMap<SourceTas
         (Some(task), workload::WorkloadPath::Task { service, task })
     });
     let ingress = table
-        .has_remote_ingress
+        .has_remote_ingress()
         .then_some((None, workload::WorkloadPath::Ingress(node)));
     tasks.chain(ingress).collect()
 }
@@ -127,14 +127,13 @@ async fn apply_table(
                     .values()
                     .any(|service| service.tasks.contains_key(&destination))
         }
-        None => table.has_remote_ingress,
+        None => table.has_remote_ingress(),
     });
     lock(&mesh.balancers).retain(|name, _| services.contains_key(name));
     for (name, destination) in services {
         let tasks = destination
-            .tasks
-            .iter()
-            .map(|(task, at)| table.backend(*task, *at));
+            .preferred_tasks()
+            .map(|(task, at)| table.backend(task, at));
         lock(&mesh.service_balancer(name)).set(&tasks.collect::<Vec<_>>());
     }
     let mut failed = Ok(());

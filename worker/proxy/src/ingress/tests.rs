@@ -262,7 +262,7 @@ fn replicas_of_a_service_share_its_published_port() {
 }
 
 #[test]
-fn ingress_backends_include_remote_tasks_and_exclude_stopping_ones() {
+fn ingress_backends_include_remote_tasks_and_avoid_stopping_and_suspect_ones() {
     let service = |name: &str, host, tasks: &[u8]| PublishedService {
         name: name.into(),
         ports: vec![port(host, 80)],
@@ -271,11 +271,12 @@ fn ingress_backends_include_remote_tasks_and_exclude_stopping_ones() {
             .map(|n| TaskEndpoint {
                 task_id: vec![*n; 16],
                 address: "192.0.2.1:7444".into(),
+                suspect: *n >= 4,
             })
             .collect(),
     };
     let every = vec![
-        service("web", 8080, &[1, 3]),
+        service("web", 8080, &[1, 3, 6]),
         service("shop", 80, &[4]),
         service("other", 8080, &[5]),
     ];

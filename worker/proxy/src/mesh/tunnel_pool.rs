@@ -22,6 +22,7 @@ pub(crate) type TunnelSlot = Arc<tokio::sync::Mutex<Option<(Arc<workload::Svid>,
 struct PooledConnection {
     slot: TunnelSlot,
     last_used: Instant,
+    created: Instant,
 }
 
 /// Tunnels to tasks on other nodes, keyed by source and destination task.
@@ -38,6 +39,15 @@ impl TunnelPool {
         });
     }
 
+    /// Removes a tunnel if it was created before the time `before`. Its open streams run to completion.
+    pub(crate) fn evict(&self, source: SourceTask, destination: TaskId, before: Instant) {
+        let mut pool = lock(&self.0);
+        let key = (source, destination);
+        if pool.get(&key).is_some_and(|entry| entry.created < before) {
+            pool.remove(&key);
+        }
+    }
+
     pub(crate) fn slot_for(&self, source: SourceTask, destination: TaskId) -> TunnelSlot {
         let mut pool = lock(&self.0);
         let entry = pool
@@ -45,6 +55,7 @@ impl TunnelPool {
             .or_insert_with(|| PooledConnection {
                 slot: TunnelSlot::default(),
                 last_used: Instant::now(),
+                created: Instant::now(),
             });
         entry.last_used = Instant::now();
         entry.slot.clone()

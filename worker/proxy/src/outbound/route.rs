@@ -18,6 +18,8 @@ use tokio::time::{Instant, sleep, timeout};
 /// The minimum and maximum number of attempts to find a service replica that accepts a connection. Within
 /// this range, the proxy makes as many attempts as the service has replicas.
 const ATTEMPTS: std::ops::RangeInclusive<usize> = 3..=16;
+/// Maximum timeout of one attempt. The timeout grows with each attempt, for replicas on distant nodes.
+const MAX_CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// Delay between attempts after an error that may be transient.
 const RETRY_DELAY: Duration = Duration::from_millis(200);
 
@@ -72,12 +74,18 @@ impl Mesh {
     }
 
     /// Waits until the policy no longer allows the source task to connect to the destination. This does not
-    /// apply to external clients, because only the destination node authorizes them.
+    /// apply to external clients, because only the destination node authorizes them. A connection outlives
+    /// the removal of its task from the service's endpoints, so that a stopping task can finish its requests.
     async fn revoked(&self, from: ConnectionOrigin) {
         match from {
             ConnectionOrigin::Task { task, to } => {
+                let service = self
+                    .table()
+                    .resolve_target(task, to)
+                    .map(|target| target.service.to_owned());
+                let Some(service) = service else { return };
                 wait_for_table(self.table.subscribe(), |table| {
-                    table.resolve_target(task, to).is_none()
+                    !table.may_connect(task, &service, to.port())
                 })
                 .await
             }
@@ -122,15 +130,22 @@ impl Mesh {
         let (mut tried, mut last) = (Vec::new(), io::ErrorKind::NotFound);
         let restart_deadline = Instant::now() + LAUNCHER_RESTART_TIMEOUT;
         let mut attempts_left = replicas.clamp(*ATTEMPTS.start(), *ATTEMPTS.end());
+        let mut connect_timeout = CONNECT_TIMEOUT;
         while attempts_left > 0 {
             let Some(backend) = lock(balancer).acquire(&tried) else {
                 break;
             };
             let lease = BackendLease { balancer, backend };
-            let error = match timeout(CONNECT_TIMEOUT, self.connect_replica(from, backend)).await {
+            let started = Instant::now();
+            let error = match timeout(connect_timeout, self.connect_replica(from, backend)).await {
                 Ok(Ok(connection)) => return Ok((lease, connection)),
                 Ok(Err(error)) => error,
-                Err(_elapsed) => io::ErrorKind::TimedOut.into(),
+                Err(_elapsed) => {
+                    // After an outage, TCP may wait for minutes before it retransmits on the pooled tunnel.
+                    self.pool.evict(from.source_task(), backend.task, started);
+                    connect_timeout = MAX_CONNECT_TIMEOUT.min(connect_timeout + CONNECT_TIMEOUT);
+                    io::ErrorKind::TimedOut.into()
+                }
             };
             tracing::debug!(task.id = %backend.task, %error, "could not connect to a replica of the destination service");
             // A connection needs a socket from the replica's launcher. An attempt that waited for a restarting launcher does not count.

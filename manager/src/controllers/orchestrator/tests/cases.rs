@@ -299,11 +299,12 @@ fn global_service_runs_one_task_per_eligible_node() {
         .collect();
 
     // Changes to one node do not affect the tasks on the others.
+    let before = cluster.tasks();
     cluster.disconnect_node(1);
     cluster.run(10);
-    assert_eq!((nodes(&cluster), replicas(&cluster)), (vec![2, 3], Some(2)));
     cluster.reconnect_node(1);
     cluster.run(10);
+    assert_eq!(cluster.tasks(), before, "a down node keeps its task");
     assert_eq!((nodes(&cluster), replicas(&cluster)), (vec![1, 2, 3], Some(3)));
     cluster.change_node(1, |node| node.availability = Availability::Drain.into());
     cluster.run(10);
@@ -345,7 +346,7 @@ fn node_is_marked_ready_or_down_according_to_its_heartbeats() {
     cluster.disconnect_node(3);
     let plan_for = |cluster: &TestCluster, alive: &[u8], verdict: LivenessVerdict| {
         let alive = alive.iter().map(|&node| id(node)).collect();
-        plan_node_status(&cluster.state, &alive, &verdict, 7).steps
+        plan_node_status(&cluster.state, &alive, &[id(1)].into(), &verdict, 7).steps
     };
     let down = || LivenessVerdict::Down([id(2)].into());
     let steps = plan_for(&cluster, &[1, 3], down());
@@ -371,7 +372,7 @@ fn node_is_marked_ready_or_down_according_to_its_heartbeats() {
     cluster.commit(|all| *all = step);
     assert_eq!(plan_for(&cluster, &[3], frozen()), []);
     let node = cluster.state.node(id(1)).expect("the node exists");
-    assert_eq!(node.status(), NodeStatus::Ready);
+    assert_eq!(node.status(), NodeStatus::Suspect);
     assert!(node.status_reason.starts_with("no heartbeats"));
     assert_eq!(
         plan_for(&cluster, &[1, 3], down()).len(),

@@ -9,7 +9,7 @@ use bulkhead_proto::{NodeId, ServiceId, limits};
 use bulkhead_raft::state::{Key, State, StateObject as _};
 use prost::Message as _;
 
-use super::super::{plan, revision, task};
+use super::super::{outage, plan, revision, task};
 use crate::controllers::leader::{WorkQueue, pack};
 use crate::controllers::orchestrator::DirtySlots;
 use crate::controllers::scheduler::SchedulerCache;
@@ -105,6 +105,18 @@ impl TestCluster {
         if rejection.is_none() {
             let used_once = creates.into_iter().all(|id| self.created.insert(id));
             assert!(used_once, "an id is used once");
+            // A pending replacement may be deleted and created again, because no worker has seen it.
+            for task in self
+                .state
+                .tasks()
+                .filter(|task| !task.replaces_task_id.is_empty())
+            {
+                if task.node_id.is_empty() {
+                    self.created.remove(&task.id);
+                } else {
+                    self.created.insert(task.id.clone());
+                }
+            }
         }
         let released = self
             .state
@@ -205,7 +217,11 @@ impl TestCluster {
     /// Makes a node unreachable and marks it as down.
     pub(super) fn disconnect_node(&mut self, node: u8) {
         self.reachable.remove(&node);
-        self.change_node(node, |node| node.status = wire::NodeStatus::Down.into());
+        let now_ms = self.now_ms;
+        self.change_node(node, |node| {
+            node.status = wire::NodeStatus::Down.into();
+            node.status_since = now_ms;
+        });
     }
 
     pub(super) fn reconnect_node(&mut self, node: u8) {
@@ -306,6 +322,7 @@ impl TestCluster {
             let wanted = tasks
                 .iter()
                 .filter(|task| task.is_live() && task.desired() == DesiredState::Running)
+                .filter(|task| !outage::is_pending_replacement(task))
                 .count();
             assert!(
                 may_run <= max_running_per_slot && wanted <= max_running_per_slot,

@@ -1,0 +1,127 @@
+//! Decides what happens to the tasks of a node that is down.
+//!
+//! A task on a down node is *stranded*: it may still be running. Once its service's `lost_after` time has
+//! passed, the orchestrator creates a pending *replacement*. The scheduler marks the stranded task as lost in
+//! the transaction that assigns the replacement to a node, so a slot never has two tasks that are meant to run.
+//! If the node returns first, the replacement is deleted and the task is kept. A task that can run on no other
+//! node therefore survives an outage of any length.
+
+use bulkhead_proto::mutants::{Bug, is_injected};
+use bulkhead_proto::object::current_spec;
+use bulkhead_proto::wire::{DesiredState, Node, NodeStatus, Service, ServiceSpec, Task};
+use bulkhead_raft::state::State;
+
+use super::replicated::Slots;
+use super::task;
+use crate::plan::{Plan, Step};
+
+/// A live task on a node that is down.
+#[derive(Clone, Copy)]
+pub(crate) struct StrandedTask<'a> {
+    task: &'a Task,
+    node: &'a Node,
+}
+
+impl<'a> StrandedTask<'a> {
+    fn of(state: &'a State, task: &'a Task) -> Option<Self> {
+        let node = task.is_live().then(|| state.by_id::<Node>(&task.node_id))??;
+        let is_down = node.status() == NodeStatus::Down
+            || node.is_silent() && is_injected(Bug::ReplacesTasksOfSuspectNode);
+        is_down.then_some(Self { task, node })
+    }
+
+    /// Returns the task that `replacement` takes over from, if that task is still stranded and meant to run.
+    pub(crate) fn replaced_by(state: &'a State, replacement: &Task) -> Option<Self> {
+        let task = state.by_id::<Task>(&replacement.replaces_task_id)?;
+        Self::of(state, task).filter(|_| task.desired() < DesiredState::Shutdown)
+    }
+
+    /// Adds the changes that mark the task as lost to `step`.
+    pub(crate) fn mark_lost(self, step: &mut Step, now_ms: i64) {
+        self.require_unchanged(step);
+        let reason = format!("node {} is down: {}", self.node.name, self.node.status_reason);
+        step.replace(task::lost(self.task, &reason, now_ms));
+    }
+
+    /// Makes `step` fail if the node has reconnected in the meantime.
+    fn require_unchanged(self, step: &mut Step) {
+        step.unless_changed(self.node);
+        step.unless_changed(self.task);
+    }
+
+    /// Returns the time from which the task may be replaced, in Unix milliseconds, or `None` for never.
+    fn replaceable_at(self, state: &State, spec: &ServiceSpec) -> Option<i64> {
+        let of_service = spec.restart.and_then(|policy| policy.lost_after_ms);
+        let of_cluster = || Some(state.cluster()?.settings?.lost_after_ms);
+        match of_service.or_else(of_cluster).unwrap_or(0) {
+            0 => Some(i64::MIN), // the clock of the leader that marked the node as down does not matter
+            delay_ms => self.node.status_since.checked_add_unsigned(delay_ms),
+        }
+    }
+
+    /// Builds the pending task that takes over the slot. It does not count as a restart.
+    fn replacement(self, state: &State, now_ms: i64) -> Task {
+        let stranded = self.task;
+        Task {
+            restarts: stranded.restarts,
+            replaces_task_id: stranded.id.clone(),
+            ..task::new(
+                state,
+                &stranded.service_id,
+                (stranded.slot, stranded.attempt + 1),
+                stranded.spec_version,
+                now_ms,
+            )
+        }
+    }
+}
+
+/// Returns whether a task is meant to replace a stranded task, and has no node yet.
+pub(crate) fn is_pending_replacement(task: &Task) -> bool {
+    !task.replaces_task_id.is_empty() && task.node_id.is_empty() && task.is_live()
+}
+
+/// Plans the changes to the stranded tasks in `slots` and to their pending replacements.
+pub(super) fn plan(state: &State, service: &Service, slots: &Slots<'_>, now_ms: i64) -> Plan {
+    let mut plan = Plan::default();
+    let Some(spec) = current_spec(service) else {
+        return plan;
+    };
+    let is_due = |stranded: StrandedTask<'_>| {
+        stranded
+            .replaceable_at(state, spec)
+            .is_some_and(|at| at <= now_ms)
+    };
+    for (slot, tasks) in slots {
+        if let Some(replacement) = tasks.last().filter(|task| is_pending_replacement(task)) {
+            // No worker has seen the replacement, so its attempt number can be used again.
+            if !StrandedTask::replaced_by(state, replacement).is_some_and(is_due) {
+                plan.steps.push(Step::deleting(*replacement));
+            }
+            continue;
+        }
+        for stranded in tasks.iter().filter_map(|task| StrandedTask::of(state, task)) {
+            let desired = stranded.task.desired();
+            if desired < DesiredState::Remove && !is_due(stranded) {
+                let due_at = stranded.replaceable_at(state, spec);
+                due_at.into_iter().for_each(|at| plan.wake_at(at));
+                continue;
+            }
+            let is_latest = tasks.last().is_some_and(|latest| latest.id == stranded.task.id);
+            let is_alone = is_latest && tasks.iter().filter(|task| !task::is_over(task)).count() == 1;
+            let runs_once = spec.restart.is_some_and(|policy| policy.once);
+            // The run of a scheduled job must end, because it would hold up all later runs.
+            let blocks_schedule = runs_once && spec.schedule.is_some();
+            let mut step = Step::default();
+            step.unless_changed(service);
+            if desired >= DesiredState::Shutdown || !is_alone || blocks_schedule {
+                stranded.mark_lost(&mut step, now_ms);
+            } else if !runs_once && !spec.global && !service.removing && *slot <= spec.replicas {
+                stranded.require_unchanged(&mut step);
+                step.create(stranded.replacement(state, now_ms));
+            }
+            plan.steps.extend(step.if_any());
+        }
+    }
+    plan
+}
