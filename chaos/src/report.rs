@@ -319,7 +319,9 @@ fn evaluate_rule(
         InvariantRule::NodesRejoin | InvariantRule::DesiredTasksRunning => {
             counts[RunEventCounter::ConvergenceChecks] > 0
         }
-        InvariantRule::ValidPlacement => counts[RunEventCounter::AssignedTasks] > 0,
+        InvariantRule::ValidPlacement | InvariantRule::OneTaskPerSlot => {
+            counts[RunEventCounter::AssignedTasks] > 0
+        }
         _ => true,
     };
     let violations = broken.iter().filter(|(_, violation)| violation.rule == rule);

@@ -59,6 +59,10 @@ pub(crate) enum InvariantRule {
     DesiredTasksRunning,
     /// A task is assigned only to a node that is active, meets the constraints and has enough capacity.
     ValidPlacement,
+    /// A node is told to run a task only after the earlier tasks of its slot have terminated or were marked as lost.
+    OneTaskPerSlot,
+    /// A worker's short outage restarts no task. A long one restarts no task that can run only on that worker.
+    TasksSurviveOutages,
     /// No manager, even a partitioned one, serves a client whose key was revoked.
     RevokedClientsDenied,
 }
@@ -121,6 +125,8 @@ impl InvariantRule {
                 "after all faults are reverted, the desired tasks are running",
             ),
             Self::ValidPlacement => (WIRE, "a task is assigned only to an eligible node"),
+            Self::OneTaskPerSlot => (WIRE, "a replica never runs twice"),
+            Self::TasksSurviveOutages => (WIRE, "a worker's outage restarts no task without need"),
             Self::RevokedClientsDenied => (WIRE, "no manager serves a client whose key was revoked"),
         }
     }

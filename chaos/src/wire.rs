@@ -11,6 +11,7 @@ mod ledger;
 mod machines;
 mod nemesis;
 mod operator;
+mod outage;
 mod sandbox;
 #[cfg(test)]
 mod tests;
@@ -26,6 +27,7 @@ use bulkhead_raft::state::State;
 
 use self::machines::{ProcessState, SimDaemonMachine};
 use self::operator::{SimOperatorContext, SimulationPhase};
+use self::outage::WorkerOutage;
 use crate::counts::RunEventCounter;
 use crate::rules::InvariantRule;
 use crate::sim::record::{EventKind, SimRecorder, SimRunResult};
@@ -147,6 +149,12 @@ impl DaemonSimulation<'_> {
         let should_continue = || phase.get() != SimulationPhase::Finished && !record.violated();
         while phase.get() == SimulationPhase::Starting {
             self.step();
+        }
+        if phase.get() == SimulationPhase::Quiet {
+            if let Some(outage) = WorkerOutage::of(&record.plan) {
+                self.run_outage(outage);
+            }
+            phase.set(SimulationPhase::Faults);
         }
         let pauses = SimRng::new(record.plan.seed, 5);
         let mut next = self.sim.elapsed();

@@ -3,7 +3,9 @@
 use bulkhead_identity::Certificate;
 use bulkhead_manager::ca::trust;
 use bulkhead_proto::NodeId;
-use bulkhead_proto::wire::{Availability, Constraint, Kind, Node, Service, ServiceSpec, Task, TaskState};
+use bulkhead_proto::wire::{
+    Availability, Constraint, DesiredState, Kind, Node, Service, ServiceSpec, Task, TaskState,
+};
 use bulkhead_raft::state::{Key, State, StateObject as _};
 
 use crate::counts::RunEventCounter;
@@ -25,6 +27,17 @@ pub(super) fn check(older: &State, state: &State, record: &SimRecorder) {
                 let why = format!("slot {} was assigned to {}, which {why}", task.slot, node.name);
                 record.violation(InvariantRule::ValidPlacement, why);
             }
+        }
+        if let Some((old, Some(task))) = change.of::<Task>()
+            && is_told_to_run(task)
+            && !old.is_some_and(is_told_to_run)
+            && let Some(other) = other_task_in_slot(state, task)
+        {
+            let why = format!(
+                "attempt {} of slot {} was told to run while attempt {} could still run",
+                task.attempt, task.slot, other.attempt
+            );
+            record.violation(InvariantRule::OneTaskPerSlot, why);
         }
         if let Some((old, Some(node))) = change.of::<Node>()
             && has_cert_from_retired_root((older, old), (state, node))
@@ -53,10 +66,29 @@ fn has_cert_from_retired_root((older, old): (&State, Option<&Node>), (state, nod
     clusters.all(|cluster| trust::issuer_key_id(cluster, &certificate).is_empty())
 }
 
+fn is_told_to_run(task: &Task) -> bool {
+    !task.node_id.is_empty() && task.desired() == DesiredState::Running
+}
+
+/// Returns another task of the same slot that has a node and has not terminated. No service in a run starts a
+/// replacement before it stops the old task.
+fn other_task_in_slot<'a>(state: &'a State, task: &Task) -> Option<&'a Task> {
+    let mut tasks = state.users::<Task>(Key::parse(Kind::Service, &task.service_id)?);
+    tasks.find(|other| {
+        other.slot == task.slot
+            && other.attempt < task.attempt
+            && other.is_live()
+            && !other.node_id.is_empty()
+    })
+}
+
 /// Returns the reason why `node` is not eligible for `task`, if there is one.
 fn ineligibility_reason(state: &State, task: &Task, node: &Node) -> Option<String> {
     if node.availability() != Availability::Active {
         return Some("is not active".into());
+    }
+    if node.is_silent() {
+        return Some("is suspect or down".into());
     }
     let id = NodeId::try_from(node.id.as_slice()).ok()?.to_string();
     // The only constraints in a run are on the node ID.

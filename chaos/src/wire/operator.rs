@@ -11,7 +11,7 @@ use bulkhead_harness::client::{Control, ManagerClients, OperatorCredentials, new
 use bulkhead_harness::{nodes, status};
 use bulkhead_identity::{Bundle, Certificate, Credentials, Identity, Key};
 use bulkhead_platform::unix_socket;
-use bulkhead_proto::timeouts::Timeouts;
+use bulkhead_proto::timeouts::{Timeouts, as_millis};
 use bulkhead_proto::wire::local_client::LocalClient;
 use bulkhead_proto::wire::push_blob_request::Message as Part;
 use bulkhead_proto::wire::{
@@ -24,6 +24,7 @@ use tokio::task::spawn_local;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::machines::SimDaemonMachine;
+use super::outage::WorkerOutage;
 use super::{PORT, image};
 use crate::client::{ControlApiClient, IMAGE, RPC_TIMEOUT, WriteRequestOutcome, create_registers};
 use crate::counts::RunEventCounter;
@@ -34,7 +35,7 @@ use crate::sim::record::SimRecorder;
 /// The name of the service that the simulated operator scales. A second service is pinned to the first
 /// worker. Both services use a secret.
 const SERVICE: &str = "work";
-const PINNED: &str = "pinned";
+pub(super) const PINNED: &str = "pinned";
 const SECRET: &str = "password";
 const VALUE: &[u8] = b"what no file may hold";
 /// The memory that each task reserves, in bytes. It is a quarter of a simulated worker's memory.
@@ -55,6 +56,8 @@ const FAILURES_BEFORE_REENROLL: u32 = 4;
 pub(super) enum SimulationPhase {
     /// The first phase of a run, in which the cluster starts.
     Starting,
+    /// The phase of a run in which the operator changes nothing, while a worker may be cut off.
+    Quiet,
     /// The phase of a run in which faults are injected.
     Faults,
     /// The phase of a run after all faults have been reverted.
@@ -119,7 +122,10 @@ async fn operate(
     guest: &OperatorCredentials,
 ) {
     context.record.note("the cluster is up");
-    context.phase.set(SimulationPhase::Faults);
+    context.phase.set(SimulationPhase::Quiet);
+    while context.phase.get() == SimulationPhase::Quiet {
+        sleep(Duration::from_millis(20)).await;
+    }
     let client = |number| context.client(number, operator);
     let workloads =
         (1..=context.record.plan.clients).map(|number| run_workload(context.clone(), client(number)));
@@ -161,7 +167,8 @@ async fn bootstrap_cluster(
         advertise: context.addresses[0].clone(),
         allow_fault_injection: true,
         election_timeout_ms: 0,
-        node_timeout_ms: 0,
+        node_timeout_ms: WorkerOutage::of(&context.record.plan)
+            .map_or(0, |outage| as_millis(outage.node_timeout())),
         operator_csr: key.csr()?,
         operator_id: new_id()?,
         operator_name: "admin".into(),
