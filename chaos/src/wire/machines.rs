@@ -163,6 +163,7 @@ impl SimDaemonMachine {
             name: Some(self.name.clone()),
             send_logs: None,
             send_logs_ca: None,
+            health_address: None,
         };
         let result = worker::run(machine, config, std::future::pending()).await;
         result.map_err(|error| bulkhead_platform::error::error_chain(&error))
