@@ -2,16 +2,19 @@
 //!
 //! ```text
 //! BHBACKUP2\n  length (4)  header  encapsulated key (32)  tag (16)  SHA-256 of all before (32)
-//! { 0 or 1   length (4)   chunk and its tag (16 more) }...      1 is the last one; nothing follows it
+//! { 0 or 1   length (4)   chunk and its tag (16 more) }...      1 is the last one
 //! ```
 //!
-//! Each file has its own HPKE context for the recovery key (RFC 9180, X25519, HKDF-SHA256,
+//! This is one part. A file has a part with the cluster state, followed by a part for each volume.
+//!
+//! Each part has its own HPKE context for the recovery key (RFC 9180, X25519, HKDF-SHA256,
 //! ChaCha20-Poly1305). The first message is empty and has the magic, length and header as associated data,
-//! which binds the header to this file's chunks. Each chunk is then one message whose associated data is its
+//! which binds the header to this part's chunks. Each chunk is then one message whose associated data is its
 //! last-chunk flag, so chunks cannot be reordered, dropped or truncated. The SHA-256 only detects accidental
 //! corruption of the header without the key. The caller defines the contents of the chunks.
 
 use std::fmt;
+use std::io::{self, Read, Seek, SeekFrom};
 
 use bulkhead_proto::limits;
 use bulkhead_proto::wire::BackupHeader;
@@ -208,9 +211,38 @@ pub fn read_header(bytes: &[u8]) -> Result<Option<BackupHeader>, BackupError> {
     Ok(parse_preamble(bytes)?.map(|head| head.header))
 }
 
+/// Returns the offset at which the part that starts at `start` ends, or `None` if the part is truncated or malformed.
+/// This needs no key, and reads only the lengths of the chunks.
+///
+/// # Errors
+/// Fails if the file cannot be read.
+pub fn find_part_end(mut file: impl Read + Seek, start: u64) -> io::Result<Option<u64>> {
+    let file_bytes = file.seek(SeekFrom::End(0))?;
+    let mut read_at = |offset: u64, bytes: usize| {
+        let mut found = Vec::new();
+        file.seek(SeekFrom::Start(offset))?;
+        file.by_ref().take(bytes as u64).read_to_end(&mut found)?;
+        io::Result::Ok(found)
+    };
+    let Ok(Some(preamble)) = parse_preamble(&read_at(start, 2 * limits::MAX_BACKUP_HEADER_BYTES)?) else {
+        return Ok(None);
+    };
+    let mut offset = start + preamble.bytes as u64;
+    loop {
+        let frame = read_at(offset, FRAME_BYTES)?;
+        let (FRAME_BYTES, Some((&last, length))) = (frame.len(), frame.split_first()) else {
+            return Ok(None);
+        };
+        offset += FRAME_BYTES as u64 + read_length(length) as u64;
+        if last != 0 {
+            return Ok((offset <= file_bytes).then_some(offset));
+        }
+    }
+}
+
 type Context = AeadCtxR<ChaCha20Poly1305, HkdfSha256, X25519HkdfSha256>;
 
-/// Decrypts a backup file incrementally.
+/// Decrypts one part of a backup file incrementally.
 pub struct BackupDecryptor<'k> {
     key: &'k RecoveryKey,
     buffer: Vec<u8>,
@@ -220,6 +252,7 @@ pub struct BackupDecryptor<'k> {
     /// The number of the backup's next chunk, from 0.
     next: u64,
     ended: bool,
+    max_bytes: u64,
 }
 
 impl fmt::Debug for BackupDecryptor<'_> {
@@ -238,6 +271,17 @@ impl<'k> BackupDecryptor<'k> {
             opened: None,
             next: 0,
             ended: false,
+            max_bytes: limits::MAX_BACKUP_BYTES,
+        }
+    }
+
+    /// Creates a reader for the part of a volume, which starts at `offset` in the file. Unlike the state, a volume is
+    /// never held in memory, so its size is not limited.
+    pub fn for_volume(key: &'k RecoveryKey, offset: u64) -> Self {
+        Self {
+            offset,
+            max_bytes: u64::MAX,
+            ..Self::new(key)
         }
     }
 
@@ -252,7 +296,7 @@ impl<'k> BackupDecryptor<'k> {
     /// # Errors
     /// [`BackupError`], after which the reader is unusable.
     pub fn push(&mut self, bytes: &[u8]) -> Result<Vec<Zeroizing<Vec<u8>>>, BackupError> {
-        if self.offset + (self.buffer.len() + bytes.len()) as u64 > limits::MAX_BACKUP_BYTES {
+        if self.offset + (self.buffer.len() + bytes.len()) as u64 > self.max_bytes {
             return Err(BackupError::TooLarge);
         }
         self.buffer.extend_from_slice(bytes);
@@ -275,7 +319,7 @@ impl<'k> BackupDecryptor<'k> {
     ///
     /// # Errors
     /// [`BackupError::Truncated`] if the last chunk is missing.
-    pub fn finish(self) -> Result<(), BackupError> {
+    pub fn finish(&self) -> Result<(), BackupError> {
         match self.ended {
             true => Ok(()),
             false => Err(BackupError::Truncated {
@@ -479,6 +523,20 @@ mod tests {
             read(&join(&[&forged, &one, &two]), &key(1), 64),
             Err(BackupError::Header)
         );
+    }
+
+    #[test]
+    fn end_of_a_backup_part_is_found_without_the_key_unless_the_part_is_truncated() {
+        let two_parts = [file(), file()].concat();
+        let part_bytes = file().len();
+        let end = |bytes: &[u8], start: usize| {
+            find_part_end(io::Cursor::new(bytes), start as u64).expect("in memory")
+        };
+        assert_eq!(end(&two_parts, 0), Some(part_bytes as u64));
+        assert_eq!(end(&two_parts, part_bytes), Some(two_parts.len() as u64));
+        for length in part_bytes..two_parts.len() {
+            assert_eq!(end(&two_parts[..length], part_bytes), None, "cut at {length}");
+        }
     }
 
     #[test]

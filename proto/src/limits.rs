@@ -72,6 +72,11 @@ pub const VOLUME_BYTES_MIN: u64 = 16 << 20;
 pub const VOLUME_BYTES_MAX: u64 = 16 << 40;
 /// Size of the encryption key of a sized volume.
 pub const VOLUME_KEY_BYTES: usize = 64;
+/// Default time limit for pausing tasks while their volume is exported.
+pub const VOLUME_PAUSE_TIMEOUT: Duration = Duration::from_secs(60);
+/// The allowed time limits for pausing tasks while their volume is exported.
+pub const VOLUME_PAUSE_TIMEOUT_RANGE: RangeInclusive<Duration> =
+    Duration::from_secs(1)..=Duration::from_secs(3_600);
 /// Maximum size of an encoded service spec.
 pub const MAX_SPEC_BYTES: usize = 64 << 10;
 /// Maximum number of a service's specs that tasks may refer to at once. With [`MAX_SPEC_BYTES`], this ensures

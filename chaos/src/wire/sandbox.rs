@@ -213,6 +213,7 @@ impl SimTaskLauncherState {
             epoch: spec.epoch,
             pid: self.pids,
             started_at_ms: SimClock::Turmoil.wall_millis(),
+            paused_ms: 0,
             state: TaskState::Running,
         };
         let entry = SimTask {

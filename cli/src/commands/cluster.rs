@@ -1,13 +1,13 @@
 //! `cluster`: commands to create, join, leave and inspect the cluster.
 
-mod backup;
+pub(crate) mod backup;
 mod ca;
 mod join;
 pub(crate) mod join_token;
 mod key_ring;
 mod lock;
 mod recover;
-mod recovery_key;
+pub(crate) mod recovery_key;
 mod status;
 
 use std::net::SocketAddr;

@@ -6,23 +6,28 @@
 
 use std::io::{self, Read, Write};
 use std::path::{Path, PathBuf};
+use std::pin::pin;
 
 use bulkhead_proto::wire::copy_files::Way;
 use bulkhead_proto::wire::exec_input::Message as Up;
 use bulkhead_proto::wire::exec_output::Message as Down;
 use bulkhead_proto::wire::{CopyFiles, EndOfInput, ExecCommand, ExecEnd, ExecInput, ExecStart};
 use clap::Args;
+use futures::future::{Either, select};
 use tokio::sync::mpsc;
 use tokio::task::spawn_blocking;
 
 use crate::app::CliInvocation;
 use crate::client::connection::ApiConnection;
-use crate::commands::exec::{ExecOutputStream, input_message, open, unwrap_output};
+use crate::commands::exec::{ExecOutputStream, input_message, open, shell_exit_code, unwrap_output};
 use crate::error::{CliError, CliResultExt as _, Code};
 use crate::output::new_file::parent_directory;
+use crate::output::text;
 
 const CHUNK_BYTES: usize = 32 << 10;
 const CHUNK_QUEUE_CAPACITY: usize = 8;
+/// Maximum number of bytes that are kept from the end of the remote copy process's stderr.
+const MAX_MESSAGE_BYTES: usize = 4 << 10;
 
 /// Flags of `cp`.
 #[derive(Debug, Args)]
@@ -43,138 +48,188 @@ fn parse_task_path(text: &str) -> Option<(&str, &str)> {
 
 pub(crate) async fn run(cp: CopyArgs, app: &mut CliInvocation<'_>) -> Result<(), CliError> {
     let mut connection = app.connect()?;
-    match (parse_task_path(&cp.source), parse_task_path(&cp.target)) {
+    let warnings = match (parse_task_path(&cp.source), parse_task_path(&cp.target)) {
         (Some((task, path)), None) => {
-            let start = start(task.to_owned(), String::new(), Way::Out(path.to_owned()));
+            let start = start_for_task(task, Way::Out(path.to_owned()));
             let target = PathBuf::from(&cp.target);
-            receive(app, &mut connection, start, move |archive| {
-                unpack(archive, &target)
-            })
-            .await
+            receive(&mut connection, start, move |archive| unpack(archive, &target)).await
         }
         (None, Some((task, path))) => {
             let source = PathBuf::from(&cp.source);
             std::fs::metadata(&source).or_unreadable(&source)?;
-            let start = start(task.to_owned(), String::new(), Way::In(path.to_owned()));
-            send(app, &mut connection, start, move |archive| pack(archive, &source)).await
+            let start = start_for_task(task, Way::In(path.to_owned()));
+            send(&mut connection, start, move |archive| pack(archive, &source)).await
         }
         _ => {
             let help = "specify one of them as TASK:PATH, for example web:/var/log";
             let reason = "either the source or the target must be a path in a task, but not both";
             Err(CliError::new(Code::BadField, "cp", reason, help))
         }
+    }?;
+    warnings.print(app);
+    Ok(())
+}
+
+fn start_for_task(task: &str, way: Way) -> CopyRequest {
+    CopyRequest {
+        subject: format!("task {task}"),
+        task: task.to_owned(),
+        volume: String::new(),
+        files: CopyFiles {
+            way: Some(way),
+            ..CopyFiles::default()
+        },
     }
 }
 
-/// Builds the first message of a copy from or to a task or volume. Exactly one of `task` and `volume` is
-/// non-empty.
-pub(crate) fn start(task: String, volume: String, way: Way) -> ExecStart {
-    let command = Some(ExecCommand {
-        copy: Some(CopyFiles { way: Some(way) }),
-        ..Default::default()
-    });
-    ExecStart {
-        task,
-        volume,
-        command,
+/// A copy from or to a task or volume. Exactly one of `task` and `volume` is non-empty.
+#[derive(Debug)]
+pub(crate) struct CopyRequest {
+    /// The task or volume, as errors name it.
+    subject: String,
+    task: String,
+    volume: String,
+    files: CopyFiles,
+}
+
+impl CopyRequest {
+    /// Returns a copy from or to the volume that `selector` matches. Errors call the volume `name`.
+    pub(crate) fn for_volume(name: &str, selector: String, files: CopyFiles) -> Self {
+        Self {
+            subject: format!("volume {name}"),
+            task: String::new(),
+            volume: selector,
+            files,
+        }
+    }
+
+    async fn open(
+        &self,
+        connection: &mut ApiConnection,
+    ) -> Result<(mpsc::Sender<ExecInput>, ExecOutputStream), CliError> {
+        let start = ExecStart {
+            task: self.task.clone(),
+            volume: self.volume.clone(),
+            command: Some(ExecCommand {
+                copy: Some(self.files.clone()),
+                ..ExecCommand::default()
+            }),
+        };
+        open(connection, &self.subject, start).await
+    }
+
+    /// Returns the result of the copy, given how the remote process ended and what it wrote to stderr.
+    fn result(&self, end: &ExecEnd, stderr: &[u8]) -> Result<CopyWarnings, CliError> {
+        let messages = String::from_utf8_lossy(stderr).trim_end().to_owned();
+        if end.exit_code == Some(0) {
+            return Ok(CopyWarnings(messages));
+        }
+        let help = if self.volume.is_empty() {
+            shell_exit_code(end, &self.subject)?;
+            "specify a path that the task's user can read or write"
+        } else {
+            "do not use a partial archive; fix the cause, and repeat the command"
+        };
+        let causes: Vec<&str> = messages.lines().chain([&*end.error]).collect();
+        let causes = text::joined(&causes, "; ");
+        let reason = format!(
+            "the copy is incomplete: {}",
+            text::or(&causes, "it was interrupted")
+        );
+        Err(CliError::new(Code::Unreadable, &self.subject, reason, help))
+    }
+}
+
+/// The warnings of a successful copy, for example about a socket that was skipped.
+#[derive(Debug)]
+#[must_use]
+pub(crate) struct CopyWarnings(String);
+
+impl CopyWarnings {
+    pub(crate) fn print(self, app: &mut CliInvocation<'_>) {
+        self.0.lines().for_each(|line| app.info(line));
     }
 }
 
 /// Downloads an archive and passes it to `consume`.
 pub(crate) async fn receive(
-    app: &mut CliInvocation<'_>,
     connection: &mut ApiConnection,
-    start: ExecStart,
+    request: CopyRequest,
     consume: impl FnOnce(ArchiveReader) -> io::Result<()> + Send + 'static,
-) -> Result<(), CliError> {
-    let subject = copy_subject(&start);
-    let (_up, mut outputs) = open(connection, &subject, start).await?;
+) -> Result<CopyWarnings, CliError> {
+    let (_up, mut outputs) = request.open(connection).await?;
     let (to, parts) = mpsc::channel(CHUNK_QUEUE_CAPACITY);
     let part = Vec::new();
-    let consumed = spawn_blocking(|| consume(ArchiveReader { parts, part }));
-    let end = pump_output(app, &mut outputs, &subject, Some(to)).await?;
-    let consumed = consumed
-        .await
-        .or_cli_error(Code::Internal, &subject, "try again")?;
-    finish(&end, &subject)?;
-    consumed.or_cli_error(Code::Unwritable, &subject, "choose another local path")
+    let consumed = async {
+        let consumed = spawn_blocking(|| consume(ArchiveReader { parts, part })).await;
+        let consumed = consumed.or_cli_error(Code::Internal, &request.subject, "try again")?;
+        consumed.or_cli_error(Code::Unwritable, &request.subject, "choose another local path")
+    };
+    let download = pump_output(&mut outputs, &request, Some(to));
+    match select(pin!(download), pin!(consumed)).await {
+        // A failed download also makes the consumer fail, so its error comes first.
+        Either::Left((downloaded, consumed)) => {
+            let consumed = consumed.await;
+            downloaded.and_then(|warnings| consumed.map(|()| warnings))
+        }
+        Either::Right((consumed, download)) => {
+            consumed?;
+            download.await
+        }
+    }
 }
 
-/// Uploads the archive that `produce` writes.
+/// Uploads the archive that `produce` writes. `produce` is called once a manager has accepted the copy.
 pub(crate) async fn send(
-    app: &mut CliInvocation<'_>,
     connection: &mut ApiConnection,
-    start: ExecStart,
+    request: CopyRequest,
     produce: impl FnOnce(ArchiveWriter) -> io::Result<()> + Send + 'static,
-) -> Result<(), CliError> {
-    let subject = copy_subject(&start);
-    let (sender, mut outputs) = open(connection, &subject, start).await?;
-    let up = sender.clone(); // closing the stream aborts the copy, so `sender` stays open until the response
-    let produced = spawn_blocking(move || {
-        let produced = produce(ArchiveWriter(up.clone()));
-        // Signal EOF only on success, so that a partial archive is never accepted.
-        if produced.is_ok() {
-            drop(up.blocking_send(input_message(Up::EndOfInput(EndOfInput {}))));
+) -> Result<CopyWarnings, CliError> {
+    // Closing the stream aborts the copy, so `sender` stays open until the response.
+    let (sender, mut outputs) = request.open(connection).await?;
+    let writer = ArchiveWriter(sender.clone());
+    let upload = async {
+        let produced = spawn_blocking(|| produce(writer)).await;
+        match produced.or_cli_error(Code::Internal, &request.subject, "try again")? {
+            // Signal EOF only on success, so that a partial archive is never accepted.
+            Ok(()) => drop(sender.send(input_message(Up::EndOfInput(EndOfInput {}))).await),
+            // The reader stops at the end of the archive, and some tools write padding after it.
+            Err(error) if error.kind() == io::ErrorKind::BrokenPipe => {}
+            failed => failed.or_cli_error(Code::Unreadable, &request.subject, "check the source")?,
         }
-        produced
-    });
-    let end = pump_output(app, &mut outputs, &subject, None).await?;
-    drop(sender);
-    let produced = produced
-        .await
-        .or_cli_error(Code::Internal, &subject, "try again")?;
-    finish(&end, &subject)?;
-    match produced {
-        // The reader stops at the end of the archive, and some tools write padding after it.
-        Err(e) if e.kind() == io::ErrorKind::BrokenPipe => Ok(()),
-        produced => produced.or_cli_error(Code::Unreadable, &subject, "check the source path"),
-    }
+        Ok::<(), CliError>(())
+    };
+    let (warnings, ()) = tokio::try_join!(pump_output(&mut outputs, &request, None), upload)?;
+    Ok(warnings)
 }
 
-fn copy_subject(start: &ExecStart) -> String {
-    if start.volume.is_empty() {
-        format!("task {}", start.task)
-    } else {
-        format!("volume {}", start.volume)
-    }
-}
-
-/// Forwards the stdout of the remote copy process to `parts` and prints its stderr, until that process exits.
+/// Forwards the stdout of the remote copy process to `parts` until that process exits, and returns its result.
 async fn pump_output(
-    app: &mut CliInvocation<'_>,
     outputs: &mut ExecOutputStream,
-    subject: &str,
-    mut parts: Option<mpsc::Sender<Vec<u8>>>,
-) -> Result<ExecEnd, CliError> {
+    request: &CopyRequest,
+    parts: Option<mpsc::Sender<Vec<u8>>>,
+) -> Result<CopyWarnings, CliError> {
+    let forward = async |bytes| {
+        if let Some(to) = &parts {
+            drop(to.send(bytes).await); // the reader has finished, or reports its own error
+        }
+    };
+    let mut stderr = Vec::new();
     loop {
-        match unwrap_output(outputs.message().await, subject)? {
-            Some(Down::Output(bytes)) => {
-                if let Some(to) = &parts
-                    && to.send(bytes).await.is_err()
-                {
-                    parts = None; // the reader has failed and reports its own error
-                }
+        match unwrap_output(outputs.message().await, &request.subject)? {
+            Some(Down::Output(bytes)) if !bytes.is_empty() => forward(bytes).await,
+            Some(Down::ErrorOutput(bytes)) => {
+                stderr.extend(bytes);
+                stderr.drain(..stderr.len().saturating_sub(MAX_MESSAGE_BYTES));
             }
-            Some(Down::ErrorOutput(bytes)) => app.info(String::from_utf8_lossy(&bytes).trim_end()),
             Some(Down::End(end)) => {
-                if let Some(to) = &parts {
-                    let _ = to.send(Vec::new()).await; // the reader may already have finished
-                }
-                return Ok(end);
+                forward(Vec::new()).await;
+                return request.result(&end, &stderr);
             }
-            Some(Down::Stream(_)) => {}
-            None => return Ok(ExecEnd::default()),
+            Some(Down::Output(_) | Down::Stream(_)) => {}
+            None => return request.result(&ExecEnd::default(), &stderr),
         }
     }
-}
-
-fn finish(end: &ExecEnd, subject: &str) -> Result<(), CliError> {
-    if crate::commands::exec::shell_exit_code(end, subject)? == 0 {
-        return Ok(());
-    }
-    let reason = "some files were not copied; see the messages above";
-    let help = "specify a path that the task's user can read or write";
-    Err(CliError::new(Code::Unreadable, subject, reason, help))
 }
 
 /// A reader for a tar archive that is downloaded in chunks. An empty chunk marks the end of the archive. If

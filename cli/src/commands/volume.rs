@@ -1,20 +1,25 @@
 //! `volume`: data that outlives the tasks that use it.
 
-use std::os::fd::AsFd as _;
+mod replace;
 
+use std::time::Duration;
+
+use bulkhead_platform::environment::millis;
+use bulkhead_proto::limits;
 use bulkhead_proto::object::StateObject as _;
 use bulkhead_proto::wire::copy_files::Way;
-use bulkhead_proto::wire::{CreateVolumeRequest, Label, ListItem, Volume};
-use clap::Subcommand;
+use bulkhead_proto::wire::{CopyFiles, CreateVolumeRequest, Label, ListItem, Volume};
+use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 
 use crate::app::CliInvocation;
 use crate::args::field;
-use crate::args::parsers::file_name;
+use crate::args::parsers::{duration_in, file_name};
 use crate::args::quantity::size_value;
 use crate::client::connection::{ApiConnection, Control};
-use crate::commands::copy;
+use crate::commands::copy::{self, CopyRequest};
 use crate::error::{CliError, Code};
+use crate::output::new_file::binary_stdout;
 use crate::output::{FilterArgs, text};
 use crate::resource::{self, PrintableObject, RemovalOutput, SelectorArgs};
 
@@ -55,11 +60,13 @@ pub(crate) enum VolumeCommand {
         #[arg(short, long)]
         force: bool,
     },
-    /// Write a volume's content to stdout as a tar archive that preserves ownership; first stop the tasks
-    /// that write to it
+    /// Write a volume's content to stdout as a tar archive that preserves ownership. The tasks that write to
+    /// the volume are paused while it is read
     Export {
         /// Name or ID; the first 12 characters of an ID are enough
         volume: String,
+        #[command(flatten)]
+        pause: PauseArgs,
     },
     /// Extract a tar archive from stdin into a volume, adding to its files; a missing volume is created
     Import {
@@ -70,8 +77,60 @@ pub(crate) enum VolumeCommand {
         #[arg(long)]
         node: Option<String>,
     },
+    /// Move a volume that no task uses to another worker. The volume stays on its node until the copy is complete
+    Move {
+        /// Name or ID; the first 12 characters of an ID are enough
+        volume: String,
+        /// The worker that will store the volume
+        node: String,
+    },
+    /// Replace the content of volumes with their content in a backup
+    Restore(replace::RestoreVolumesArgs),
     /// Remove all unused volumes, with their data
     Prune,
+}
+
+/// The flags that control how tasks are paused while their volume is read.
+#[derive(Debug, Default, Args)]
+pub(crate) struct PauseArgs {
+    /// Do not pause the tasks that write to a volume; a database in the copy may then be corrupt
+    #[arg(long)]
+    no_pause: bool,
+    /// Resume the tasks and fail if reading a volume takes longer than this [default: 1m]
+    #[arg(long, value_name = "DURATION", conflicts_with = "no_pause", value_parser = duration_in(limits::VOLUME_PAUSE_TIMEOUT_RANGE))]
+    pause_timeout: Option<Duration>,
+}
+
+impl PauseArgs {
+    /// Returns the request that reads the whole volume that `selector` matches. Errors call the volume `name`.
+    pub(crate) fn export_request(&self, name: &str, selector: String) -> CopyRequest {
+        let files = CopyFiles {
+            way: Some(Way::Out("/".into())),
+            no_pause: self.no_pause,
+            pause_timeout_ms: self
+                .pause_timeout
+                .map_or(0, |timeout| millis(timeout).unsigned_abs()),
+        };
+        CopyRequest::for_volume(name, selector, files)
+    }
+}
+
+/// Returns the request that extracts an archive into the volume that `selector` matches. Errors call the volume `name`.
+fn import_request(name: &str, selector: String) -> CopyRequest {
+    let files = CopyFiles {
+        way: Some(Way::All(true)),
+        ..CopyFiles::default()
+    };
+    CopyRequest::for_volume(name, selector, files)
+}
+
+/// Returns the volume that `selector` matches.
+pub(crate) async fn find(connection: &mut ApiConnection, selector: &str) -> Result<Volume, CliError> {
+    let item = connection.one(Volume::ABOUT, selector).await?;
+    item.of::<Volume>().cloned().ok_or_else(|| {
+        let reason = "the manager returned another kind of object";
+        CliError::new(Code::Internal, format!("volume {selector}"), reason, "try again")
+    })
 }
 
 pub(crate) async fn run(command: VolumeCommand, app: &mut CliInvocation<'_>) -> Result<(), CliError> {
@@ -89,7 +148,9 @@ pub(crate) async fn run(command: VolumeCommand, app: &mut CliInvocation<'_>) -> 
             };
             app.print_id(&create(&mut app.connect()?, request).await?)
         }
-        VolumeCommand::Export { volume } => export(app, volume).await,
+        VolumeCommand::Export { volume, pause } => export(app, &volume, &pause).await,
+        VolumeCommand::Move { volume, node } => replace::move_volume(app, &volume, &node).await,
+        VolumeCommand::Restore(args) => replace::restore(app, args).await,
         VolumeCommand::Import { volume, node } => import(app, volume, node).await,
         VolumeCommand::Ls(filters) => resource::ls::<Volume>(app, &filters).await,
         VolumeCommand::Inspect(args) => resource::inspect::<Volume>(app, &args.selectors).await,
@@ -124,19 +185,15 @@ async fn create(connection: &mut ApiConnection, request: CreateVolumeRequest) ->
     Ok(response.id)
 }
 
-async fn export(app: &mut CliInvocation<'_>, volume: String) -> Result<(), CliError> {
-    if app.environment.stdout_terminal {
-        let help = "redirect the archive to a file: 'bulkhead volume export NAME > FILE'";
-        let reason = "an archive cannot be written to a terminal";
-        return Err(CliError::new(Code::BadField, "output", reason, help));
-    }
-    let start = copy::start(String::new(), volume, Way::Out("/".into()));
-    // Write through a duplicate descriptor, because the CLI holds the lock on stdout.
-    let write = |mut archive| {
-        let output = std::io::stdout().as_fd().try_clone_to_owned()?;
-        std::io::copy(&mut archive, &mut std::fs::File::from(output)).map(drop)
-    };
-    copy::receive(app, &mut app.connect()?, start, write).await
+async fn export(app: &mut CliInvocation<'_>, volume: &str, pause: &PauseArgs) -> Result<(), CliError> {
+    let help = "redirect the archive to a file: 'bulkhead volume export NAME > FILE'";
+    let mut output = binary_stdout(app.environment.stdout_terminal, help)?;
+    let request = pause.export_request(volume, volume.to_owned());
+    let write = move |mut archive| std::io::copy(&mut archive, &mut output).map(drop);
+    copy::receive(&mut app.connect()?, request, write)
+        .await?
+        .print(app);
+    Ok(())
 }
 
 async fn import(app: &mut CliInvocation<'_>, volume: String, node: Option<String>) -> Result<(), CliError> {
@@ -154,9 +211,10 @@ async fn import(app: &mut CliInvocation<'_>, volume: String, node: Option<String
         Err(error) if error.code() != Code::NameTaken => return Err(error),
         _ => {}
     }
-    let start = copy::start(String::new(), volume, Way::All(true));
+    let request = import_request(&volume, volume.clone());
     let read = |mut archive| std::io::copy(&mut std::io::stdin(), &mut archive).map(drop);
-    copy::send(app, &mut connection, start, read).await
+    copy::send(&mut connection, request, read).await?.print(app);
+    Ok(())
 }
 
 impl PrintableObject for Volume {
@@ -175,6 +233,7 @@ impl PrintableObject for Volume {
                 (true, _) => "not used yet".into(),
                 (false, "") => "lost with its node".into(),
                 (false, node) if self.removing => format!("{node}, being removed"),
+                (false, node) if !self.replaces.is_empty() => format!("{node}, unfinished copy"),
                 (false, node) => node.into(),
             },
             text::or_dash(&list_item.services.join(" ")),

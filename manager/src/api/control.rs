@@ -43,6 +43,7 @@ mod testing;
 mod tests;
 mod traffic;
 mod values;
+mod volume_replacement;
 mod volumes;
 mod watch;
 
@@ -258,8 +259,8 @@ impl Service for Control {
         &self,
         request: Request<wire::CreateBackupRequest>,
     ) -> ControlResult<Self::CreateBackupStream> {
-        let (actor, _) = split(request)?;
-        backup::create(&self.context, &actor).map(Response::new)
+        let (actor, request) = split(request)?;
+        backup::create(&self.context, &actor, request.volumes).map(Response::new)
     }
 
     async fn update_node(&self, request: Request<wire::UpdateNodeRequest>) -> ControlResult<ChangeResponse> {
@@ -344,11 +345,20 @@ impl Service for Control {
         let key = volumes::NewVolumeKey::generate(&*self.context.entropy)?;
         let plan_new = |state: &_, request: &wire::CreateVolumeRequest| {
             let cluster = cluster(state)?;
-            volumes::create(state, request, || {
-                key.seal(&request.name, cluster, &self.context.key_ring)
-            })
+            // A replacement has a temporary name, so its key is labeled with the name of the original.
+            let original = state.by_id::<wire::Volume>(&request.replaces);
+            let name = original.map_or(&request.name, |original| &original.name);
+            volumes::create(state, request, || key.seal(name, cluster, &self.context.key_ring))
         };
         self.create(request, Kind::Volume, |request| &request.volume_id, plan_new)
+            .await
+    }
+
+    async fn replace_volume(
+        &self,
+        request: Request<wire::ReplaceVolumeRequest>,
+    ) -> ControlResult<ChangeResponse> {
+        self.change(request, Kind::Volume, volume_replacement::finish)
             .await
     }
 

@@ -29,7 +29,8 @@ pub(crate) enum CreateBackupError {
     Seal(#[from] SealError),
 }
 
-/// Creates a backup of `state`, and returns the parts of its file.
+/// Creates a backup of `state`, and returns the parts of its file. The header announces the number of `volumes`
+/// that the client appends to the file.
 ///
 /// # Errors
 /// See [`CreateBackupError`]. The returned iterator cannot fail.
@@ -39,6 +40,7 @@ pub(crate) fn create_backup(
     ring: &KeyRing,
     entropy: &dyn Entropy,
     now_ms: i64,
+    volumes: u32,
 ) -> Result<impl Iterator<Item = Vec<u8>> + Send + use<>, CreateBackupError> {
     let recovery = cluster
         .recovery_key
@@ -54,6 +56,8 @@ pub(crate) fn create_backup(
         images: false,
         feature_version: cluster.feature_version,
         binary_version: env!("CARGO_PKG_VERSION").to_owned(),
+        volumes,
+        part: 0,
     };
     let (mut sealer, head) = BackupEncryptor::begin(&header, entropy)?;
     let manifest = encode(state, &keys);
@@ -214,7 +218,7 @@ mod tests {
 
     fn parts(state: &State, ring: &KeyRing) -> Result<Vec<Vec<u8>>, CreateBackupError> {
         let cluster = state.cluster().expect("the cluster is initialized");
-        create_backup(state, cluster, ring, &SystemEntropy, 5).map(Iterator::collect)
+        create_backup(state, cluster, ring, &SystemEntropy, 5, 0).map(Iterator::collect)
     }
 
     fn read(file: &[u8], key: &RecoveryKey) -> Result<Backup, ReadBackupError> {
@@ -270,11 +274,11 @@ mod tests {
         ));
         let (none, ring) = cluster_with_secrets(None);
         let cluster = none.cluster().expect("the cluster is initialized");
-        let result = create_backup(&none, cluster, &ring, &SystemEntropy, 5).map(drop);
+        let result = create_backup(&none, cluster, &ring, &SystemEntropy, 5, 0).map(drop);
         assert!(matches!(result, Err(CreateBackupError::NoRecoveryKey)));
         let foreign_ring = testing::ring(9);
         let cluster = state.cluster().expect("the cluster is initialized");
-        let result = create_backup(&state, cluster, &foreign_ring, &SystemEntropy, 5).map(drop);
+        let result = create_backup(&state, cluster, &foreign_ring, &SystemEntropy, 5, 0).map(drop);
         assert!(matches!(result, Err(CreateBackupError::KeyRing(_))));
     }
 }

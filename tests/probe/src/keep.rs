@@ -1,9 +1,10 @@
 //! Reads and writes data that should outlive the task.
 
 use std::fs::{self, File};
-use std::io::{self, Write};
-use std::os::unix::fs::MetadataExt;
+use std::io::{self, Read, Write};
+use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::Path;
+use std::time::Duration;
 
 /// Appends `word`, unless it is empty, to a file in `directory`. Then prints the directory's owner and mode, and
 /// its files with their contents.
@@ -11,6 +12,25 @@ pub fn keep(directory: &Path, word: &str) {
     if let Err(error) = add(directory, word).and_then(|()| show(directory)) {
         println!("{error}");
         std::process::exit(1)
+    }
+}
+
+/// Writes an increasing number to the start of the files `0` to `3` in turn, forever. Each file has `mebibytes` MiB.
+/// In a consistent copy of the directory, the four numbers differ by at most one.
+pub fn count(directory: &Path, mebibytes: u64) {
+    let create = |name: &str| {
+        let mut file = File::create(directory.join(name))?;
+        io::copy(&mut io::repeat(b' ').take(mebibytes << 20), &mut file)?;
+        io::Result::Ok(file)
+    };
+    let files = ["0", "1", "2", "3"].map(|name| create(name).expect("the volume has room"));
+    println!("counting");
+    for number in 0..u64::MAX {
+        for file in &files {
+            file.write_all_at(format!("{number:020}").as_bytes(), 0)
+                .expect("the file is allocated");
+        }
+        std::thread::sleep(Duration::from_millis(1));
     }
 }
 

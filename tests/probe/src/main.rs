@@ -67,6 +67,11 @@ fn main() {
             unsafe { std::ptr::null_mut::<u8>().write_volatile(1) }
         }
         Some("keep") => keep::keep(Path::new(&text(2)), &text(3)),
+        Some("count") => {
+            let (directory, mebibytes) = (text(2), number(3, 1));
+            std::thread::spawn(move || keep::count(Path::new(&directory), mebibytes));
+            serve::serve(80, &descriptors);
+        }
         Some("fill") => keep::fill(Path::new(&text(2))),
         Some("deep") => keep::deep(Path::new(&text(2)), number(3, 1)),
         Some("dial") => println!("{}", call::dial(&text(2))),

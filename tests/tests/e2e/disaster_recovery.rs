@@ -1,5 +1,6 @@
 //! Disaster recovery: the cluster is restored from a backup, or recovered from one surviving manager.
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
@@ -75,6 +76,95 @@ fn cluster_is_restored_from_backup_on_empty_manager() {
     root_rotates_after_restore(&cluster);
     another_manager_joins(&cluster);
     cluster.ok("cluster backup create -o after.backup");
+}
+
+#[test]
+fn scheduled_backup_restores_the_cluster_and_its_volume_on_new_hosts() {
+    if !may_run() {
+        return;
+    }
+    let cluster = TestCluster::up(1, 1);
+    cluster.pack("web:1");
+    cluster.ok("service create -d --name db --restart-condition none --volume data:/data --entrypoint /bin/bulkhead-probe web:1 -- keep /data precious");
+    let until_logged = |service: &str| {
+        eventually("the task finds the data", || {
+            let log = cluster.ok(&format!("service logs {service}"));
+            log.contains("precious").then_some(()).ok_or(log)
+        });
+    };
+    until_logged("db");
+    let socket = format!("--socket {}", cluster.socket("manager-1").display());
+    cluster.ok(&format!("{socket} cluster recovery-key create -o recovery.key"));
+
+    // This is the command of bulkhead-backup.service.
+    let directory = cluster.directory().join("backups");
+    fs::create_dir(&directory).expect("create the directory");
+    let back_up = format!("{socket} cluster backup create -o backups --keep 2 --all-volumes");
+    let backups = || {
+        let entries = fs::read_dir(&directory).expect("list the backups").flatten();
+        BTreeSet::from_iter(entries.map(|entry| entry.path()))
+    };
+    cluster.ok(&back_up);
+    let oldest = backups();
+    cluster.ok(&back_up);
+    cluster.ok(&back_up);
+    let kept = backups();
+    assert!(kept.len() == 2 && kept.is_disjoint(&oldest), "{kept:?}");
+    let newest = kept.last().expect("a backup");
+    assert!(
+        !fs::read(newest)
+            .expect("read the backup")
+            .windows(8)
+            .any(|bytes| bytes == b"precious")
+    );
+    let newest = newest.display().to_string();
+
+    let piped = cluster
+        .command("cluster backup create -o - --volume data")
+        .output();
+    fs::write(
+        cluster.directory().join("piped.backup"),
+        piped.expect("it runs").stdout,
+    )
+    .expect("written");
+    let verified = cluster.json("cluster backup verify piped.backup --recovery-key recovery.key");
+    assert_eq!(verified["volumes"], serde_json::json!(["data"]));
+
+    cluster.ok("dev kill worker-1");
+    assert_ne!(cluster.run(&back_up).code, 0, "the volume's node is down");
+    assert_eq!(backups(), kept, "a failed backup adds and deletes nothing");
+
+    cluster.ok("dev kill manager-1");
+    for node in ["manager-1", "worker-1"] {
+        empty_dir(&cluster.data(node));
+        cluster.ok(&format!("dev start {node}"));
+    }
+    cluster.ok(&format!(
+        "{} --forget worker-1",
+        restore(&cluster, &newest, "recovery.key")
+    ));
+    let join = format!(
+        "--socket {} cluster join --token-file - --name new-worker {}:7443",
+        cluster.socket("worker-1").display(),
+        cluster.address("manager-1"),
+    );
+    // The root CA rotation that follows a restore invalidates earlier join tokens.
+    eventually("the new worker joins", || {
+        let token = cluster.ok("cluster join-token create --role worker --quiet");
+        let joined = cluster.run_with_input(&join, token.as_bytes());
+        (joined.code == 0).then_some(()).ok_or_else(|| joined.describe())
+    });
+    eventually("the new worker is ready", || {
+        let ready = cluster.ok("node ls --filter state=ready");
+        ready.contains("new-worker").then_some(()).ok_or(ready)
+    });
+    cluster.ok(&format!(
+        "volume restore {newest} --recovery-key recovery.key --node new-worker --yes"
+    ));
+    cluster.pack("web:2");
+    cluster.ok("service create -d --name reader --restart-condition none --volume data:/data --entrypoint /bin/bulkhead-probe web:2 -- keep /data");
+    until_logged("reader");
+    assert!(cluster.ok("service ls").contains("db"));
 }
 
 /// A worker whose data directory was erased joins as a new node. It gets none of the old node's assignments,

@@ -45,4 +45,5 @@ mod rootless;
 mod secret_exposure;
 mod stacks;
 mod timeouts;
+mod volume_export;
 mod volumes;

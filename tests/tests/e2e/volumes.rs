@@ -137,3 +137,36 @@ fn slot_placeholder_in_a_volume_name_gives_each_replica_its_own_volume() {
         assert_eq!(text(&task, "node"), placement.1);
     }
 }
+
+#[test]
+fn volume_moves_with_its_data_and_stays_in_place_if_the_move_fails() {
+    if !may_run() {
+        return;
+    }
+    let cluster = TestCluster::up(1, 3);
+    cluster.pack("web:1");
+    cluster.ok("volume create data --node worker-1");
+    keep(&cluster, "first", "data:/data", "one");
+    cluster.ok("service create --name db --volume data:/data web:1");
+    cluster
+        .run("volume move data worker-2")
+        .assert_error(1, "BH-E0064");
+    cluster.ok("service scale db=0");
+
+    cluster.ok("dev kill worker-3");
+    let failed = cluster.run("volume move data worker-3");
+    assert_ne!(failed.code, 0, "{}", failed.describe());
+    assert_eq!(text(&cluster.list("volume inspect data")[0], "node"), "worker-1");
+
+    cluster.ok("volume move data worker-2");
+    let seen = keep(&cluster, "second", "data:/data", "two");
+    assert!(seen.contains(" one two"), "{seen}");
+    assert_eq!(text(&cluster.list("service ps second")[0], "node"), "worker-2");
+    eventually("the old node deletes the original", || {
+        let directory = cluster.data("worker-1").join("launcher/volumes");
+        let left = std::fs::read_dir(directory)
+            .expect("list the volumes directory")
+            .count();
+        (left == 0).then_some(()).ok_or_else(|| cluster.ok("volume ls"))
+    });
+}

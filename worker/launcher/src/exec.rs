@@ -17,7 +17,7 @@ use crate::sandbox::landlock::IpcScope;
 use crate::sandbox::namespaces::{TASK_NAMESPACES, map_ids};
 use crate::sandbox::process::Process;
 use crate::sandbox::seccomp::SeccompFilters;
-use crate::sandbox::{capabilities, child, mounts, sys};
+use crate::sandbox::{capabilities, child, mounts, snapshot, sys};
 use crate::supervisor::raise_oom_score;
 use crate::unpack;
 use bulkhead_launcher_protocol::connection::Connection;
@@ -42,8 +42,9 @@ const KILL_GRACE_PERIOD: Duration = Duration::from_secs(5);
 
 /// The launcher's request to the exec monitor, the helper process that runs one exec command or file copy.
 /// The attached descriptors are, in order: the socket to the worker, the task's seccomp filters, the
-/// monitor's seccomp filters, and the task's pidfd or the volume's directory. For a volume with its own file
-/// system, the mount and a pipe with the encryption key follow.
+/// monitor's seccomp filters, and the task's pidfd or the volume's directory. If a copy pauses tasks, a
+/// socket to the launcher follows. For a volume with its own file system, the mount and a pipe with the
+/// encryption key come last.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum ExecRequest {
     /// Runs a command in a task.
@@ -54,7 +55,12 @@ pub(crate) enum ExecRequest {
         groups: CgroupSet,
     },
     /// Copies files to or from a volume.
-    Volume(CopyOperation),
+    Volume {
+        /// The operation.
+        copy: CopyOperation,
+        /// Whether the launcher pauses the tasks that write to the volume.
+        pauses_tasks: bool,
+    },
 }
 
 /// Receives one exec or file copy request from `channel` and runs it to completion.
@@ -87,11 +93,16 @@ fn start(request: &ExecRequest, mut descriptors: impl Iterator<Item = OwnedFd>) 
     let target = next_descriptor(&mut descriptors)?;
     let started = match request {
         ExecRequest::Command { spec, groups } => start_in_task(spec, groups, &target, &task_filters)?,
-        ExecRequest::Volume(copy) => start_copy(copy, &target, descriptors, &task_filters)?,
+        ExecRequest::Volume { copy, pauses_tasks } => {
+            let launcher = pauses_tasks
+                .then(|| next_descriptor(&mut descriptors))
+                .transpose()?;
+            start_copy(copy, &target, launcher, descriptors, &task_filters)?
+        }
     };
     let kept = match request {
         ExecRequest::Command { .. } => CapabilitySet::KILL, // applies to the task, whose user namespace this process joined
-        ExecRequest::Volume(_) => CapabilitySet::empty(),
+        ExecRequest::Volume { .. } => CapabilitySet::empty(),
     };
     capabilities::drop_all_except(kept).step("drop the exec monitor's capabilities")?;
     own_filters
@@ -143,10 +154,12 @@ fn start_in_task(
 }
 
 /// Starts a process that copies files from or to a volume. The process sees only that volume, and runs as uid
-/// 0 of the uid range that owns the volume's files.
+/// 0 of the uid range that owns the volume's files. `launcher` is the socket on which the launcher reports that it has
+/// paused the volume's tasks. It becomes the process's stdin.
 fn start_copy(
     copy: &CopyOperation,
     directory: &OwnedFd,
+    launcher: Option<OwnedFd>,
     mut disk: impl Iterator<Item = OwnedFd>,
     filters: &SeccompFilters,
 ) -> StartResult {
@@ -157,7 +170,11 @@ fn start_copy(
     rustix::process::fchdir(directory).step("enter the volume's directory")?;
     mounts::enter_volume(disk.as_ref())?;
     drop(disk);
-    let (ours, theirs) = create_streams(None).step("create the standard streams")?;
+    let (ours, mut theirs) = create_streams(None).step("create the standard streams")?;
+    let pauses_tasks = launcher.is_some();
+    if let Some(launcher) = launcher {
+        theirs[0] = launcher;
+    }
     let map_ids = |process: &Process| map_ids(process, IMAGE_RANGE);
     let (process, ()) = child::start(TASK_NAMESPACES, Some(START_TIMEOUT), map_ids, |report| {
         rustix::process::setsid().step("create a process session with setsid")?;
@@ -165,7 +182,10 @@ fn start_copy(
         sys::close_all_but(report).step("close descriptors")?;
         unpack::confine(filters, None)?;
         sys::close(report);
-        sys::exit_now(archive::copy(copy))
+        sys::exit_now(match copy {
+            CopyOperation::Out { path } if pauses_tasks => snapshot::export(path),
+            _ => archive::copy(copy),
+        })
     })?;
     Ok((process, ours))
 }

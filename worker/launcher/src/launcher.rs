@@ -181,6 +181,7 @@ fn open_server(options: &LauncherArgs, data: &Path, id_map_mode: IdMapMode) -> R
         tasks: BTreeMap::new(),
         jobs: JobQueue::default(),
         pending_starts: Vec::new(),
+        pauses: Vec::new(),
         children,
         handover: HandoverDeadlines::default(),
         shutdown_reported: false,

@@ -17,5 +17,6 @@ pub(crate) mod network;
 pub(crate) mod options;
 pub(crate) mod process;
 pub(crate) mod seccomp;
+pub(crate) mod snapshot;
 pub(crate) mod sys;
 pub(crate) mod user;

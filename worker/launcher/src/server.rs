@@ -48,12 +48,14 @@ const REQUEST_BATCH_SIZE: usize = 64;
 const CLEANUP_INTERVAL: Duration = Duration::from_millis(20);
 
 mod handover;
+mod pauses;
 mod shutdown;
 mod starts;
 mod supervised;
 mod work;
 
 pub(crate) use handover::HandoverDeadlines;
+use pauses::{PausedTime, VolumePause};
 use shutdown::LauncherPhase;
 use starts::PendingStart;
 
@@ -73,6 +75,7 @@ pub(crate) struct Task {
     replies_after_removal: Vec<(RequestOrigin, Result<Reply, LauncherError>)>,
     /// Whether the launcher has sent SIGTERM to the supervisor.
     sigterm_sent: bool,
+    paused: PausedTime,
 }
 
 impl Task {
@@ -84,6 +87,7 @@ impl Task {
             requesters: VecDeque::new(),
             replies_after_removal: Vec::new(),
             sigterm_sent: false,
+            paused: PausedTime::default(),
         }
     }
 
@@ -97,6 +101,7 @@ impl Task {
             epoch: self.record.epoch,
             pid: self.record.process.map_or(0, |process| process.pid),
             started_at_ms: self.record.started_at_ms,
+            paused_ms: self.paused.total_ms(clock::monotonic()),
             state: self.state.clone(),
         }
     }
@@ -123,6 +128,8 @@ pub(crate) struct Server {
     pub(crate) tasks: BTreeMap<TaskId, Task>,
     pub(crate) jobs: JobQueue,
     pub(crate) pending_starts: Vec<PendingStart>,
+    /// The copies in progress during which no task may write to a volume.
+    pub(crate) pauses: Vec<VolumePause>,
     /// The worker and the proxies, in the order of [`ChildKind::ALL`].
     pub(crate) children: [Child; 3],
     pub(crate) handover: HandoverDeadlines,
@@ -195,9 +202,11 @@ impl Server {
             self.jobs.deadline(),
             start_or_stop,
             self.handover.earliest(),
+            self.pauses.iter().filter_map(VolumePause::next_check).min(),
         ];
         let controls = self.tasks.values().filter_map(|task| task.control.as_ref());
         let others = controls.map(AsFd::as_fd).chain(self.jobs.descriptors());
+        let others = others.chain(self.pauses.iter().map(AsFd::as_fd));
         let mut sources = vec![PollFd::new(signals, PollFlags::IN)];
         sources.extend(self.children.iter().filter_map(Child::poll_fd));
         sources.extend(others.map(|fd| PollFd::from_borrowed_fd(fd, PollFlags::IN)));
@@ -212,6 +221,7 @@ impl Server {
         self.advance_handover();
         self.poll_supervisors();
         self.run_jobs();
+        self.advance_pauses();
         self.start_verified_tasks();
         self.clean_up();
         self.children.iter_mut().for_each(Child::flush);
@@ -254,9 +264,12 @@ impl Server {
             }
             Request::Start(spec) => self.request_start(requester, *spec, descriptors.into_iter().next()),
             Request::Exec(spec) => self.exec(*spec, descriptors),
-            Request::CopyVolume { volume, bytes, copy } => {
-                self.copy_volume(&volume, bytes, copy, descriptors)
-            }
+            Request::CopyVolume {
+                volume,
+                bytes,
+                copy,
+                pause_timeout_ms,
+            } => self.copy_volume(&volume, bytes, copy, pause_timeout_ms, descriptors),
             Request::Signal { ref task, .. }
             | Request::Sockets { ref task, .. }
             | Request::MeshSockets { ref task }

@@ -11,7 +11,7 @@ mod watch;
 use crate::descriptors::next_descriptor;
 use crate::error::StepContext;
 use crate::safe_fs::FsIdGuard;
-use crate::sandbox::cgroup::{CgroupSet, counter, move_process};
+use crate::sandbox::cgroup::{CgroupSet, ThawHandle, counter, move_process};
 use crate::sandbox::confine::run_task;
 use crate::sandbox::disk::EncryptedDisk;
 use crate::sandbox::mounts::{StagedMounts, TaskMounts};
@@ -65,6 +65,8 @@ struct Supervisor {
     listener: OwnedFd,
     memory: OomMonitor,
     pids_events: Option<File>,
+    /// The task's freezer, if the host has one. Only the launcher freezes a task.
+    freezer: Option<ThawHandle>,
     network: Option<TaskNetwork>,
     /// The supervisor's connections to launchers. There is normally one, but after a launcher restart the old
     /// connection may stay open briefly.
@@ -139,6 +141,8 @@ fn start(assignment: Assignment, descriptors: Vec<OwnedFd>) -> Result<Supervisor
     let memory = OomMonitor::watch(&record.groups).step("watch for OOM kills")?;
     let pids_events = record.groups.pids_events();
     let pids_events = pids_events.and_then(|path| File::open(path).ok());
+    let freezer = record.groups.freezer().map(|freezer| freezer.open_for_thaw());
+    let freezer = freezer.transpose().step("open the task's cgroup freezer")?;
     let enter_groups = record.groups.open_for_attach()?;
 
     let mapping = namespaces::layer_mapping(record.range)?;
@@ -198,6 +202,7 @@ fn start(assignment: Assignment, descriptors: Vec<OwnedFd>) -> Result<Supervisor
         listener,
         memory,
         pids_events,
+        freezer,
         network: calls,
         spec: assignment.spec,
         connections: Vec::new(),

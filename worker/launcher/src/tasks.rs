@@ -31,6 +31,8 @@ pub(crate) struct TaskRecord {
     pub layers: Vec<DiffId>,
     /// The directory names of the task's volumes.
     pub volumes: Vec<String>,
+    /// The directory names of the volumes that the task can write to.
+    pub writable_volumes: Vec<String>,
     /// The task's host id range.
     pub range: IdRange,
     /// The task's cgroups.
@@ -242,6 +244,7 @@ mod tests {
             epoch: 1,
             layers: Vec::new(),
             volumes: Vec::new(),
+            writable_volumes: Vec::new(),
             range: IMAGE_RANGE,
             groups: CgroupSet::default(),
             boot_id: boot_id().expect("a boot"),

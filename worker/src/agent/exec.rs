@@ -8,9 +8,10 @@ use bulkhead_launcher_protocol::connection::Connection;
 use bulkhead_launcher_protocol::message::{
     CopyOperation, ExecEvent, ExecSpec, ExitCause, Request, TaskSpec, WindowSize,
 };
-use bulkhead_proto::wire;
+use bulkhead_platform::environment::millis;
 use bulkhead_proto::wire::copy_files::Way;
 use bulkhead_proto::wire::exec_output::Message as Up;
+use bulkhead_proto::{limits, wire};
 use bulkhead_proxy::Services;
 use rustix::termios::tcsetwinsize;
 use std::io::{self, Write as _};
@@ -60,6 +61,7 @@ pub(crate) enum ExecError {
 /// Fails if the request is incomplete or its task is invalid.
 pub(crate) fn launcher_request(request: wire::ExecRequest) -> Result<(Request, Option<OwnedFd>), ExecError> {
     let command = request.command.ok_or(ExecError::Missing("command"))?;
+    let pause_timeout_ms = command.copy.as_ref().and_then(pause_timeout_ms);
     let copy = command.copy.and_then(|copy| copy.way).map(|way| match way {
         Way::Out(path) => CopyOperation::Out { path },
         Way::In(path) => CopyOperation::In { path },
@@ -71,6 +73,7 @@ pub(crate) fn launcher_request(request: wire::ExecRequest) -> Result<(Request, O
             volume: assignment::volume(request.volume_id[..].try_into()?),
             bytes: request.volume_bytes,
             copy: copy.ok_or(ExecError::NoCopyDirection)?,
+            pause_timeout_ms,
         };
         return Ok((request, key));
     }
@@ -95,6 +98,15 @@ pub(crate) fn launcher_request(request: wire::ExecRequest) -> Result<(Request, O
         copy,
     };
     Ok((Request::Exec(Box::new(spec)), None))
+}
+
+/// Returns the time limit for pausing the tasks that write to a volume, or `None` if the copy does not pause them.
+fn pause_timeout_ms(copy: &wire::CopyFiles) -> Option<u64> {
+    let timeout_ms = match copy.pause_timeout_ms {
+        0 => millis(limits::VOLUME_PAUSE_TIMEOUT).unsigned_abs(),
+        timeout_ms => timeout_ms,
+    };
+    (matches!(copy.way, Some(Way::Out(_))) && !copy.no_pause).then_some(timeout_ms)
 }
 
 /// Returns the read end of a pipe that holds the key.

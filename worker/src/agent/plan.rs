@@ -154,7 +154,9 @@ fn plan_launched_task(
     let check = agent_state.check_of(task);
     let health = agent_state.health_of(task);
     let now_ms = u64::try_from(agent_state.now_ms).unwrap_or(0);
-    let uptime = Duration::from_millis(now_ms.saturating_sub(status.started_at_ms));
+    // The time for which the task was paused does not count toward its time limit for becoming healthy.
+    let uptime_ms = now_ms.saturating_sub(status.started_at_ms);
+    let uptime = Duration::from_millis(uptime_ms.saturating_sub(status.paused_ms));
     let given_up = check
         .as_ref()
         .and_then(|check| health.unhealthy_reason(check, uptime));

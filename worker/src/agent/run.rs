@@ -550,10 +550,13 @@ impl<F: BlobFetcher, N: Fn() -> i64> Agent<F, N> {
         let assignment = self.world.assignments.task(task)?.clone();
         let image = self.world.assignments.image(assignment.image)?.clone();
         let wait = check.next_delay(&self.world.health_of(task));
+        let id = bulkhead_launcher_client::launcher_task_id(task);
+        let status = self.world.launched.iter().find(|status| status.task == id);
+        let paused_ms = status.map_or(0, |status| status.paused_ms);
         Some(Box::pin(async move {
             sleep(wait).await;
             Ok(AgentActionOutcome::Checked(
-                run_probe(&runtime, check, &assignment, &image).await,
+                run_probe(&runtime, check, &assignment, &image, paused_ms).await,
             ))
         }))
     }

@@ -1,34 +1,29 @@
 //! `cluster backup`: creates a backup, or examines a backup file without a cluster.
 
-use std::collections::BTreeMap;
-use std::fs::File;
-use std::io::{Read as _, Write as _};
-use std::path::{Path, PathBuf};
-use std::time::Duration;
+mod create;
+mod directory;
+pub(crate) mod parts;
 
-use bulkhead_identity::backup::{BackupDecryptor, BackupError, read_header};
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+
+use bulkhead_identity::backup::{BackupDecryptor, BackupError};
 use bulkhead_identity::keys::recovery_key::{RecoveryKey, fingerprint};
 use bulkhead_identity::x509::bundle::Root;
+use bulkhead_proto::StateDigest;
 use bulkhead_proto::object::{noun, plural};
-use bulkhead_proto::wire::{
-    AuditRecord, BackupHeader, BackupManifest, CreateBackupRequest, Object, object::Object as Any,
-};
-use bulkhead_proto::{StateDigest, limits};
+use bulkhead_proto::wire::{AuditRecord, BackupHeader, BackupManifest, Object, object::Object as Any};
 use clap::Subcommand;
 use prost::Message as _;
 use serde_json::{Value, json};
-use tokio::time::timeout;
 use zeroize::Zeroize as _;
 
+use self::parts::BackupFile;
 use super::{ca, recovery_key};
 use crate::app::CliInvocation;
-use crate::client::connection::Control;
-use crate::error::{CliError, CliResultExt as _, Code, from_status};
-use crate::output::new_file::{create_private, discard, unwritable};
+use crate::error::{CliError, Code};
 use crate::output::{lines, text};
 
-/// Maximum time to wait for the next chunk from the manager.
-const CHUNK_TIMEOUT: Duration = Duration::from_secs(30);
 /// The hint for a corrupt backup.
 const OTHER_COPY_HINT: &str = "use another copy of the file, or an older backup";
 /// The hint for a recovery key that does not decrypt a backup.
@@ -37,12 +32,8 @@ pub(super) const OTHER_KEY_HINT: &str = "use the recovery key that was active wh
 /// Subcommands of `cluster backup`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum BackupCommand {
-    /// Back up the cluster's state without pausing it. The backup is encrypted to the recovery key
-    Create {
-        /// File to create
-        #[arg(short, long, value_name = "FILE")]
-        output: PathBuf,
-    },
+    /// Back up the cluster's state and chosen volumes. The backup is encrypted to the recovery key
+    Create(create::CreateBackupArgs),
     /// Show a backup's header and, with the recovery key, a summary of its contents
     Inspect {
         /// Backup file
@@ -63,54 +54,22 @@ pub(crate) enum BackupCommand {
 
 pub(super) async fn run(command: BackupCommand, app: &mut CliInvocation<'_>) -> Result<(), CliError> {
     match command {
-        BackupCommand::Create { output } => create(&output, app).await,
+        BackupCommand::Create(args) => Box::pin(create::run(&args, app)).await,
         BackupCommand::Inspect { file, recovery_key } => match recovery_key {
             Some(key) => verify_backup(&file, &recovery_key::read(&key, app)?)?.show(app),
             None => inspect_header(&file)?.show(app),
         },
         BackupCommand::Verify { file, recovery_key } => {
             let summary = verify_backup(&file, &recovery_key::read(&recovery_key, app)?)?;
-            app.info("all chunks were decrypted, and the state is complete");
+            app.info("all chunks were decrypted, and the backup is complete");
             summary.show(app)
         }
     }
 }
 
-async fn create(path: &Path, app: &mut CliInvocation<'_>) -> Result<(), CliError> {
-    let mut connection = app.connect()?;
-    let mut file = create_private(path)?;
-    let download = async {
-        let request = CreateBackupRequest {};
-        let mut parts = connection
-            .query("backup", request, Control::create_backup)
-            .await?;
-        loop {
-            let Ok(part) = timeout(CHUNK_TIMEOUT, parts.message()).await else {
-                let reason = format!(
-                    "the manager sent no backup data for {} s",
-                    CHUNK_TIMEOUT.as_secs()
-                );
-                return Err(CliError::new(Code::Unreachable, "backup", reason, "try again"));
-            };
-            let Some(part) = part.map_err(|status| from_status(&status, "backup"))? else {
-                file.sync_all().map_err(|error| unwritable(path, &error))?;
-                return inspect_header(path);
-            };
-            file.write_all(&part.data).map_err(|e| unwritable(path, &e))?;
-        }
-    };
-    let summary = download.await.inspect_err(|_| discard(path))?;
-    app.info("the backup does not include images; keep their archives and push them again after a restore");
-    let path = path.display();
-    app.info(&format!(
-        "to verify it, run 'bulkhead cluster backup verify {path} --recovery-key FILE'"
-    ));
-    summary.show(app)
-}
-
 /// A summary of a backup file.
-pub(super) struct BackupSummary {
-    pub(super) header: BackupHeader,
+struct BackupSummary {
+    header: BackupHeader,
     bytes: u64,
     /// The summary of the decrypted contents, which requires the recovery key.
     contents: Option<BackupContents>,
@@ -133,6 +92,8 @@ struct BackupContents {
     /// The root CA that signs certificates, as `cluster ca status` displays it.
     root: String,
     kinds: BTreeMap<String, u64>,
+    /// The names of the volumes whose content is in the backup.
+    volumes: Vec<String>,
 }
 
 impl BackupContents {
@@ -181,12 +142,18 @@ fn format_text(
     }: &BackupSummary,
 ) -> String {
     let images = if header.images { "included" } else { "not included" };
+    let volumes = match contents {
+        _ if header.volumes == 0 => "not included".to_owned(),
+        Some(contents) => contents.volumes.join(", "),
+        None => format!("{} included", header.volumes),
+    };
     let mut out = vec![
         format!("cluster       {}", text::id(&header.cluster_id)),
         format!("created       {}", text::from_now(header.at)),
         format!("state         index {} of epoch {}", header.index, header.epoch),
         format!("encrypted to  {}", fingerprint(&header.recovery_key)),
         format!("images        {images}"),
+        format!("volumes       {volumes}"),
         format!("version       {}", header.binary_version),
         format!("size          {}", text::bytes(*bytes)),
     ];
@@ -218,6 +185,8 @@ fn format_json(
         "at": text::time(header.at),
         "recovery_key": fingerprint(&header.recovery_key),
         "images": header.images,
+        "volume_count": header.volumes,
+        "volumes": contents.as_ref().map(|contents| &contents.volumes),
         "level": header.feature_version,
         "binary_version": header.binary_version,
         "bytes": bytes,
@@ -229,20 +198,22 @@ fn format_json(
 }
 
 /// Reads the unencrypted header of a backup.
-pub(super) fn inspect_header(path: &Path) -> Result<BackupSummary, CliError> {
-    let file = File::open(path).or_unreadable(path)?;
-    let bytes = file.metadata().or_unreadable(path)?.len();
-    let mut start = Vec::new();
-    let mut file = file.take(2 * limits::MAX_BACKUP_HEADER_BYTES as u64);
-    let offset = file.read_to_end(&mut start).or_unreadable(path)? as u64;
-    let header = read_header(&start).and_then(|header| header.ok_or(BackupError::Truncated { offset }));
-    let header = header.map_err(|error| backup_error(path, &error))?;
-    let contents = None;
+fn inspect_header(path: &Path) -> Result<BackupSummary, CliError> {
+    let BackupFile { header, bytes, .. } = BackupFile::open(path)?;
     Ok(BackupSummary {
         header,
         bytes,
-        contents,
+        contents: None,
     })
+}
+
+fn corrupt_backup(path: &Path, reason: &str) -> CliError {
+    CliError::new(
+        Code::CorruptBackup,
+        path.display().to_string(),
+        reason,
+        OTHER_COPY_HINT,
+    )
 }
 
 fn backup_error(path: &Path, error: &BackupError) -> CliError {
@@ -263,27 +234,13 @@ fn backup_error(path: &Path, error: &BackupError) -> CliError {
 
 /// Decrypts a whole backup and verifies that its objects match the manifest.
 fn verify_backup(path: &Path, key: &RecoveryKey) -> Result<BackupSummary, CliError> {
-    let corrupt = |reason| {
-        CliError::new(
-            Code::CorruptBackup,
-            path.display().to_string(),
-            reason,
-            OTHER_COPY_HINT,
-        )
-    };
-    let mut file = File::open(path).or_unreadable(path)?;
-    let mut opener = BackupDecryptor::new(key);
-    let mut buffer = vec![0; limits::CHUNK_BYTES];
+    let corrupt = |reason| corrupt_backup(path, reason);
+    let file = BackupFile::open(path)?;
     let mut contents = BackupContents::default();
-    let mut bytes = 0;
-    while let read @ 1.. = file.read(&mut buffer).or_unreadable(path)? {
-        bytes += read as u64;
-        for chunk in opener.push(&buffer[..read]).map_err(|e| backup_error(path, &e))? {
-            contents.add_chunk(&chunk).map_err(corrupt)?;
-        }
+    let mut state = file.state()?.decrypt(BackupDecryptor::new(key))?;
+    while let Some(chunk) = state.next_chunk()? {
+        contents.add_chunk(&chunk).map_err(corrupt)?;
     }
-    let header = opener.header().cloned();
-    opener.finish().map_err(|error| backup_error(path, &error))?;
     if contents.chunks == 0 {
         return Err(corrupt("the backup has no manifest"));
     }
@@ -292,12 +249,15 @@ fn verify_backup(path: &Path, key: &RecoveryKey) -> Result<BackupSummary, CliErr
             "the objects in the backup do not match the backup's manifest",
         ));
     }
-    let header = header.ok_or_else(|| corrupt("the backup has no header"))?;
-    let contents = Some(contents);
+    for stored in file.volumes(key)? {
+        let mut archive = stored.open(key)?;
+        while archive.next_chunk()?.is_some() {}
+        contents.volumes.push(stored.volume.name);
+    }
     Ok(BackupSummary {
-        header,
-        bytes,
-        contents,
+        header: file.header,
+        bytes: file.bytes,
+        contents: Some(contents),
     })
 }
 

@@ -1,7 +1,6 @@
 //! `cluster restore` and `cluster recover`: disaster recovery after the loss of all managers or of their
 //! quorum.
 
-use std::fs::File;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -21,7 +20,7 @@ use crate::app::CliInvocation;
 use crate::args::input::chunks;
 use crate::client::connection::{ApiConnection, READ_LOG_HINT, call_once};
 use crate::client::daemon;
-use crate::error::{CliError, CliResultExt as _, Code};
+use crate::error::{CliError, Code};
 use crate::output::text;
 
 /// Timeout for a restore, which uploads and reads the whole backup, creates a store and elects a leader.
@@ -69,7 +68,8 @@ pub(super) async fn restore(options: RestoreArgs, app: &mut CliInvocation<'_>) -
     let (listen, advertise) = options.addresses.resolve()?;
     let key = recovery_key::read(&options.recovery_key, app)?;
     // Validate what can be checked locally before changing anything.
-    let header = backup::inspect_header(&options.file)?.header;
+    let file = backup::parts::BackupFile::open(&options.file)?;
+    let (state, header) = (file.state()?, file.header);
     if header.recovery_key != key.public() {
         let needed = fingerprint(&header.recovery_key);
         let given = key.fingerprint();
@@ -92,7 +92,7 @@ pub(super) async fn restore(options: RestoreArgs, app: &mut CliInvocation<'_>) -
             operator_id: text::new_id().to_vec(),
             operator_name: operator_name(options.operator.as_deref(), app),
         };
-        let file = File::open(&options.file).or_unreadable(&options.file)?;
+        let file = state.open()?;
         let messages =
             std::iter::once(Message::Options(restore_options)).chain(chunks(file).map(Message::Data));
         let messages = tokio_stream::iter(messages.map(|message| RestoreRequest {
@@ -125,6 +125,9 @@ pub(super) async fn restore(options: RestoreArgs, app: &mut CliInvocation<'_>) -
     ));
     print_consequences(app, &summary);
     app.info("the backup does not include images; push them again, or the tasks that need them stay pending");
+    if header.volumes > 0 {
+        app.info("volumes are unchanged; 'bulkhead volume restore' restores those whose nodes were lost");
+    }
     app.info(&format!(
         "workers reconnect at the previous managers' addresses; a worker that does not know {advertise} \
          must join again with a join token"

@@ -112,7 +112,7 @@ async fn show(app: &mut CliInvocation<'_>) -> Result<(), CliError> {
 }
 
 /// Reads the private recovery key, which decrypts backups, from a file. The path `-` means stdin.
-pub(super) fn read(path: &Path, app: &mut CliInvocation<'_>) -> Result<RecoveryKey, CliError> {
+pub(crate) fn read(path: &Path, app: &mut CliInvocation<'_>) -> Result<RecoveryKey, CliError> {
     let help = "specify the file that was created by 'bulkhead cluster recovery-key create'";
     let input = input::read(path, RECOVERY_FILE_BYTES, help)?;
     let mode = std::fs::metadata(path).map_or(0, |metadata| metadata.mode() & 0o777);

@@ -44,10 +44,11 @@ pub(super) fn set_key(
     })
 }
 
-/// Streams a backup of the latest state.
+/// Streams a backup of the latest state. `volumes` is the number of volumes that the client appends to it.
 pub(super) fn create(
     context: &Context,
     actor: &str,
+    volumes: u32,
 ) -> Result<BoxStream<'static, Result<BackupChunk, Status>>, Status> {
     let state = context.replica.state();
     let cluster = cluster(&state)?;
@@ -57,6 +58,7 @@ pub(super) fn create(
         &context.key_ring,
         &*context.entropy,
         context.now_ms(),
+        volumes,
     );
     let parts = parts.map_err(|error| match error {
         CreateBackupError::NoRecoveryKey => Code::NoRecoveryKey.to_status(

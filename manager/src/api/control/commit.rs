@@ -35,7 +35,7 @@ writes! {
     RemoveRequest, UpdateNodeRequest, CreateServiceRequest, UpdateServiceRequest,
     CreateSecretRequest, CreateConfigRequest, CreateVolumeRequest, CreateGrantRequest,
     UpdateClusterRequest, RotateUnlockKeyRequest, ConfirmUnlockKeyRequest, RotateKeyRingRequest,
-    CancelRotationRequest, SetRecoveryKeyRequest
+    CancelRotationRequest, SetRecoveryKeyRequest, ReplaceVolumeRequest
 }
 
 impl Control {

@@ -21,7 +21,7 @@ use tonic::{Status, Streaming};
 use super::Control;
 use super::check;
 use super::object::{StateObject as _, find, id_text, node_name};
-use super::volumes;
+use super::{volume_replacement, volumes};
 use crate::queries;
 use crate::workers::execs::{ExecOutputStream, ExecTarget, guarded_input, with_guard, worker_unreachable};
 
@@ -88,10 +88,9 @@ pub(crate) fn target<'a>(
     }
     let copy = command.copy.as_ref();
     let fills = copy.is_some_and(|copy| !matches!(copy.way, Some(Way::Out(_))));
-    if let (Some(task), true) = (volumes::live_tasks(state, volume).next(), fills) {
-        let service = queries::newest_spec_of(state, task).map(|spec| &*spec.name);
-        let why = format!("a task of {} uses volume {name}", service.unwrap_or_default());
-        return Err(Code::InUse.to_status(why, "stop it first: `bulkhead service scale NAME=0`"));
+    if fills {
+        volumes::check_no_live_tasks(state, volume)?;
+        volume_replacement::check_import(state, volume)?;
     }
     Ok(ExecTarget::Volume(volume))
 }
@@ -278,7 +277,10 @@ mod tests {
         ]);
         let resolve = |name: &str, way| {
             let command = ExecCommand {
-                copy: Some(CopyFiles { way: Some(way) }),
+                copy: Some(CopyFiles {
+                    way: Some(way),
+                    ..Default::default()
+                }),
                 ..Default::default()
             };
             let requested = ExecStart {

@@ -10,9 +10,10 @@ use zeroize::Zeroizing;
 use super::change::Plan;
 use super::object::{current_spec, find_if_named, label};
 use super::remove::in_use;
-use super::{check, secrets};
+use super::{check, secrets, volume_replacement};
 use crate::controllers::scheduler::may_use;
 use crate::keys::key_ring::KeyRing;
+use crate::queries;
 use crate::status_error::{failed_precondition, internal};
 
 /// Encryption key for a fixed-size volume, and the id of the secret that stores it.
@@ -90,6 +91,9 @@ pub(super) fn create(
         plan = plan.create(secret);
     }
 
+    if !request.replaces.is_empty() {
+        plan = volume_replacement::begin(plan, state, &mut volume, &request.replaces)?;
+    }
     Ok(plan.create(volume))
 }
 
@@ -108,6 +112,18 @@ pub(super) fn remove(state: &State, volume: &Volume, force: bool) -> Result<Plan
         return Ok(secrets::delete_owned_secret(plan, state, &volume.secret_id));
     }
     Ok(Plan::edit(volume, |volume| volume.removing = true))
+}
+
+/// Fails if a non-terminal task uses the volume.
+pub(super) fn check_no_live_tasks(state: &State, volume: &Volume) -> Result<(), Status> {
+    let Some(task) = live_tasks(state, volume).next() else {
+        return Ok(());
+    };
+    let service = queries::newest_spec_of(state, task).map_or("", |spec| &*spec.name);
+    Err(Code::InUse.to_status(
+        format!("a task of {service} uses volume {}", volume.name),
+        format!("stop it first: `bulkhead service scale {service}=0`"),
+    ))
 }
 
 /// Returns the non-terminal tasks that use the volume.

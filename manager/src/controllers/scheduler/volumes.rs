@@ -113,11 +113,15 @@ impl<'a> VolumePlacements<'a> {
                 volume.node_id = node.to_vec();
                 self.placed.insert(name, volume.clone());
             }
+            // The task may change the volume, so a move that is in progress must not complete.
+            volume.replacement.clear();
             ids.push(volume.id.clone());
             if is_new {
                 step.create(volume);
-            } else if stored_volume.is_some_and(|stored| stored.node_id.is_empty()) {
-                // Every task repeats the write, because the step that first bound the volume may be rejected
+            } else if stored_volume
+                .is_some_and(|stored| stored.node_id.is_empty() || !stored.replacement.is_empty())
+            {
+                // Every task repeats the write, because the step that first changed the volume may be rejected
                 // while this one commits.
                 step.replace(volume);
             }
@@ -294,6 +298,22 @@ mod tests {
         commit(&mut state, vec![], vec![replace(volume(vec![2; 16]))]);
         run_pass(&mut state);
         assert_eq!(nodes(&state), [Some(2); 2]);
+    }
+
+    #[test]
+    fn placing_a_task_cancels_the_move_of_its_volume() {
+        let mut state = cluster_with_pending_tasks(&["data"], 2);
+        let volume = Volume {
+            id: vec![7; 16],
+            name: "data".into(),
+            node_id: vec![2; 16],
+            replacement: vec![8; 16],
+            ..Default::default()
+        };
+        commit(&mut state, vec![], vec![create(volume)]);
+        run_pass(&mut state);
+        assert_eq!(nodes(&state), [Some(2); 2]);
+        assert!(state.volumes().all(|volume| volume.replacement.is_empty()));
     }
 
     /// The transactions of a plan are proposed concurrently, and each may be rejected.

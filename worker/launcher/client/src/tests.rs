@@ -77,6 +77,7 @@ async fn task_secrets_are_sent_to_the_launcher_over_a_separate_socket() {
         epoch: 1,
         pid: 9,
         started_at_ms: 0,
+        paused_ms: 0,
         state: TaskState::Running,
     };
     let reply = status.clone();
@@ -141,6 +142,7 @@ async fn launcher_client_reads_all_pages_of_the_task_list() {
         epoch: 1,
         pid: 1,
         started_at_ms: 0,
+        paused_ms: 0,
         state: TaskState::Running,
     };
     let (tasks, ()) = tokio::join!(runtime.tasks(), async {

@@ -45,6 +45,8 @@ pub const MAX_DESTINATIONS: usize = 1_024;
 pub const MAX_ALLOWLIST_ENTRIES: usize = 32;
 /// Maximum length of a path in the host's allowlist.
 pub const MAX_ALLOWLIST_PATH_BYTES: usize = 255;
+/// Maximum time for which one copy of a volume may pause tasks.
+pub const MAX_PAUSE_TIMEOUT_MS: u64 = 3_600_000;
 /// Maximum number of tasks in one `List` reply. Use `after` to request the next page.
 pub const LIST_PAGE_SIZE: usize = 200;
 
@@ -93,6 +95,10 @@ pub enum Request {
         bytes: u64,
         /// The operation. Paths are relative to the volume's root.
         copy: CopyOperation,
+        /// If set, no task writes to the volume while it is read: the launcher pauses the tasks that can, and
+        /// delays the start of others. After this time, the tasks resume and the copy fails. Only valid for
+        /// [`CopyOperation::Out`], and at most [`MAX_PAUSE_TIMEOUT_MS`].
+        pause_timeout_ms: Option<u64>,
     },
     /// Deletes a volume with its content. Reply: [`Reply::Done`], even if the volume does not exist.
     RemoveVolume {

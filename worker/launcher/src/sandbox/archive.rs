@@ -14,8 +14,6 @@ use tar::{Archive, Builder, Header};
 /// Copies files as a tar archive, which is read from stdin or written to stdout, and reports errors on
 /// stderr. Returns the exit code, which is 0 on complete success.
 pub(crate) fn copy(request: &CopyOperation) -> i32 {
-    // Bypass the standard library's streams, which are line-buffered.
-    let stream = |end: BorrowedFd<'_>| end.try_clone_to_owned().map(File::from);
     let run = || match request {
         CopyOperation::Out { path } => {
             write_archive(Path::new(path), BufWriter::new(stream(io::stdout().as_fd())?))
@@ -27,7 +25,17 @@ pub(crate) fn copy(request: &CopyOperation) -> i32 {
             extract_all(Path::new("/"), BufReader::new(stream(io::stdin().as_fd())?)).map(|()| true)
         }
     };
-    match run() {
+    exit_code(run())
+}
+
+/// Opens a standard stream as a file, to bypass the standard library's line buffering.
+pub(super) fn stream(end: BorrowedFd<'_>) -> io::Result<File> {
+    end.try_clone_to_owned().map(File::from)
+}
+
+/// Returns the exit code for the result of a copy, which tells whether the copy is complete. Prints an error.
+pub(super) fn exit_code(result: io::Result<bool>) -> i32 {
+    match result {
         Ok(complete) => i32::from(!complete),
         Err(error) => {
             // Print the whole error chain: the failed operation and its cause.
@@ -39,7 +47,7 @@ pub(crate) fn copy(request: &CopyOperation) -> i32 {
 
 /// Writes a tar archive of a file or directory. The archive's top-level entry is named after the last
 /// component of `path`, or `.` if `path` is `/`. Returns `false` if an entry was skipped because of an error.
-fn write_archive(path: &Path, output: impl Write) -> io::Result<bool> {
+pub(super) fn write_archive(path: &Path, output: impl Write) -> io::Result<bool> {
     let with_path = |error: io::Error| io::Error::new(error.kind(), format!("{}: {error}", path.display()));
     // If `path` itself is a symlink, follow it.
     let metadata = fs::metadata(path).map_err(with_path)?;
@@ -177,7 +185,8 @@ fn extract_all(root: &Path, input: impl Read) -> io::Result<()> {
         chown(root, Some(uid), Some(gid))?;
         fs::set_permissions(root, Permissions::from_mode(mode & 0o7777))?;
     }
-    Ok(())
+    // The caller may delete the original data as soon as the copy has succeeded.
+    Ok(rustix::fs::syncfs(File::open(root)?)?)
 }
 
 #[cfg(test)]

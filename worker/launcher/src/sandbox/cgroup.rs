@@ -5,9 +5,11 @@
 //! functions decide which files get which values; the rest works on any directory tree.
 
 mod discover;
+mod freezer;
 mod settings;
 
 pub(crate) use discover::{CgroupHierarchy, LIMIT_CONTROLLERS, discover};
+pub(crate) use freezer::{Freezer, ThawHandle};
 
 use super::process::Process;
 use crate::error::StepContext;
@@ -67,8 +69,8 @@ impl CgroupSet {
                 }),
                 Err(error) if is_auxiliary => {
                     let controllers = hierarchy.controllers.join(", ");
-                    tracing::warn!(controllers, %error, "could not use an optional cgroup hierarchy, so Java applications in tasks will not \
-                         detect their resource limits");
+                    tracing::warn!(controllers, %error, "could not use an optional cgroup hierarchy, so Java applications in tasks may not \
+                         detect their resource limits, or tasks cannot be paused");
                 }
                 Err(error) => return Err(error),
             }
@@ -246,6 +248,10 @@ fn kill_members(directory: &Path) -> io::Result<bool> {
     // Skip processes that have already exited.
     for process in members.filter_map(|pid| Process::open(pid).ok()) {
         process.signal(Signal::KILL);
+    }
+    // In cgroup v1, a frozen process does not die until it is thawed.
+    if let Some(freezer) = Freezer::find(directory) {
+        ignore_not_found(freezer.thaw())?;
     }
     Ok(false)
 }

@@ -4,7 +4,8 @@
 use super::*;
 use crate::sandbox::mounts::WritableLayer;
 
-/// A request to start a task, which waits for the task's image layers to be verified.
+/// A request to start a task, which waits until the task's image layers are verified and no copy of its volumes
+/// is in progress.
 #[derive(Debug)]
 pub(crate) struct PendingStart {
     pub(super) requester: RequestOrigin,
@@ -69,7 +70,9 @@ impl Server {
 
     pub(super) fn start_verified_tasks(&mut self) {
         for start in std::mem::take(&mut self.pending_starts) {
-            let Some(layers) = self.layers.lower_dirs(&start.spec.layers) else {
+            let layers = self.layers.lower_dirs(&start.spec.layers);
+            let Some(layers) = layers.filter(|_| !self.pauses.iter().any(|pause| pause.delays(&start)))
+            else {
                 self.pending_starts.push(start);
                 continue;
             };
@@ -92,6 +95,7 @@ impl Server {
             epoch: start.spec.epoch,
             layers: start.spec.layers.clone(),
             volumes: volumes::names(&start.spec),
+            writable_volumes: volumes::writable_names(&start.spec),
             range,
             groups: self.cgroups.for_task(id.as_str()),
             boot_id: self.boot_id.clone(),

@@ -161,10 +161,11 @@ impl Server {
 
     /// Starts a copy from or to a volume. Its events are reported like those of an exec.
     pub(super) fn copy_volume(
-        &self,
+        &mut self,
         volume: &VolumeId,
         bytes: u64,
         copy: CopyOperation,
+        pause_timeout_ms: Option<u64>,
         mut descriptors: Vec<OwnedFd>,
     ) -> HandlerResult {
         let name = volume.as_str();
@@ -173,11 +174,20 @@ impl Server {
             .open_volume(name, bytes)
             .step_as(LauncherErrorCode::Internal, step)?;
         let directory = File::open(self.volumes.path(name)).step_as(LauncherErrorCode::Internal, step)?;
-        let mut target: Vec<OwnedFd> = [directory.into()].into_iter().chain(disk).collect();
+        let pause = pause_timeout_ms.map(|timeout_ms| self.prepare_pause(name, &copy, timeout_ms));
+        let (pause, pause_socket) = pause.transpose()?.unzip();
+        let target = [directory.into()].into_iter().chain(pause_socket).chain(disk);
+        let mut target: Vec<OwnedFd> = target.collect();
         if bytes > 0 {
             target.extend(descriptors.pop()); // the volume's key
         }
-        self.start_exec(&ExecRequest::Volume(copy), name, descriptors, target)
+        let request = ExecRequest::Volume {
+            copy,
+            pauses_tasks: pause.is_some(),
+        };
+        let reply = self.start_exec(&request, name, descriptors, target)?;
+        self.pauses.extend(pause);
+        Ok(reply)
     }
 
     /// Starts the helper process that runs and monitors one exec command or file copy. `target` holds the

@@ -35,6 +35,15 @@ pub(crate) fn names(spec: &TaskSpec) -> Vec<String> {
     names.collect()
 }
 
+/// Returns the directory names of the volumes that a task can write to.
+pub(crate) fn writable_names(spec: &TaskSpec) -> Vec<String> {
+    let mounts = names(spec).into_iter().zip(&spec.volumes);
+    mounts
+        .filter(|(_, mount)| !mount.read_only)
+        .map(|(name, _)| name)
+        .collect()
+}
+
 /// Returns the task that owns an anonymous volume, or `None` for a named volume.
 pub(crate) fn task_of(name: &str) -> Option<TaskId> {
     TaskId::try_from(name.split_once('.')?.0.to_owned()).ok()

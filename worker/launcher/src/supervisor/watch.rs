@@ -50,6 +50,8 @@ impl Supervisor {
         for index in (0..self.connections.len()).rev() {
             if is_ready(&self.connections[index]) && !self.serve(index) {
                 self.connections.remove(index);
+                // The launcher has exited, and can no longer resume a task that it has paused.
+                self.thaw_task();
             }
         }
         if self.memory.alarm.as_ref().is_some_and(|alarm| is_ready(alarm)) {
@@ -193,6 +195,15 @@ impl Supervisor {
         if signal == TaskSignal::Term {
             let grace = Duration::from_millis(self.spec.stop_grace_ms);
             self.kill_at.get_or_insert(clock::monotonic() + grace);
+        }
+        // A paused task cannot handle the signal.
+        self.thaw_task();
+    }
+
+    /// Resumes the task if it is paused. The copy for which the launcher paused it then fails.
+    fn thaw_task(&self) {
+        if let Some(freezer) = &self.freezer {
+            let _ = freezer.thaw(); // fails only if the cgroup no longer exists
         }
     }
 

@@ -3,25 +3,54 @@
 use super::{HealthCheckConfig, HealthProbe};
 use crate::agent::exec;
 use crate::agent::{Assignment, Image};
-use bulkhead_launcher_client::LauncherClient;
+use bulkhead_launcher_client::{LauncherClient, launcher_task_id};
 use bulkhead_launcher_protocol::message::{ExecSpec, ExitCause, Request};
 use bulkhead_proto::TaskId;
 use bulkhead_proto::wire::HttpCheck;
 use bulkhead_proto::wire::exec_output::Message as Up;
 use bulkhead_proxy::{ClientKind, connect};
 use std::io;
+use std::time::Duration;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::TcpStream;
 use tokio::sync::mpsc;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
 /// Maximum number of bytes reported from the end of a command's output.
 const MAX_OUTPUT_BYTES: usize = 200;
 /// Maximum length of an HTTP status line, in bytes.
 const MAX_STATUS_LINE_BYTES: u64 = 1_024;
+/// The delay before a health check that failed during a pause is repeated.
+const PAUSED_RETRY_DELAY: Duration = Duration::from_millis(250);
 
-/// Runs one health check against a task.
+/// Runs one health check against a task. A paused task cannot respond, so a failed check is repeated if the task was
+/// paused meanwhile. `paused_ms` is the total time for which the launcher had paused the task before this call.
 pub(in crate::agent) async fn run_probe(
+    runtime: &LauncherClient,
+    check: HealthCheckConfig,
+    assignment: &Assignment,
+    image: &Image,
+    mut paused_ms: u64,
+) -> Result<(), String> {
+    let id = launcher_task_id(assignment.task);
+    loop {
+        let Err(reason) = probe_once(runtime, check.clone(), assignment, image).await else {
+            return Ok(());
+        };
+        // Only a task with a volume is ever paused.
+        if assignment.spec.volumes.is_empty() {
+            return Err(reason);
+        }
+        let tasks = runtime.tasks().await.map_err(|error| error.to_string())?;
+        match tasks.into_iter().find(|status| status.task == id) {
+            Some(status) if status.paused_ms > paused_ms => paused_ms = status.paused_ms,
+            _ => return Err(reason),
+        }
+        sleep(PAUSED_RETRY_DELAY).await;
+    }
+}
+
+async fn probe_once(
     runtime: &LauncherClient,
     check: HealthCheckConfig,
     assignment: &Assignment,

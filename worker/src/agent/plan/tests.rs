@@ -39,6 +39,7 @@ impl AgentState {
             epoch,
             pid: 4,
             started_at_ms: 0,
+            paused_ms: 0,
             state,
         });
         self
@@ -302,6 +303,7 @@ proptest! {
                             epoch: agent_state.assignments.task(id).expect("assigned").fence,
                             pid: 4,
                             started_at_ms: 0,
+                            paused_ms: 0,
                             state: TaskState::Running,
                         };
                         agent_state.launched.push(status);

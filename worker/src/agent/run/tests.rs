@@ -57,6 +57,7 @@ async fn fake_launcher(launcher: &FakeLauncher, hostile: bool) {
                     epoch: spec.epoch,
                     pid: 7,
                     started_at_ms: 1,
+                    paused_ms: 0,
                     state: TaskState::Running,
                 };
                 assert!(tasks.insert(spec.task, status.clone()).is_none(), "started twice");

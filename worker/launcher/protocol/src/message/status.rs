@@ -16,6 +16,8 @@ pub struct TaskStatus {
     pub pid: u32,
     /// The start time, in milliseconds since the Unix epoch.
     pub started_at_ms: u64,
+    /// The total time for which this launcher has paused the task to copy its volumes, in milliseconds.
+    pub paused_ms: u64,
     /// The lifecycle state.
     pub state: TaskState,
 }

@@ -1,6 +1,7 @@
 //! Finds the cgroups of a process by parsing files from `/proc`. It does no I/O.
 
 use super::CgroupVersion;
+use super::freezer::FREEZER_CONTROLLER;
 use std::path::{Path, PathBuf};
 
 /// The controllers that enforce limits.
@@ -30,6 +31,8 @@ pub(crate) fn discover(
     mountinfo: &str,
     controllers_of: impl Fn(&Path) -> String,
 ) -> Vec<CgroupHierarchy> {
+    // Tasks are frozen with cgroup v2 wherever it is mounted.
+    let needs_v1_freezer = find_mount(mountinfo, CgroupVersion::V2, "").is_none();
     let mut found = Vec::new();
     for line in cgroup.lines() {
         let mut fields = line.splitn(3, ':').skip(1);
@@ -53,6 +56,7 @@ pub(crate) fn discover(
         let is_used = |name: &&str| {
             LIMIT_CONTROLLERS.contains(name)
                 || version == CgroupVersion::V1 && AUXILIARY_CONTROLLERS.contains(name)
+                || needs_v1_freezer && *name == FREEZER_CONTROLLER
         };
         let used = listed.split_whitespace().filter(is_used);
         let controllers: Vec<String> = used.map(str::to_owned).collect();
@@ -138,6 +142,16 @@ mod tests {
                 ("/sys/fs/cgroup/unified", String::new())
             ]
         );
+    }
+
+    #[test]
+    fn cgroup_v1_freezer_is_used_only_on_a_host_without_cgroup_v2() {
+        let cgroup = "6:freezer:/\n0::/\n";
+        let v1 = "30 20 0:26 / /sys/fs/cgroup/freezer rw - cgroup cgroup rw,freezer\n";
+        let found = discover(cgroup, v1, |_| String::new());
+        assert_eq!(summarize(&found), [("/sys/fs/cgroup/freezer", "freezer".into())]);
+        let found = discover(cgroup, &format!("{v1}{HYBRID_MOUNTS}"), |_| String::new());
+        assert_eq!(summarize(&found), [("/sys/fs/cgroup/unified", String::new())]);
     }
 
     #[test]

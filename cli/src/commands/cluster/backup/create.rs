@@ -1,0 +1,193 @@
+//! `cluster backup create`: writes the cluster state and chosen volumes to a file, a directory or stdout.
+
+use std::fs::File;
+use std::io::Write as _;
+use std::num::NonZeroUsize;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use bulkhead_identity::backup::read_header;
+use bulkhead_proto::limits;
+use bulkhead_proto::wire::{BackupHeader, CreateBackupRequest, Kind, ListItem, ListRequest, Volume};
+use clap::Args;
+use tokio::time::timeout;
+
+use super::directory::BackupDirectory;
+use super::{inspect_header, parts};
+use crate::app::CliInvocation;
+use crate::client::connection::{ApiConnection, Control};
+use crate::commands::copy;
+use crate::commands::volume::{self, PauseArgs};
+use crate::error::{CliError, Code, from_status};
+use crate::output::new_file::{binary_stdout, create_private, discard, unwritable};
+use crate::output::text;
+
+/// Maximum time to wait for the next chunk from the manager.
+const CHUNK_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Flags of `cluster backup create`.
+#[derive(Debug, Args)]
+pub(crate) struct CreateBackupArgs {
+    /// File to create, an existing directory to add the backup to, or '-' for stdout
+    #[arg(short, long, value_name = "PATH")]
+    output: PathBuf,
+    /// After a successful backup to a directory, delete all but this many of the cluster's backups in it
+    #[arg(long, value_name = "COUNT")]
+    keep: Option<NonZeroUsize>,
+    /// Include the content of this volume; may be repeated
+    #[arg(long = "volume", value_name = "VOLUME")]
+    volumes: Vec<String>,
+    /// Include the content of all volumes
+    #[arg(long, conflicts_with = "volumes")]
+    all_volumes: bool,
+    #[command(flatten)]
+    pause: PauseArgs,
+}
+
+pub(super) async fn run(args: &CreateBackupArgs, app: &mut CliInvocation<'_>) -> Result<(), CliError> {
+    let is_stdout = args.output == Path::new("-");
+    let is_directory = !is_stdout && args.output.is_dir();
+    if args.keep.is_some() && !is_directory {
+        let reason = format!("{} is not a directory", args.output.display());
+        return Err(CliError::new(
+            Code::BadField,
+            "--keep",
+            reason,
+            "use -o to specify an existing directory",
+        ));
+    }
+    if is_stdout {
+        let help = "pipe the backup to a command, or use -o to specify a file";
+        let output = binary_stdout(app.environment.stdout_terminal, help)?;
+        return write_backup(args, app, &output).await.map(drop);
+    }
+    let path = if is_directory {
+        write_to_directory(args, app).await?
+    } else {
+        write_to_file(args, app).await?
+    };
+    app.info("the backup does not include images; keep their archives and push them again after a restore");
+    app.info(&format!(
+        "to verify it, run 'bulkhead cluster backup verify {} --recovery-key FILE'",
+        path.display()
+    ));
+    inspect_header(&path)?.show(app)
+}
+
+async fn write_to_file(args: &CreateBackupArgs, app: &mut CliInvocation<'_>) -> Result<PathBuf, CliError> {
+    let path = &args.output;
+    let file = create_private(path)?;
+    let written = write_backup(args, app, &file).await;
+    let synced = written.and_then(|_| file.sync_all().map_err(|error| unwritable(path, &error)));
+    synced.inspect_err(|_| discard(path))?;
+    Ok(path.clone())
+}
+
+async fn write_to_directory(
+    args: &CreateBackupArgs,
+    app: &mut CliInvocation<'_>,
+) -> Result<PathBuf, CliError> {
+    let failed = |error| unwritable(&args.output, &error);
+    let directory = BackupDirectory::lock(&args.output).map_err(failed)?;
+    let draft = directory.create_draft().map_err(failed)?;
+    let header = write_backup(args, app, draft.as_file()).await?;
+    let name = directory.publish(draft, &header).map_err(failed)?;
+    if let Some(keep) = args.keep {
+        for deleted in directory.delete_oldest(&header, keep).map_err(failed)? {
+            app.info(&format!("deleted the old backup {deleted}"));
+        }
+    }
+    Ok(args.output.join(name))
+}
+
+/// Writes a whole backup to `output`, and returns its header.
+async fn write_backup(
+    args: &CreateBackupArgs,
+    app: &mut CliInvocation<'_>,
+    output: &File,
+) -> Result<BackupHeader, CliError> {
+    let mut connection = app.connect()?;
+    let volumes = chosen_volumes(args, &mut connection).await?;
+    let count = u32::try_from(volumes.len()).unwrap_or(u32::MAX);
+    let header = write_state(&mut connection, count, output, &args.output).await?;
+    for (part, volume) in (1..).zip(volumes) {
+        let request = args.pause.export_request(&volume.name, text::id(&volume.id));
+        let header = BackupHeader {
+            part,
+            ..header.clone()
+        };
+        let output = output
+            .try_clone()
+            .map_err(|error| unwritable(&args.output, &error))?;
+        let encrypt = move |archive| parts::write_volume(&header, &volume, archive, output);
+        copy::receive(&mut connection, request, encrypt).await?.print(app);
+    }
+    Ok(header)
+}
+
+/// Returns the volumes to back up, sorted by name.
+async fn chosen_volumes(
+    args: &CreateBackupArgs,
+    connection: &mut ApiConnection,
+) -> Result<Vec<Volume>, CliError> {
+    let mut volumes = Vec::new();
+    if args.all_volumes {
+        let all = connection.list(ListRequest::of(Kind::Volume)).await?;
+        let has_content =
+            |volume: &&Volume| !volume.node_id.is_empty() && !volume.removing && volume.replaces.is_empty();
+        volumes.extend(
+            all.iter()
+                .filter_map(ListItem::of::<Volume>)
+                .filter(has_content)
+                .cloned(),
+        );
+    }
+    for selector in &args.volumes {
+        volumes.push(volume::find(connection, selector).await?);
+    }
+    volumes.sort_by_key(|volume| volume.name.clone());
+    volumes.dedup_by_key(|volume| volume.name.clone());
+    Ok(volumes)
+}
+
+/// Downloads the encrypted cluster state to `output`, and returns its header.
+async fn write_state(
+    connection: &mut ApiConnection,
+    volumes: u32,
+    mut output: &File,
+    path: &Path,
+) -> Result<BackupHeader, CliError> {
+    let request = CreateBackupRequest { volumes };
+    let mut chunks = connection
+        .query("backup", request, Control::create_backup)
+        .await?;
+    let mut start = Vec::new();
+    loop {
+        let Ok(chunk) = timeout(CHUNK_TIMEOUT, chunks.message()).await else {
+            let reason = format!(
+                "the manager sent no backup data for {} s",
+                CHUNK_TIMEOUT.as_secs()
+            );
+            return Err(CliError::new(Code::Unreachable, "backup", reason, "try again"));
+        };
+        let Some(chunk) = chunk.map_err(|status| from_status(&status, "backup"))? else {
+            break;
+        };
+        if start.len() < 2 * limits::MAX_BACKUP_HEADER_BYTES {
+            start.extend(&chunk.data);
+        }
+        output
+            .write_all(&chunk.data)
+            .map_err(|error| unwritable(path, &error))?;
+    }
+    let header = read_header(&start).ok().flatten();
+    header.filter(|header| header.volumes == volumes).ok_or_else(|| {
+        let help = "use a client of the same version as the cluster";
+        CliError::new(
+            Code::CorruptBackup,
+            "backup",
+            "the manager sent a backup with an invalid header",
+            help,
+        )
+    })
+}

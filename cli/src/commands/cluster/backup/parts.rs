@@ -1,0 +1,273 @@
+//! The parts of a backup file: the cluster state, and then the content of each volume.
+//!
+//! A manager encrypts the state, and the CLI encrypts the volumes to the same recovery key. The state's header has the
+//! number of volumes, and each volume repeats that header with its own number. A part therefore cannot be dropped,
+//! reordered or taken from another backup.
+
+use std::collections::VecDeque;
+use std::fs::File;
+use std::io::{self, Read, Seek as _, SeekFrom, Write};
+use std::ops::Range;
+use std::path::{Path, PathBuf};
+
+use bulkhead_identity::backup::{BackupDecryptor, BackupEncryptor, BackupError, find_part_end, read_header};
+use bulkhead_identity::keys::recovery_key::RecoveryKey;
+use bulkhead_platform::environment::SystemEntropy;
+use bulkhead_proto::limits;
+use bulkhead_proto::wire::{BackupHeader, Volume};
+use prost::Message as _;
+use zeroize::Zeroizing;
+
+use super::{backup_error, corrupt_backup};
+use crate::error::{CliError, CliResultExt as _};
+
+/// Encrypts a volume's record and tar archive as the part that `header` describes.
+pub(super) fn write_volume(
+    header: &BackupHeader,
+    volume: &Volume,
+    mut archive: impl Read,
+    mut output: impl Write,
+) -> io::Result<()> {
+    let (mut encryptor, preamble) =
+        BackupEncryptor::begin(header, &SystemEntropy).map_err(io::Error::other)?;
+    output.write_all(&preamble)?;
+    output.write_all(&encryptor.chunk(&volume.encode_to_vec(), false))?;
+    loop {
+        let chunk = read_chunk(&mut archive)?;
+        let is_last = chunk.len() < limits::CHUNK_BYTES;
+        output.write_all(&encryptor.chunk(&chunk, is_last))?;
+        if is_last {
+            return Ok(());
+        }
+    }
+}
+
+/// Reads a full chunk, or the rest of the input if that is shorter.
+fn read_chunk(input: impl Read) -> io::Result<Vec<u8>> {
+    let mut chunk = Vec::with_capacity(limits::CHUNK_BYTES);
+    input.take(limits::CHUNK_BYTES as u64).read_to_end(&mut chunk)?;
+    Ok(chunk)
+}
+
+/// A backup file whose unencrypted header has been read.
+pub(crate) struct BackupFile {
+    path: PathBuf,
+    pub(crate) header: BackupHeader,
+    pub(super) bytes: u64,
+}
+
+impl BackupFile {
+    pub(crate) fn open(path: &Path) -> Result<Self, CliError> {
+        let file = File::open(path).or_unreadable(path)?;
+        let bytes = file.metadata().or_unreadable(path)?.len();
+        let start = read_chunk(file).or_unreadable(path)?;
+        let header =
+            read_header(&start).and_then(|header| header.ok_or(BackupError::Truncated { offset: bytes }));
+        let header = header.map_err(|error| backup_error(path, &error))?;
+        Ok(Self {
+            path: path.to_owned(),
+            header,
+            bytes,
+        })
+    }
+
+    /// Returns the part with the cluster state.
+    pub(crate) fn state(&self) -> Result<BackupPart, CliError> {
+        self.part(0, 0)
+    }
+
+    /// Returns the volumes in the backup. This decrypts their records, but not their content.
+    pub(crate) fn volumes(&self, key: &RecoveryKey) -> Result<Vec<StoredVolume>, CliError> {
+        let mut volumes = Vec::new();
+        let mut start = self.state()?.range.end;
+        for number in 1..=self.header.volumes {
+            let part = self.part(number, start)?;
+            let mut reader = part.decrypt(BackupDecryptor::for_volume(key, start))?;
+            let record = reader
+                .next_chunk()?
+                .and_then(|chunk| Volume::decode(&chunk[..]).ok());
+            let expected = BackupHeader {
+                part: number,
+                ..self.header.clone()
+            };
+            let Some(volume) = record.filter(|_| reader.decryptor.header() == Some(&expected)) else {
+                let reason =
+                    format!("the volume at byte {start} does not belong at this place of this backup");
+                return Err(corrupt_backup(&self.path, &reason));
+            };
+            start = part.range.end;
+            volumes.push(StoredVolume { volume, part });
+        }
+        Ok(volumes)
+    }
+
+    /// Returns the part with this number, which begins at `start`. The last part extends to the end of the file.
+    fn part(&self, number: u32, start: u64) -> Result<BackupPart, CliError> {
+        let path = &self.path;
+        let end = if number == self.header.volumes {
+            Some(self.bytes)
+        } else {
+            File::open(path)
+                .and_then(|file| find_part_end(file, start))
+                .or_unreadable(path)?
+        };
+        let truncated = || {
+            corrupt_backup(
+                path,
+                &format!("the backup is truncated or corrupt after byte {start}"),
+            )
+        };
+        Ok(BackupPart {
+            path: path.clone(),
+            range: start..end.ok_or_else(truncated)?,
+        })
+    }
+}
+
+/// The location of one part of a backup file.
+pub(crate) struct BackupPart {
+    path: PathBuf,
+    range: Range<u64>,
+}
+
+impl BackupPart {
+    /// Opens the part's encrypted bytes.
+    pub(crate) fn open(&self) -> Result<io::Take<File>, CliError> {
+        let mut file = File::open(&self.path).or_unreadable(&self.path)?;
+        file.seek(SeekFrom::Start(self.range.start))
+            .or_unreadable(&self.path)?;
+        Ok(file.take(self.range.end.saturating_sub(self.range.start)))
+    }
+
+    pub(super) fn decrypt<'k>(&self, decryptor: BackupDecryptor<'k>) -> Result<PartReader<'k>, CliError> {
+        Ok(PartReader {
+            path: self.path.clone(),
+            input: self.open()?,
+            decryptor,
+            chunks: VecDeque::new(),
+        })
+    }
+}
+
+/// A reader of the decrypted chunks of one part.
+pub(super) struct PartReader<'k> {
+    path: PathBuf,
+    input: io::Take<File>,
+    decryptor: BackupDecryptor<'k>,
+    chunks: VecDeque<Zeroizing<Vec<u8>>>,
+}
+
+impl PartReader<'_> {
+    /// Returns the next chunk, or `None` once the part is known to be complete.
+    pub(super) fn next_chunk(&mut self) -> Result<Option<Zeroizing<Vec<u8>>>, CliError> {
+        let corrupt = |error| backup_error(&self.path, &error);
+        while self.chunks.is_empty() {
+            let bytes = read_chunk(&mut self.input).or_unreadable(&self.path)?;
+            if bytes.is_empty() {
+                return self.decryptor.finish().map(|()| None).map_err(corrupt);
+            }
+            self.chunks.extend(self.decryptor.push(&bytes).map_err(corrupt)?);
+        }
+        Ok(self.chunks.pop_front())
+    }
+}
+
+/// A volume in a backup file.
+pub(crate) struct StoredVolume {
+    /// The volume's record at the time of the backup.
+    pub(crate) volume: Volume,
+    part: BackupPart,
+}
+
+impl StoredVolume {
+    /// Returns a reader of the chunks of the volume's tar archive.
+    pub(super) fn open<'k>(&self, key: &'k RecoveryKey) -> Result<PartReader<'k>, CliError> {
+        let mut reader = self
+            .part
+            .decrypt(BackupDecryptor::for_volume(key, self.part.range.start))?;
+        reader.next_chunk()?; // the volume's record
+        Ok(reader)
+    }
+
+    /// Decrypts the volume's tar archive and writes it to `output`.
+    pub(crate) fn write_archive(&self, key: &RecoveryKey, mut output: impl Write) -> io::Result<()> {
+        let unreadable = |error: CliError| io::Error::other(error.reason().to_owned());
+        let mut reader = self.open(key).map_err(unreadable)?;
+        while let Some(chunk) = reader.next_chunk().map_err(unreadable)? {
+            output.write_all(&chunk)?;
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn key() -> RecoveryKey {
+        RecoveryKey::from_wire(&[1; 32]).expect("32 bytes")
+    }
+
+    /// Returns a part of a backup with two volumes that was created at the time `at`.
+    fn part(at: i64, number: u32, content: &[u8]) -> Vec<u8> {
+        let header = BackupHeader {
+            recovery_key: key().public().to_vec(),
+            at,
+            volumes: 2,
+            part: number,
+            ..Default::default()
+        };
+        let volume = Volume {
+            name: format!("volume-{number}"),
+            ..Default::default()
+        };
+        let mut bytes = Vec::new();
+        write_volume(&header, &volume, content, &mut bytes).expect("write to memory");
+        bytes
+    }
+
+    /// Returns the name and the archive of each volume in a file with these parts.
+    fn read(parts: &[&[u8]]) -> Result<Vec<(String, Vec<u8>)>, String> {
+        let file = tempfile::NamedTempFile::new().expect("a temporary file");
+        std::fs::write(file.path(), parts.concat()).expect("write the file");
+        let volumes = BackupFile::open(file.path()).and_then(|file| file.volumes(&key()));
+        let read_volume = |stored: StoredVolume| {
+            let mut archive = Vec::new();
+            stored
+                .write_archive(&key(), &mut archive)
+                .map_err(|error| error.to_string())?;
+            Ok((stored.volume.name, archive))
+        };
+        volumes
+            .map_err(|error| error.one_line())?
+            .into_iter()
+            .map(read_volume)
+            .collect()
+    }
+
+    #[test]
+    fn volumes_of_a_backup_are_read_back_unchanged() {
+        let full_chunk = vec![7; limits::CHUNK_BYTES];
+        let volumes = read(&[
+            &part(5, 0, b"state"),
+            &part(5, 1, &full_chunk),
+            &part(5, 2, b"small"),
+        ]);
+        let expected = vec![
+            ("volume-1".to_owned(), full_chunk),
+            ("volume-2".to_owned(), b"small".to_vec()),
+        ];
+        assert_eq!(volumes, Ok(expected));
+    }
+
+    #[test]
+    fn backup_with_a_missing_truncated_reordered_or_foreign_volume_is_rejected() {
+        let (state, one, two) = (part(5, 0, b"state"), part(5, 1, b"one"), part(5, 2, b"two"));
+        assert!(read(&[&state]).is_err());
+        assert!(read(&[&state, &one]).is_err());
+        assert!(read(&[&state, &one, &two[..two.len() - 1]]).is_err());
+        assert!(read(&[&state, &two, &one]).is_err());
+        assert!(read(&[&state, &one, &part(6, 2, b"two")]).is_err());
+        assert!(read(&[&state, &one, &two, b"x"]).is_err());
+    }
+}

@@ -1,0 +1,206 @@
+//! `volume move` and `volume restore`. Both fill a new volume, which replaces the original only when it is complete.
+
+use std::io;
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use bulkhead_proto::object::StateObject as _;
+use bulkhead_proto::wire::{CreateVolumeRequest, Kind, Node, ReplaceVolumeRequest, Volume};
+use clap::Args;
+use tokio::sync::oneshot;
+
+use super::{PauseArgs, create, create_request, find, import_request};
+use crate::app::CliInvocation;
+use crate::client::connection::{ApiConnection, Control, removal};
+use crate::commands::cluster::backup::parts::{BackupFile, StoredVolume};
+use crate::commands::cluster::recovery_key;
+use crate::commands::copy::{self, CopyRequest, CopyWarnings};
+use crate::error::{CliError, CliResultExt as _, Code};
+use crate::output::text;
+
+/// Flags of `volume restore`.
+#[derive(Debug, Args)]
+pub(crate) struct RestoreVolumesArgs {
+    /// Backup file
+    file: PathBuf,
+    /// Names of the volumes to restore [default: all volumes in the backup]
+    #[arg(value_name = "VOLUME")]
+    volumes: Vec<String>,
+    /// File that contains the recovery key, or '-' for stdin
+    #[arg(long, value_name = "FILE")]
+    recovery_key: PathBuf,
+    /// The worker that will store the volumes [default: each volume's current node]
+    #[arg(long)]
+    node: Option<String>,
+}
+
+pub(super) async fn move_volume(
+    app: &mut CliInvocation<'_>,
+    volume: &str,
+    node: &str,
+) -> Result<(), CliError> {
+    let (mut connection, mut source) = (app.connect()?, app.connect()?);
+    let original = find(&mut connection, volume).await?;
+    let destination = connection.one(Node::ABOUT, node).await?;
+    if destination
+        .of::<Node>()
+        .is_some_and(|node| node.id == original.node_id)
+    {
+        app.info(&format!("volume {} is already on {node}", original.name));
+        return Ok(());
+    }
+    let export = PauseArgs::default().export_request(&original.name, text::id(&original.id));
+    let fill =
+        async |connection: &mut ApiConnection, import| relay(&mut source, export, connection, import).await;
+    replace(&mut connection, &original, node.to_owned(), fill)
+        .await?
+        .print(app);
+    app.info(&format!("volume {} is now on {node}", original.name));
+    Ok(())
+}
+
+/// Copies the content of one volume to another through this process.
+async fn relay(
+    source: &mut ApiConnection,
+    export: CopyRequest,
+    destination: &mut ApiConnection,
+    import: CopyRequest,
+) -> Result<CopyWarnings, CliError> {
+    let (to_export, from_import) = oneshot::channel();
+    let (to_import, from_export) = oneshot::channel();
+    // The export starts only after the manager has accepted the import, which proves that no task uses the original.
+    let upload = copy::send(destination, import, move |writer| {
+        drop(to_export.send(writer)); // fails only if the copy has already failed
+        from_export.blocking_recv().map_err(io::Error::other)
+    });
+    let download = async {
+        let mut writer = from_import
+            .await
+            .or_cli_error(Code::Internal, "volume move", "try again")?;
+        let forward = move |mut archive| match io::copy(&mut archive, &mut writer) {
+            // The import has ended, and reports its own result.
+            Err(error) if error.kind() == io::ErrorKind::BrokenPipe => Ok(()),
+            copied => copied.map(drop),
+        };
+        let warnings = copy::receive(source, export, forward).await?;
+        let _ = to_import.send(()); // fails only if the copy has already failed
+        Ok::<_, CliError>(warnings)
+    };
+    let (_, warnings) = tokio::try_join!(upload, download)?;
+    Ok(warnings)
+}
+
+pub(super) async fn restore(app: &mut CliInvocation<'_>, args: RestoreVolumesArgs) -> Result<(), CliError> {
+    let key = Arc::new(recovery_key::read(&args.recovery_key, app)?);
+    let volumes = choose(BackupFile::open(&args.file)?.volumes(&key)?, &args)?;
+    let names: Vec<&str> = volumes.iter().map(|stored| &*stored.volume.name).collect();
+    app.confirm(&format!(
+        "Replace the current content of {} with the backup?",
+        names.join(", ")
+    ))?;
+    let mut connection = app.connect()?;
+    for stored in volumes {
+        let original = find_or_create(&mut connection, &stored.volume).await?;
+        let node = match &args.node {
+            Some(node) => node.clone(),
+            None => current_node(&mut connection, &original).await?,
+        };
+        let key = key.clone();
+        let fill = async |connection: &mut ApiConnection, import| {
+            let decrypt = move |archive| stored.write_archive(&key, archive);
+            copy::send(connection, import, decrypt).await
+        };
+        replace(&mut connection, &original, node, fill).await?.print(app);
+        app.print(&format!("{}\n", original.name))?;
+    }
+    Ok(())
+}
+
+/// Returns the volumes of a backup that the command line selects.
+fn choose(mut volumes: Vec<StoredVolume>, args: &RestoreVolumesArgs) -> Result<Vec<StoredVolume>, CliError> {
+    let is_missing = |name: &&String| volumes.iter().all(|stored| stored.volume.name != **name);
+    let reason = match args.volumes.iter().find(is_missing) {
+        Some(name) => format!("the backup does not contain volume {name}"),
+        None if volumes.is_empty() => "the backup contains no volumes".to_owned(),
+        None => {
+            volumes.retain(|stored| args.volumes.is_empty() || args.volumes.contains(&stored.volume.name));
+            return Ok(volumes);
+        }
+    };
+    let help = "'bulkhead cluster backup verify' lists the volumes of a backup";
+    Err(CliError::new(
+        Code::NotFound,
+        args.file.display().to_string(),
+        reason,
+        help,
+    ))
+}
+
+/// Returns the cluster's volume that has the name of a volume in a backup. Creates it if it does not exist.
+async fn find_or_create(connection: &mut ApiConnection, stored: &Volume) -> Result<Volume, CliError> {
+    let request = CreateVolumeRequest {
+        size_bytes: stored.size_bytes,
+        labels: stored.labels.clone(),
+        ..create_request(stored.name.clone(), None)
+    };
+    match create(connection, request).await {
+        Err(error) if error.code() != Code::NameTaken => Err(error),
+        _ => find(connection, &stored.name).await,
+    }
+}
+
+/// Returns the name of the node that stores a volume.
+async fn current_node(connection: &mut ApiConnection, volume: &Volume) -> Result<String, CliError> {
+    let node = connection
+        .one(Volume::ABOUT, &text::id(&volume.id))
+        .await?
+        .node_name;
+    if node.is_empty() {
+        let (reason, help) = (
+            "no node of the cluster stores this volume",
+            "choose a worker with --node",
+        );
+        return Err(CliError::new(
+            Code::BadField,
+            format!("volume {}", volume.name),
+            reason,
+            help,
+        ));
+    }
+    Ok(node)
+}
+
+/// Replaces a volume with a new one on `node`. `fill` must run the import that it is given.
+async fn replace(
+    connection: &mut ApiConnection,
+    original: &Volume,
+    node: String,
+    fill: impl AsyncFnOnce(&mut ApiConnection, CopyRequest) -> Result<CopyWarnings, CliError>,
+) -> Result<CopyWarnings, CliError> {
+    let subject = format!("volume {}", original.name);
+    let id = text::new_id();
+    let request = CreateVolumeRequest {
+        volume_id: id.to_vec(),
+        size_bytes: original.size_bytes,
+        replaces: original.id.clone(),
+        ..create_request(format!("replacement-{}", text::id(&id)), Some(node))
+    };
+    connection
+        .change(&subject, request, Control::create_volume)
+        .await?;
+    let filled = Box::pin(fill(connection, import_request(&original.name, text::id(&id)))).await;
+    if filled.is_err() {
+        // If this fails too, the next attempt removes the incomplete replacement.
+        drop(connection.remove(&subject, removal(Kind::Volume, &id)).await);
+    }
+    let warnings = filled?;
+    // An error from here on must not remove the replacement, because it may already have become the volume.
+    let request = ReplaceVolumeRequest {
+        request_id: text::new_id().to_vec(),
+        replacement_id: id.to_vec(),
+    };
+    connection
+        .change(&subject, request, Control::replace_volume)
+        .await?;
+    Ok(warnings)
+}

@@ -1,0 +1,164 @@
+//! Exports a volume while the launcher pauses the tasks that write to it. This runs in the sandbox of the copy
+//! process, whose root directory is the volume and whose stdin is a socket to the launcher.
+//!
+//! The archive is first written to a temporary file, so the length of the pause depends on the disk and not on the
+//! client. The file is in the volume, and so is encrypted like the volume. It has no name, so no task sees it and
+//! nothing remains after a crash. If the archive is too large for the file, it is sent while the tasks stay paused.
+
+use super::archive::{exit_code, stream, write_archive};
+use crate::clock;
+use bulkhead_launcher_protocol::connection::Connection;
+use bulkhead_launcher_protocol::message::LauncherError;
+use rustix::fs::{Mode, OFlags};
+use rustix::net::Shutdown;
+use std::fs::File;
+use std::io::{self, BufWriter, Seek, Write};
+use std::os::fd::AsFd;
+use std::path::Path;
+
+/// The size of each write to the temporary file.
+const BUFFER_BYTES: usize = 256 << 10;
+
+/// A message from the launcher to the copy process: the number of paused tasks, or the reason why the copy has
+/// failed. The first message allows the process to read the volume. The second confirms that no task ran meanwhile.
+pub(crate) type PauseMessage = Result<usize, LauncherError>;
+
+/// Writes a crash-consistent archive of `path` to stdout, and reports errors on stderr. Returns the exit code.
+pub(crate) fn export(path: &str) -> i32 {
+    exit_code(write_snapshot(Path::new(path)))
+}
+
+fn write_snapshot(path: &Path) -> io::Result<bool> {
+    let launcher = Connection::from_descriptor(io::stdin().as_fd().try_clone_to_owned()?)?;
+    let paused_tasks = receive(&launcher)?;
+    // Without the temporary file, the archive is the same, and the time limit still ends the pause.
+    let file = (paused_tasks > 0).then(|| create_spool_file().ok()).flatten();
+    let mut spool = Spool {
+        file,
+        output: stream(io::stdout().as_fd())?,
+    };
+    let output = WhilePaused {
+        launcher: &launcher,
+        output: &mut spool,
+    };
+    let complete = write_archive(path, BufWriter::with_capacity(BUFFER_BYTES, output))?;
+    rustix::net::shutdown(&launcher, Shutdown::Write)?;
+    receive(&launcher)?;
+    spool.drain()?;
+    Ok(complete)
+}
+
+/// Waits for the launcher's next [`PauseMessage`].
+fn receive(launcher: &Connection) -> io::Result<usize> {
+    match launcher.wait::<PauseMessage>()? {
+        Some((message, _)) => message.map_err(io::Error::other),
+        None => Err(io::Error::other(
+            "the launcher exited during the copy, so the tasks have resumed",
+        )),
+    }
+}
+
+/// Creates the temporary file, and returns it with its size limit. The limit is half of the free space, so that the
+/// tasks can write while the file is sent.
+fn create_spool_file() -> io::Result<(File, u64)> {
+    let file = rustix::fs::open(
+        "/",
+        OFlags::TMPFILE | OFlags::RDWR | OFlags::CLOEXEC,
+        Mode::empty(),
+    )?;
+    let space = rustix::fs::fstatvfs(&file)?;
+    Ok((file.into(), space.f_bavail.saturating_mul(space.f_frsize) / 2))
+}
+
+/// A writer that fails as soon as the launcher has ended the pause.
+struct WhilePaused<'a, W> {
+    launcher: &'a Connection,
+    output: W,
+}
+
+impl<W: Write> Write for WhilePaused<'_, W> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        if clock::wait_readable(self.launcher, Some(clock::monotonic()))? {
+            receive(self.launcher)?;
+        }
+        self.output.write(bytes)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        self.output.flush()
+    }
+}
+
+/// A writer that holds data back in a file until the file reaches its limit or [`Spool::drain`] is called.
+struct Spool<W> {
+    /// The file, and the number of bytes that may still be written to it.
+    file: Option<(File, u64)>,
+    output: W,
+}
+
+impl<W: Write> Spool<W> {
+    /// Writes the file's content to the output. Later data goes directly to the output.
+    fn drain(&mut self) -> io::Result<()> {
+        if let Some((mut file, _)) = self.file.take() {
+            file.rewind()?;
+            io::copy(&mut file, &mut self.output)?;
+        }
+        Ok(())
+    }
+}
+
+impl<W: Write> Write for Spool<W> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        if let Some((file, room)) = &mut self.file
+            && let Some(left) = room.checked_sub(bytes.len() as u64)
+        {
+            *room = left;
+            return file.write_all(bytes).map(|()| bytes.len());
+        }
+        self.drain()?;
+        self.output.write(bytes)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        self.output.flush()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn spool_holds_data_back_until_its_file_is_full_and_keeps_the_order() {
+        let file = tempfile::tempfile().expect("a temporary file");
+        let mut spool = Spool {
+            file: Some((file, 5)),
+            output: Vec::new(),
+        };
+        spool.write_all(b"one ").expect("the file has room");
+        assert!(spool.output.is_empty());
+        spool.write_all(b"two ").expect("write to memory");
+        spool.write_all(b"3").expect("write to memory");
+        spool.drain().expect("the file is already drained");
+        assert_eq!(spool.output, b"one two 3");
+    }
+
+    #[test]
+    fn copy_fails_once_the_launcher_has_ended_the_pause_or_exited() {
+        let (launcher, other_end) = Connection::pair().expect("a socket pair");
+        let mut writer = WhilePaused {
+            launcher: &launcher,
+            output: Vec::new(),
+        };
+        writer.write_all(b"one").expect("the tasks are paused");
+        let message: PauseMessage = Err(LauncherError::busy("too slow"));
+        other_end.send(&message, &[]).expect("the socket has room");
+        assert_eq!(
+            writer.write(b"two").expect_err("the pause has ended").to_string(),
+            "too slow"
+        );
+        drop(other_end);
+        assert!(writer.write(b"two").is_err());
+        assert_eq!(writer.output, b"one");
+    }
+}

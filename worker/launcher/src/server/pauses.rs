@@ -1,0 +1,235 @@
+//! Pauses the tasks that write to a volume while the volume is copied, so that the copy is crash-consistent.
+//!
+//! The copy process has a socket to the launcher (see [`crate::sandbox::snapshot`]). The launcher sends a
+//! [`PauseMessage`] when the tasks are frozen, and another when the pause ends. It never reads from the socket: it
+//! only waits until the process shuts down its end or exits.
+//!
+//! The tasks resume when the volume has been read, when the copy process exits, or at the time limit. If the launcher
+//! itself exits, each supervisor thaws its task.
+
+use super::*;
+use crate::sandbox::cgroup::Freezer;
+use crate::sandbox::snapshot::PauseMessage;
+use bulkhead_launcher_protocol::message::{CopyOperation, MAX_PAUSE_TIMEOUT_MS};
+use std::os::fd::BorrowedFd;
+
+/// Maximum number of concurrent copies that pause tasks.
+const MAX_PAUSES: usize = 64;
+/// The interval for checking whether tasks are frozen. cgroup v1 has no notification for that.
+const FREEZE_POLL_INTERVAL: Duration = Duration::from_millis(5);
+
+/// A copy of a volume during which no task may write to the volume.
+#[derive(Debug)]
+pub(crate) struct VolumePause {
+    volume: String,
+    copy_process: Connection,
+    timeout: Duration,
+    /// The end of the time limit. The limit starts when the copy first affects a task, so the copy of an unused
+    /// volume can take any time.
+    deadline: Option<Duration>,
+    /// The tasks that were frozen for this copy.
+    tasks: BTreeMap<TaskId, Freezer>,
+    /// Whether all tasks are frozen and the copy process reads the volume.
+    is_copying: bool,
+}
+
+impl VolumePause {
+    /// Returns whether a task must wait for this copy before it starts. That includes a task with a read-only mount,
+    /// because it can initialize a new volume.
+    pub(super) fn delays(&self, start: &PendingStart) -> bool {
+        volumes::names(&start.spec).contains(&self.volume)
+    }
+
+    /// Returns when the launcher must next look at this pause, even without an event.
+    pub(super) fn next_check(&self) -> Option<Duration> {
+        if self.is_copying {
+            self.deadline
+        } else {
+            Some(clock::monotonic() + FREEZE_POLL_INTERVAL)
+        }
+    }
+
+    /// Freezes the tasks that can write to the volume. Returns whether all of them are frozen.
+    fn freeze(&mut self, tasks: &mut BTreeMap<TaskId, Task>) -> Result<bool, LauncherError> {
+        self.tasks
+            .retain(|id, _| tasks.get(id).is_some_and(Task::is_alive));
+        let is_starting =
+            |task: &Task| task.state == TaskState::Starting && task.record.volumes.contains(&self.volume);
+        if tasks.values().any(is_starting) {
+            return Ok(false);
+        }
+        let mut all_frozen = true;
+        for (id, task) in tasks {
+            if !task.is_alive() || !task.record.writable_volumes.contains(&self.volume) {
+                continue;
+            }
+            let freezer = task.record.groups.freezer().ok_or_else(no_freezer)?;
+            let is_frozen = freezer.freeze();
+            // Record the task even after an error, so that it is thawed.
+            self.tasks.insert(id.clone(), freezer);
+            task.paused.start(clock::monotonic());
+            all_frozen &= is_frozen.step_as(LauncherErrorCode::Internal, "pause a task")?;
+        }
+        Ok(all_frozen)
+    }
+
+    /// Does the next step of the pause. Returns `true` once the volume has been read while no task could write.
+    fn advance(
+        &mut self,
+        tasks: &mut BTreeMap<TaskId, Task>,
+        starts: &[PendingStart],
+    ) -> Result<bool, LauncherError> {
+        let now = clock::monotonic();
+        let internal = LauncherErrorCode::Internal;
+        if clock::wait_readable(&self.copy_process, Some(now)).step_as(internal, "watch the copy")? {
+            if self.is_copying && self.tasks.values().all(Freezer::is_still_frozen) {
+                return Ok(true);
+            }
+            return Err(LauncherError::busy(
+                "a task that uses the volume was stopped during the copy",
+            ));
+        }
+        if !self.is_copying && self.freeze(tasks)? {
+            let message: PauseMessage = Ok(self.tasks.len());
+            self.copy_process
+                .send(&message, &[])
+                .step_as(internal, "start the copy")?;
+            self.is_copying = true;
+        }
+        let affects_tasks =
+            !self.is_copying || !self.tasks.is_empty() || starts.iter().any(|start| self.delays(start));
+        self.deadline = affects_tasks.then(|| self.deadline.unwrap_or(now + self.timeout));
+        if self.deadline.is_some_and(|deadline| now >= deadline) {
+            return Err(LauncherError::busy(format!(
+                "the volume could not be copied within {} s, the time limit for pausing its tasks; raise the limit \
+                 with --pause-timeout, or stop the tasks",
+                self.timeout.as_secs()
+            )));
+        }
+        Ok(false)
+    }
+}
+
+impl AsFd for VolumePause {
+    fn as_fd(&self) -> BorrowedFd<'_> {
+        self.copy_process.as_fd()
+    }
+}
+
+impl Server {
+    /// Validates a request to pause the tasks of a volume. Returns the pause, and the socket for the copy process.
+    pub(super) fn prepare_pause(
+        &self,
+        volume: &str,
+        copy: &CopyOperation,
+        timeout_ms: u64,
+    ) -> Result<(VolumePause, OwnedFd), LauncherError> {
+        if !matches!(copy, CopyOperation::Out { .. }) {
+            return Err(LauncherError::invalid(
+                "tasks can be paused only while a volume is read",
+            ));
+        }
+        if !(1..=MAX_PAUSE_TIMEOUT_MS).contains(&timeout_ms) {
+            return Err(LauncherError::invalid(
+                "the time limit for pausing tasks must be from 1 ms to 1 h",
+            ));
+        }
+        if self.pauses.len() >= MAX_PAUSES {
+            return Err(LauncherError::busy(
+                "too many volumes of this node are being copied; try again later",
+            ));
+        }
+        let (ours, theirs) = Connection::pair().step_as(LauncherErrorCode::Busy, "create a socket pair")?;
+        let pause = VolumePause {
+            volume: volume.to_owned(),
+            copy_process: ours,
+            timeout: Duration::from_millis(timeout_ms),
+            deadline: None,
+            tasks: BTreeMap::new(),
+            is_copying: false,
+        };
+        Ok((pause, theirs.into()))
+    }
+
+    /// Advances every pause, and resumes the tasks of those that have ended.
+    pub(super) fn advance_pauses(&mut self) {
+        // Iterate in reverse, because removing a pause shifts the later ones.
+        for index in (0..self.pauses.len()).rev() {
+            let pause = &mut self.pauses[index];
+            let message: PauseMessage = match pause.advance(&mut self.tasks, &self.pending_starts) {
+                Ok(false) => continue,
+                Ok(true) => Ok(pause.tasks.len()),
+                Err(error) => Err(error),
+            };
+            let pause = self.pauses.remove(index);
+            self.resume_tasks(&pause);
+            let _ = pause.copy_process.send(&message, &[]); // the copy process may have exited
+        }
+    }
+
+    /// Thaws the tasks of a pause that has ended, except those that another copy still needs paused.
+    fn resume_tasks(&mut self, ended: &VolumePause) {
+        for (id, freezer) in &ended.tasks {
+            if self.pauses.iter().any(|pause| pause.tasks.contains_key(id)) {
+                continue;
+            }
+            if let Err(error) = crate::safe_fs::ignore_not_found(freezer.thaw()) {
+                tracing::error!(task.id = %id, %error, "could not resume a paused task");
+            }
+            if let Some(task) = self.tasks.get_mut(id) {
+                let paused_for = task.paused.stop(clock::monotonic());
+                tracing::info!(task.id = %id, ?paused_for, "resumed a task after a copy of its volume");
+            }
+        }
+    }
+}
+
+fn no_freezer() -> LauncherError {
+    let message = "the tasks that write to the volume cannot be paused, because their node has no cgroup freezer \
+         that the launcher may use; stop the tasks, or accept an inconsistent copy with --no-pause";
+    LauncherError::new(LauncherErrorCode::Unsupported, message)
+}
+
+/// The time for which a task has been paused. The worker does not count it against the task's health check.
+#[derive(Debug, Default)]
+pub(super) struct PausedTime {
+    /// The total duration of the pauses that have ended.
+    ended: Duration,
+    /// The start of the current pause.
+    since: Option<Duration>,
+}
+
+impl PausedTime {
+    fn start(&mut self, now: Duration) {
+        self.since.get_or_insert(now);
+    }
+
+    /// Ends the current pause, and returns its duration.
+    fn stop(&mut self, now: Duration) -> Duration {
+        let duration = now.saturating_sub(self.since.take().unwrap_or(now));
+        self.ended += duration;
+        duration
+    }
+
+    /// Returns the total duration of all pauses, including the current one.
+    pub(super) fn total_ms(&self, now: Duration) -> u64 {
+        let total = self.ended + now.saturating_sub(self.since.unwrap_or(now));
+        u64::try_from(total.as_millis()).unwrap_or(u64::MAX)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn paused_time_includes_the_current_pause_and_counts_overlapping_pauses_once() {
+        let at = Duration::from_millis;
+        let mut paused = PausedTime::default();
+        paused.start(at(100));
+        paused.start(at(120));
+        assert_eq!(paused.total_ms(at(130)), 30);
+        assert_eq!(paused.stop(at(150)), at(50));
+        assert_eq!(paused.total_ms(at(900)), 50);
+    }
+}
