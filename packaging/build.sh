@@ -43,7 +43,7 @@ stage_prefix() {
     for binary in "${BINARIES[@]}"; do
         strip --remove-section=.comment -o "$prefix/bin/$binary" "$binaries/$binary"
     done
-    install -D -m 644 -t "$prefix/lib/systemd/system" "$packaging"/systemd/*.service
+    install -D -m 644 -t "$prefix/lib/systemd/system" "$packaging"/systemd/*.{service,timer}
     install -D -m 644 "$packaging/systemd/bulkhead.sysusers" "$prefix/lib/sysusers.d/bulkhead.conf"
     install -D -m 644 -t "$prefix/share/doc/bulkhead" "$repository/NOTICE"
 

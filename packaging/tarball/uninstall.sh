@@ -1,10 +1,10 @@
 #!/bin/sh
 # Stops all tasks and removes the files that install.sh installed.
-# With --purge, the script also deletes keys, volumes, the configuration and the system user.
+# With --purge, the script also deletes keys, volumes, the configuration and the system user, but never the backups.
 set -eu
 
 MANIFEST=/usr/local/share/bulkhead/manifest
-UNITS="bulkhead-tasks.service bulkhead-worker.service bulkhead-manager.service"
+UNITS="bulkhead-backup.timer bulkhead-backup.service bulkhead-tasks.service bulkhead-worker.service bulkhead-manager.service"
 
 fail() {
     echo "uninstall.sh: $1" >&2
@@ -37,6 +37,8 @@ if [ "$*" = --purge ]; then
         # A mount point or a symbolic link stays, empty.
         rmdir "$directory" 2>/dev/null || true
     done
+    # A later user with the same ID must not inherit the backups.
+    [ ! -d /var/lib/bulkhead-backups ] || chown -R root:root /var/lib/bulkhead-backups
     # Other launchers, such as those of "bulkhead dev up", may still have claims here.
     [ ! -d /run/bulkhead ] || find /run/bulkhead -depth -type d -empty -delete
     ! getent passwd bulkhead-manager >/dev/null || userdel bulkhead-manager
