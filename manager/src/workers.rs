@@ -2,6 +2,7 @@
 //!
 //! The `dispatcher` module has the gRPC service that workers call.
 
+pub(crate) mod advertise;
 pub mod assignments;
 pub mod endpoints;
 pub mod execs;

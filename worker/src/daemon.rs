@@ -1,6 +1,7 @@
 //! The worker daemon. It waits to join a cluster and then runs as a member, until the launcher or a signal
 //! stops it.
 
+mod advertise;
 pub(crate) mod cert_renewal;
 pub mod config;
 mod error;
@@ -135,9 +136,6 @@ async fn run_node(
     let config = &node.config;
     node.description = describe_node(&node.runtime.probe().await?);
     node.description.mesh_port = config.mesh_port.into();
-    if !config.publish_address.is_unspecified() {
-        node.description.publish_address = config.publish_address.to_string();
-    }
     let (key_store, joined) = match KeyStore::open(&config.key_file())? {
         Some(key_store) => {
             // The worker may have exited after writing the key file but before clearing the pending join.
@@ -150,6 +148,8 @@ async fn run_node(
             Box::pin(wait_for_join(&node, phase, &mut commands)).await?
         }
     };
+    let advertised = advertise::load(config).map_err(WorkerError::AdvertiseFile)?;
+    node.description.advertise = advertised.map(|address| address.to_string()).unwrap_or_default();
     member::run(node, key_store, events, phase, &mut commands, joined).await
 }
 
@@ -259,13 +259,19 @@ impl ClusterJoiner<'_> {
             tracing::warn!(message, hint, "could not join the cluster");
             error_status(code, tonic::Code::FailedPrecondition, message, hint)
         };
-        let failed = match request.join_token.parse::<JoinToken>() {
-            Err(error) => join_error(
+        let advertised = advertise::parse_requested(config, &request.advertise);
+        let failed = match (request.join_token.parse::<JoinToken>(), advertised) {
+            (_, Err(reason)) => join_error(
+                Code::BadField,
+                reason,
+                "pass one IP address with --advertise, either to the worker or to the join command",
+            ),
+            (Err(error), _) => join_error(
                 Code::BadJoinToken,
                 error.to_string(),
                 "copy the complete token from `bulkhead cluster join-token create --role worker`",
             ),
-            Ok(join_token) => {
+            (Ok(join_token), Ok(advertised)) => {
                 let phase = NodePhase::Joining("enrolling".into());
                 self.phase.send_replace(phase);
                 let (to, from) = mpsc::channel(PROGRESS_QUEUE_CAPACITY);
@@ -279,7 +285,7 @@ impl ClusterJoiner<'_> {
                     require_name: request.require_name,
                     description: self.node.description.clone(),
                     listen: String::new(),
-                    advertise: String::new(),
+                    advertise: request.advertise,
                 };
                 let (enrolled, ()) = tokio::join!(
                     join::enroll(enrollment, &self.attempts, self.node.clock.as_ref(), to),
@@ -287,6 +293,7 @@ impl ClusterJoiner<'_> {
                 );
                 match enrolled {
                     Ok(enrolled) => {
+                        advertise::save(config, advertised).map_err(WorkerError::AdvertiseFile)?;
                         let key_store = KeyStore::create(&config.key_file(), enrolled)?;
                         self.attempts.forget();
                         return Ok(Some(key_store));

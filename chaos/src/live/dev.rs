@@ -85,7 +85,7 @@ fn node(node: &wire::Node) -> anyhow::Result<LiveNode> {
     let published = node
         .description
         .as_ref()
-        .map(|description| description.publish_address.as_str());
+        .map(|description| description.advertise.as_str());
     let host = match published.filter(|address| !manager && !address.is_empty()) {
         Some(published) => published,
         None => node

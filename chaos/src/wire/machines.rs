@@ -157,6 +157,7 @@ impl SimDaemonMachine {
             data: self.directory.clone(),
             socket: None,
             publish_address: std::net::Ipv4Addr::UNSPECIFIED.into(),
+            advertise: None,
             mesh_port: limits::MESH_PORT,
             join: managers.to_vec(),
             token_file: Some(self.directory.join(JOIN_TOKEN)),

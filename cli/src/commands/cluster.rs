@@ -87,7 +87,8 @@ struct ManagerAddressArgs {
     /// IP:PORT on which this manager listens [default: 0.0.0.0:7443]
     #[arg(long, value_name = "ADDRESS", value_parser = parse_listen_address)]
     listen: Option<String>,
-    /// HOST:PORT at which other nodes reach this manager; required if --listen is a wildcard address
+    /// HOST:PORT at which other nodes reach this manager; required if --listen is a wildcard address. A worker
+    /// takes an IP address
     #[arg(long, value_name = "ADDRESS", value_parser = parse_advertise_address)]
     advertise: Option<String>,
 }
@@ -373,6 +374,20 @@ pub(crate) fn parse_advertise_address(text: &str) -> Result<String, String> {
     Ok(format!("{host}:{port}"))
 }
 
+/// Converts the result of [`parse_advertise_address`] to a worker's advertise address, which is empty by default.
+pub(crate) fn worker_advertise_address(advertise: Option<&str>) -> Result<String, CliError> {
+    match advertise.map(str::parse::<SocketAddr>) {
+        None => Ok(String::new()),
+        Some(Ok(address)) if address.port() == limits::MANAGER_PORT => Ok(address.ip().to_string()),
+        Some(Ok(_) | Err(_)) => Err(CliError::new(
+            Code::BadField,
+            "--advertise",
+            "a worker advertises an IP address, without a host name or port",
+            "pass the IP address at which the other nodes reach this host",
+        )),
+    }
+}
+
 impl ManagerAddressArgs {
     /// Returns the listen and advertise addresses with defaults applied. A wildcard address cannot be
     /// advertised.
@@ -411,6 +426,20 @@ mod tests {
             assert_eq!(parse_advertise_address(text).ok().as_deref(), want, "{text}");
         }
         assert!(parse_listen_address("localhost:1").is_err() && parse_listen_address("127.0.0.1:1").is_ok());
+    }
+
+    #[test]
+    fn worker_advertises_an_ip_address_but_no_host_name_or_port() {
+        for (text, is_valid) in [
+            ("192.0.2.1", true),
+            ("2001:db8::1", true),
+            ("192.0.2.1:7444", false),
+            ("worker.example", false),
+        ] {
+            let parsed = parse_advertise_address(text).expect("valid for a manager");
+            let address = worker_advertise_address(Some(&parsed)).ok();
+            assert_eq!(address.as_deref(), is_valid.then_some(text));
+        }
     }
 
     #[test]

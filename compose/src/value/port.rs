@@ -91,8 +91,7 @@ fn address(text: &str) -> Result<IpAddr, String> {
     let address = bare.unwrap_or(text).parse();
     match address.map_err(|_| format!("'{text}' is not an IP address"))? {
         IpAddr::V6(Ipv6Addr::UNSPECIFIED) => Err(format!(
-            "'{text}' is not a specific address: omit it, and start the workers with --publish-address to \
-             publish on it"
+            "'{text}' is not a specific address: omit it to publish on all IPv4 and IPv6 addresses"
         )),
         address => Ok(address),
     }

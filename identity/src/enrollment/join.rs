@@ -60,7 +60,7 @@ pub struct JoinOptions {
     pub description: NodeDescription,
     /// For a manager, the listen address, `IP:PORT`. It is not sent to the cluster.
     pub listen: String,
-    /// For a manager, the advertised address, `host:port`. Empty for other roles.
+    /// The advertised address: `host:port` for a manager, and an optional IP address for a worker.
     pub advertise: String,
     /// The preferred node name. If empty, the cluster chooses one.
     pub name: String,

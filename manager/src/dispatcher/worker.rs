@@ -16,7 +16,7 @@ use crate::ca::admission::sanitize_description;
 use crate::ca::{clone_detection, trust};
 use crate::context::Context;
 use crate::plan::Step;
-use crate::workers::{ownership, session_fencing};
+use crate::workers::{advertise, session_fencing};
 
 /// Delay between attempts to commit a worker's update.
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
@@ -88,11 +88,10 @@ impl Worker {
             if previous != session.member_id && context.sessions.is_active_on_peer(previous, node).await {
                 return Err(self.reject_duplicate_session());
             }
-            let advertised = &description.publish_address;
-            let address = ownership::validate_address(&state, node, advertised, caller.ip()).unwrap_or_else(|foreign| {
-                tracing::warn!(%node, %foreign, "a worker advertised another worker's address; using the source address of its \
-                     connection for its published ports instead");
-                context.record_denial(caller, "published address: belongs to another worker");
+            let address = advertise::validate_address(&state, record, &description, caller.ip()).unwrap_or_else(|error| {
+                tracing::warn!(%node, %error, "listing a worker at the source address of its connection instead of its \
+                     advertised address");
+                context.record_denial(caller, "advertised address: belongs to another node or is not routable");
                 caller.ip()
             });
             let new = Node {

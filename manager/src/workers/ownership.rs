@@ -1,15 +1,14 @@
-//! Checks that a worker refers only to its own tasks and its own address.
+//! Checks that a worker refers only to its own tasks.
 //!
-//! Does no I/O. Every report, log line and address from a worker passes through here, and anything that
+//! Does no I/O. Every report and log line from a worker passes through here, and anything that
 //! belongs to another node is rejected. A worker's requests are authorized in [`super::assignments`], based
 //! on what its tasks need.
 
 use std::collections::BTreeSet;
-use std::net::IpAddr;
 
 use bulkhead_platform::environment::millis;
 use bulkhead_proto::mutants::{Bug, is_injected};
-use bulkhead_proto::wire::{LogUp, Node, Task, TrafficStats};
+use bulkhead_proto::wire::{LogUp, Task, TrafficStats};
 use bulkhead_proto::{NodeId, TaskId, limits};
 use bulkhead_raft::state::State;
 
@@ -18,7 +17,7 @@ use crate::queries;
 /// Maximum length of a message from a worker about a task, in characters.
 const MAX_MESSAGE_CHARS: usize = 1_024;
 
-/// The error for a worker message that refers to a task, log line or address that does not belong to that
+/// The error for a worker message that refers to a task or log line that does not belong to that
 /// worker.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum NotOwnerError {
@@ -28,9 +27,6 @@ pub enum NotOwnerError {
     /// A log line belongs to a task other than the requested one.
     #[error("the worker sent log lines of another task; the rest of this log is not shown")]
     Line,
-    /// The address belongs to another worker.
-    #[error("the advertised address {0} belongs to another worker")]
-    Address(IpAddr),
 }
 
 /// Returns the task if it is assigned to `node`, or `None` if it no longer exists.
@@ -71,25 +67,4 @@ pub(crate) fn retain_own_traffic(state: &State, node: NodeId, traffic: &mut Vec<
 /// Truncates a worker's message to the stored length.
 pub(crate) fn truncate_message(message: &str) -> String {
     message.chars().take(MAX_MESSAGE_CHARS).collect()
-}
-
-/// Returns the address of a worker's published ports: the advertised address, or else the connection's source
-/// address. A worker may not advertise another worker's address unless it connects from that address.
-pub(crate) fn validate_address(
-    state: &State,
-    node: NodeId,
-    advertised: &str,
-    source: Option<IpAddr>,
-) -> Result<Option<IpAddr>, NotOwnerError> {
-    let Ok(advertised) = advertised.parse::<IpAddr>() else {
-        return Ok(source);
-    };
-    let text = advertised.to_string();
-    let taken =
-        |other: &Node| other.role().runs_tasks() && other.id != node.as_bytes() && other.address == text;
-    if source != Some(advertised) && state.nodes().any(taken) {
-        Err(NotOwnerError::Address(advertised))
-    } else {
-        Ok(Some(advertised))
-    }
 }

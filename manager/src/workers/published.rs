@@ -150,7 +150,7 @@ fn build_list(state: &State) -> Published {
     let mut specs = state.services().filter_map(current_spec);
     let has_egress = specs.any(|spec| PublishedPortSpecFields::from_spec(spec).has_egress);
     let nodes: BTreeSet<IpAddr> = if has_egress {
-        state.nodes().flat_map(hosts).collect()
+        state.nodes().filter_map(egress_denied_address).collect()
     } else {
         BTreeSet::new()
     };
@@ -182,13 +182,13 @@ fn entries(state: &State, service: &Service, share: usize) -> impl Iterator<Item
     })
 }
 
-/// Returns a node's advertised address and the source address of its session.
-fn hosts(node: &Node) -> impl Iterator<Item = IpAddr> {
-    let session = node
-        .session
-        .as_ref()
-        .and_then(|session| session.address.parse().ok());
-    node_ip(node).into_iter().chain(session)
+/// Returns the address of a node that egress must not reach. For a worker, this is the source address of its session:
+/// with its advertised address, a worker could block every task's connections to a host of its choice.
+fn egress_denied_address(node: &Node) -> Option<IpAddr> {
+    match &node.session {
+        Some(session) => session.address.parse().ok(),
+        None => node_ip(node).filter(|_| !node.role().runs_tasks()),
+    }
 }
 
 fn is_published(spec: &ServiceSpec) -> bool {
@@ -197,13 +197,7 @@ fn is_published(spec: &ServiceSpec) -> bool {
 
 fn affects_list(state: &State, difference: &ObjectDifference<'_>) -> bool {
     if let Some((old, new)) = difference.of::<Node>() {
-        let at = |node: &Node| {
-            (
-                mesh_address(node),
-                node.is_silent(),
-                hosts(node).collect::<Vec<_>>(),
-            )
-        };
+        let at = |node: &Node| (mesh_address(node), node.is_silent(), egress_denied_address(node));
         old.map(at) != new.map(at)
     } else if let Some((old, new)) = difference.of::<Service>() {
         let [old, new] = [old, new].map(|service| service.and_then(current_spec));
@@ -215,7 +209,7 @@ fn affects_list(state: &State, difference: &ObjectDifference<'_>) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use bulkhead_proto::wire::{DesiredState, Task, TaskState};
+    use bulkhead_proto::wire::{DesiredState, Role, Task, TaskState, WorkerSession};
     use bulkhead_raft::state::{create, replace};
 
     use super::super::endpoints::testing::{commit, node, service, task};
@@ -283,7 +277,7 @@ mod tests {
     }
 
     #[test]
-    fn published_port_list_includes_the_ports_of_each_spec_version_and_all_node_addresses() {
+    fn published_port_list_includes_the_ports_of_each_spec_version_and_only_verified_node_addresses() {
         let mut web = publishing(11, "web", PublishMode::Unspecified);
         let mut newer = web.versions[0].clone();
         let spec = newer.spec.as_mut().expect("one");
@@ -297,7 +291,19 @@ mod tests {
         };
         let mut state = State::default();
         let tasks = [create(task(21, 11, 1, TaskState::Running)), create(second)];
-        let world = [create(node(1)), create(node(2)), create(web)].into_iter();
+        let behind_nat = Node {
+            session: Some(WorkerSession {
+                address: "10.9.9.9".into(),
+                ..Default::default()
+            }),
+            ..node(1)
+        };
+        let manager = Node {
+            role: Role::Manager.into(),
+            address: "10.0.0.3:7443".into(),
+            ..node(3)
+        };
+        let world = [create(behind_nat), create(node(2)), create(manager), create(web)].into_iter();
         commit(&mut state, world.chain(tasks).collect());
         let list = build_list(&state);
         let ports = list
@@ -305,6 +311,6 @@ mod tests {
             .iter()
             .map(|service| (service.ports[0].target, service.tasks[0].task_id[0]));
         assert_eq!(ports.collect::<Vec<_>>(), [(80, 21), (90, 22)]);
-        assert_eq!(list.nodes, ["10.0.0.1", "10.0.0.2"]);
+        assert_eq!(list.nodes, ["10.0.0.3", "10.9.9.9"]);
     }
 }

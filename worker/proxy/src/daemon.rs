@@ -226,17 +226,17 @@ impl ProxyState {
     async fn keep_ports_open(&mut self) -> Infallible {
         self.started.cancelled().await;
         self.is_publishing = true;
-        while !self.update_ports().await.is_empty() {
+        while !self.update_ports().is_empty() {
             sleep(RETRY_INTERVAL).await;
         }
         std::future::pending().await
     }
 
     /// Opens and closes ports as configured, and returns those that could not be opened.
-    async fn update_ports(&mut self) -> PortErrors {
+    fn update_ports(&mut self) -> PortErrors {
         let mut wanted = backends_by_port(&self.config);
         let reserved = take_reserved(&mut wanted, self.member.mesh_port);
-        let mut port_errors = self.ports.publish(&wanted).await;
+        let mut port_errors = self.ports.publish(&wanted);
         port_errors.extend(reserved);
         port_errors
     }
@@ -246,7 +246,7 @@ impl ProxyState {
         if !self.is_publishing {
             return Ok(());
         }
-        let port_errors = self.update_ports().await;
+        let port_errors = self.update_ports();
         if port_errors == self.port_errors {
             return Ok(());
         }

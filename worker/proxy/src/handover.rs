@@ -7,6 +7,7 @@
 //!
 //! The two proxies can be of different versions, so the messages in this module must stay compatible.
 
+use crate::host_socket::bind_socket;
 use bulkhead_launcher_client::{LauncherClient, RuntimeError, register};
 use bulkhead_launcher_protocol::connection::Connection;
 use bulkhead_launcher_protocol::message::Request;
@@ -35,8 +36,8 @@ const TRANSFER_TIMEOUT: Duration = Duration::from_secs(10);
 const CLAIM_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time for which a replaced proxy serves its open connections. It receives no policy changes during this time.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(30);
-/// Maximum number of sockets that a proxy inherits: one for every TCP and UDP port.
-const MAX_INHERITED_SOCKETS: usize = 2 << 16;
+/// Maximum number of sockets that a proxy inherits: one for every TCP and UDP port of IPv4 and IPv6.
+const MAX_INHERITED_SOCKETS: usize = 4 << 16;
 
 /// The proxy's listening sockets on the host, and the connections that it accepted from any listener.
 #[derive(Default)]
@@ -55,23 +56,15 @@ pub(crate) type ListenerHandle = Arc<OwnedFd>;
 
 impl HostListeners {
     /// Returns the inherited TCP listener for `address`, or binds a new one.
-    pub(crate) async fn bind_tcp(&self, address: SocketAddr) -> io::Result<(TcpListener, ListenerHandle)> {
-        let listener = match self.claim(address, false) {
-            Some(socket) => TcpListener::from_std(socket.into())?,
-            None => TcpListener::bind(address).await?,
-        };
-        let registration = self.register(listener.as_fd().try_clone_to_owned()?);
-        Ok((listener, registration))
+    pub(crate) fn bind_tcp(&self, address: SocketAddr) -> io::Result<(TcpListener, ListenerHandle)> {
+        let (socket, registration) = self.claim_or_bind(address, SocketType::STREAM)?;
+        Ok((TcpListener::from_std(socket.into())?, registration))
     }
 
     /// Returns the inherited UDP socket for `address`, or binds a new one.
-    pub(crate) async fn bind_udp(&self, address: SocketAddr) -> io::Result<(UdpSocket, ListenerHandle)> {
-        let socket = match self.claim(address, true) {
-            Some(socket) => UdpSocket::from_std(socket.into())?,
-            None => UdpSocket::bind(address).await?,
-        };
-        let registration = self.register(socket.as_fd().try_clone_to_owned()?);
-        Ok((socket, registration))
+    pub(crate) fn bind_udp(&self, address: SocketAddr) -> io::Result<(UdpSocket, ListenerHandle)> {
+        let (socket, registration) = self.claim_or_bind(address, SocketType::DGRAM)?;
+        Ok((UdpSocket::from_std(socket.into())?, registration))
     }
 
     /// Closes the listening sockets inherited from the replaced proxy that are still unused after [`CLAIM_TIMEOUT`].
@@ -80,8 +73,11 @@ impl HostListeners {
         lock(&self.inherited).clear();
     }
 
-    fn claim(&self, address: SocketAddr, is_udp: bool) -> Option<OwnedFd> {
-        lock(&self.inherited).remove(&(address, is_udp))
+    fn claim_or_bind(&self, address: SocketAddr, kind: SocketType) -> io::Result<(OwnedFd, ListenerHandle)> {
+        let inherited = lock(&self.inherited).remove(&(address, kind == SocketType::DGRAM));
+        let socket = inherited.map_or_else(|| bind_socket(address, kind), Ok)?;
+        let registration = self.register(socket.try_clone()?);
+        Ok((socket, registration))
     }
 
     fn register(&self, socket: OwnedFd) -> ListenerHandle {

@@ -6,6 +6,7 @@
 
 use crate::balancer::{Backend, Balancer};
 use crate::handover::ListenerHandle;
+use crate::host_socket::bind_addresses;
 use crate::inbound::connect::ExternalClient;
 use crate::ipc::PortErrors;
 use crate::mesh::{Mesh, accept_loop};
@@ -25,7 +26,7 @@ use tokio::task::JoinSet;
 use tokio::task::coop::consume_budget;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-/// Maximum number of concurrent connections per port. Further ones wait in the listen backlog and use no
+/// Maximum number of concurrent connections per port and address family. Further ones wait in the listen backlog and use no
 /// proxy memory.
 const MAX_CONNECTIONS: usize = 1024;
 
@@ -63,7 +64,7 @@ struct OpenPort {
     /// A guard that closes the published port's listener when dropped. Open connections are not closed,
     /// because the service's last replica may still be finishing requests.
     _open: DropGuard,
-    _registration: ListenerHandle,
+    _registrations: Vec<ListenerHandle>,
 }
 
 impl IngressProxy {
@@ -79,7 +80,7 @@ impl IngressProxy {
     /// Opens, updates and closes published ports to match `wanted`. Returns the ports that could not be
     /// opened, so that the error can appear in the status of the tasks that publish them. The next call tries
     /// to open those ports again.
-    pub(crate) async fn publish(&mut self, wanted: &BTreeMap<BindAddress, Vec<Backend>>) -> PortErrors {
+    pub(crate) fn publish(&mut self, wanted: &BTreeMap<BindAddress, Vec<Backend>>) -> PortErrors {
         self.ports.retain(|bind, _| wanted.contains_key(bind));
         let mut failed = PortErrors::new();
         for (&bind, backends) in wanted {
@@ -88,7 +89,7 @@ impl IngressProxy {
                     lock(&open.balancer).set(backends);
                     Ok(open)
                 }
-                None => self.open(bind, backends).await,
+                None => self.open(bind, backends),
             };
             match open {
                 Ok(open) => drop(self.ports.insert(bind, open)),
@@ -101,11 +102,7 @@ impl IngressProxy {
         failed
     }
 
-    async fn open(
-        &self,
-        BindAddress { port, ip: at }: BindAddress,
-        backends: &[Backend],
-    ) -> io::Result<OpenPort> {
+    fn open(&self, BindAddress { port, ip: at }: BindAddress, backends: &[Backend]) -> io::Result<OpenPort> {
         let address = match at {
             // In a single-machine cluster, each node has its own loopback address.
             Some(at) if at.is_loopback() && self.address.is_loopback() => self.address,
@@ -115,22 +112,27 @@ impl IngressProxy {
         let (balancer, open) = (Arc::<Mutex<Balancer>>::default(), CancellationToken::new());
         // An inherited socket has connections in its backlog, so the backends must be known before the first accept.
         lock(&balancer).set(backends);
-        let (served, mesh, closed) = (balancer.clone(), self.mesh.clone(), open.clone());
-        let at = SocketAddr::new(address, port.port());
-        let registration = if port.is_udp() {
-            let (socket, registration) = self.mesh.listeners.bind_udp(at).await?;
-            let serving = serve_udp_port(socket, at, served, mesh);
-            tokio::spawn(async move { closed.run_until_cancelled(serving).await });
-            registration
-        } else {
-            let (listener, registration) = self.mesh.listeners.bind_tcp(at).await?;
-            tokio::spawn(serve(listener, at, served, mesh, closed));
-            registration
+        // If a later socket cannot be bound, the guard closes the earlier ones.
+        let guard = open.clone().drop_guard();
+        let listen = |at| -> io::Result<ListenerHandle> {
+            let (served, mesh, closed) = (balancer.clone(), self.mesh.clone(), open.clone());
+            if port.is_udp() {
+                let (socket, registration) = self.mesh.listeners.bind_udp(at)?;
+                let serving = serve_udp_port(socket, at, served, mesh);
+                tokio::spawn(async move { closed.run_until_cancelled(serving).await });
+                Ok(registration)
+            } else {
+                let (listener, registration) = self.mesh.listeners.bind_tcp(at)?;
+                tokio::spawn(serve(listener, at, served, mesh, closed));
+                Ok(registration)
+            }
         };
+        let addresses = bind_addresses(SocketAddr::new(address, port.port()));
+        let registrations = addresses.into_iter().map(listen).collect::<io::Result<_>>()?;
         Ok(OpenPort {
             balancer,
-            _open: open.drop_guard(),
-            _registration: registration,
+            _open: guard,
+            _registrations: registrations,
         })
     }
 }

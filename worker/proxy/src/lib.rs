@@ -13,6 +13,7 @@ mod daemon;
 mod dns;
 mod forward_proxy;
 mod handover;
+mod host_socket;
 mod identity;
 mod inbound;
 mod ingress;

@@ -29,6 +29,8 @@ pub enum WorkerError {
     ComponentExited(#[source] Option<JoinError>),
     #[error("could not remove the tasks and records left from a previous cluster")]
     ClearMembership(#[source] CleanupError),
+    #[error("could not read or write the file 'advertise' in the worker's data directory")]
+    AdvertiseFile(#[source] io::Error),
     #[error("could not remove the key file")]
     RemoveKeyFile(#[source] io::Error),
     #[error(transparent)]

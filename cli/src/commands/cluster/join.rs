@@ -45,7 +45,10 @@ pub(super) async fn run(options: ClusterJoinArgs, app: &mut CliInvocation<'_>) -
     let before = daemon::local_status(&daemon).await?;
     let (listen, advertise) = match before.role() {
         Role::Manager | Role::Standby => options.manager.resolve()?,
-        Role::Worker | Role::Operator | Role::Unspecified => (String::new(), String::new()),
+        Role::Worker | Role::Operator | Role::Unspecified => (
+            String::new(),
+            super::worker_advertise_address(options.manager.advertise.as_deref())?,
+        ),
     };
     let request = JoinRequest {
         join_token: join_token.to_string(),

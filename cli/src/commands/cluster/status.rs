@@ -124,6 +124,10 @@ fn attention_items(status: &ClusterStatus, machines: &[ClusterHost], now: i64) -
     if let more @ 1.. = unready.len().saturating_sub(MAX_LISTED_NODES) {
         items.push(format!("{more} more nodes are not ready; see 'bulkhead node ls'"));
     }
+    let rejected = machines
+        .iter()
+        .filter_map(|machine| rejected_address(&machine.node));
+    items.extend(rejected.take(MAX_LISTED_NODES));
     items.extend(quorum_advice(
         status.members.iter().filter(|member| member.voter).count(),
     ));
@@ -179,6 +183,18 @@ fn attention_items(status: &ClusterStatus, machines: &[ClusterHost], now: i64) -
         items.push("managers also run tasks, and root on a manager controls the cluster; 'bulkhead node drain' moves the tasks".into());
     }
     items
+}
+
+/// Returns a warning if the managers list a worker at another address than the one that it advertises.
+fn rejected_address(node: &Node) -> Option<String> {
+    let advertised = &node.description.as_ref()?.advertise;
+    (!advertised.is_empty() && *advertised != node.address).then(|| {
+        format!(
+            "worker {} is listed at {}, because its advertised address {advertised} belongs to another node or is \
+             not routable; correct the address or remove the other node, and restart the worker",
+            node.name, node.address
+        )
+    })
 }
 
 fn epoch(status: &ClusterStatus, now: i64) -> String {

@@ -1,5 +1,6 @@
 //! `init` and `join`: start the daemons of this host and make it a node of a cluster.
 
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
 use bulkhead_identity::enrollment::join_token::{JoinHints, JoinToken};
@@ -25,7 +26,7 @@ const INITIAL_TOKEN_USES: u32 = 2;
 /// Flags that describe the node, for `init`, `join` and `node add`.
 #[derive(Debug, Args)]
 pub(crate) struct NodeSetupArgs {
-    /// Address at which the other nodes reach this manager, HOST or HOST:PORT [default: detected]
+    /// Address at which the other nodes reach this server: an IP address, or for a manager also HOST or HOST:PORT [default: detected]
     #[arg(long, value_name = "ADDRESS", value_parser = cluster::parse_advertise_address)]
     pub(super) advertise: Option<String>,
     /// Name of the node [default: the host name]
@@ -90,6 +91,12 @@ impl NodeSetupArgs {
         } else {
             &DaemonKind::ALL
         }
+    }
+
+    /// Returns the IP address in `--advertise`, which a manager's worker advertises too. A host name has none.
+    fn advertised_ip(&self) -> Option<String> {
+        let address: SocketAddr = self.advertise.as_ref()?.parse().ok()?;
+        Some(address.ip().to_string())
     }
 
     fn manager_port(&self) -> u16 {
@@ -187,8 +194,15 @@ pub(crate) async fn join(options: HostJoinArgs, app: &mut CliInvocation<'_>) -> 
                 None => address::toward(&hints.managers).await?,
             };
             request.listen = address::listen_for(&request.advertise);
+        } else {
+            request.advertise = cluster::worker_advertise_address(node.advertise.as_deref())?;
         }
         enroll(first, request, app).await?;
+    } else if first == DaemonKind::Worker && node.advertise.is_some() {
+        app.info(
+            "This host has already joined the cluster; the token and --advertise were not used. To change the \
+             address, add --advertise to BULKHEAD_WORKER_OPTIONS in /etc/bulkhead/bulkhead.conf.",
+        );
     } else {
         app.info("This host has already joined the cluster; the token was not used.");
     }
@@ -207,11 +221,14 @@ fn daemons_for(role: Role, node: &NodeSetupArgs) -> Result<&'static [DaemonKind]
         "create a token with 'bulkhead cluster join-token manager' or 'bulkhead cluster join-token worker'";
     match role {
         Role::Manager => Ok(node.manager_daemons()),
-        Role::Worker if node.no_worker || node.advertise.is_some() => {
-            let reason = "--no-worker and --advertise apply to managers, but this is a worker token";
+        Role::Worker if node.no_worker => {
+            let reason = "--no-worker applies to managers, but this is a worker token";
             Err(CliError::new(Code::JoinTokenRole, "join", reason, help))
         }
-        Role::Worker => Ok(&[DaemonKind::Worker]),
+        Role::Worker => {
+            cluster::worker_advertise_address(node.advertise.as_deref())?;
+            Ok(&[DaemonKind::Worker])
+        }
         Role::Standby | Role::Operator => Err(CliError::new(
             Code::JoinTokenRole,
             "join",
@@ -256,6 +273,7 @@ async fn finish_manager(node: &NodeSetupArgs, app: &mut CliInvocation<'_>) -> Re
         let token = join_token::issue_for_node(&mut connection, wire::Role::Worker, &manager.node_id).await?;
         let request = JoinRequest {
             join_token: token.to_string(),
+            advertise: node.advertised_ip().unwrap_or_default(),
             ..Default::default()
         };
         enroll(DaemonKind::Worker, request, app).await?;

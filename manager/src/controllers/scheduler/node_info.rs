@@ -59,7 +59,7 @@ impl NodeSummary {
             labels: node.labels.clone(),
             description: Some(wire::NodeDescription {
                 hostname: String::new(),
-                publish_address: String::new(),
+                advertise: String::new(),
                 cpu_millis: 0,
                 memory_bytes: 0,
                 ..description

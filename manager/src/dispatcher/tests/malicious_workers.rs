@@ -116,7 +116,7 @@ async fn worker_cannot_advertise_another_workers_address() {
     let (manager, attacker, other) = start_cluster().await;
     let hello = |address: &str| SessionHello {
         description: Some(NodeDescription {
-            publish_address: address.into(),
+            advertise: address.into(),
             ..Default::default()
         }),
         ..Default::default()

@@ -1,6 +1,7 @@
 //! The loop that keeps the mesh in line with the routing table: the tasks' outbound listeners, their certificates, and the
 //! listener for tunnels.
 
+use crate::host_socket::bind_addresses;
 use crate::identity::SourceTask;
 use crate::mesh::Mesh;
 use crate::outbound::LocalTask;
@@ -39,7 +40,7 @@ pub(super) async fn run(mesh: Arc<Mesh>, node: NodeId, listen_address: SocketAdd
     let mut table = mesh.table.subscribe();
     let mut key_ring = mesh.key_ring.subscribe();
     let mut outbound: BTreeMap<TaskId, OutboundListener> = BTreeMap::new();
-    let mut tunnel_listener = None;
+    let (mut unbound, mut tunnel_listeners) = (bind_addresses(listen_address), Vec::new());
     let mut last_sweep = Instant::now();
     loop {
         let now = table.borrow_and_update().clone();
@@ -61,17 +62,19 @@ pub(super) async fn run(mesh: Arc<Mesh>, node: NodeId, listen_address: SocketAdd
                 retry = true;
             }
         }
-        if tunnel_listener.is_none() && now.local_tasks.values().any(|routes| now.accepts_inbound(routes)) {
-            match mesh.listeners.bind_tcp(listen_address).await {
+        if !unbound.is_empty() && now.local_tasks.values().any(|routes| now.accepts_inbound(routes)) {
+            unbound.retain(|&address| match mesh.listeners.bind_tcp(address) {
                 Ok((listener, registration)) => {
                     tokio::spawn(tunnel::serve(listener, mesh.clone()));
-                    tunnel_listener = Some(registration);
+                    tunnel_listeners.push(registration);
+                    false
                 }
                 Err(error) => {
-                    tracing::error!(address = %listen_address, %error, "cannot listen for connections from other nodes; free the port or choose another with --mesh-port");
-                    retry = true;
+                    tracing::error!(%address, %error, "cannot listen for connections from other nodes; free the port or choose another with --mesh-port");
+                    true
                 }
-            }
+            });
+            retry |= !unbound.is_empty();
         }
         let has_routes = now.has_remote_ingress() || !now.local_tasks.is_empty();
         let wake = next_wake_time(Instant::now(), retry, has_routes, mesh.identities.next_renewal());

@@ -120,7 +120,7 @@ async fn published_port_reaches_each_replica_and_forwards_tcp_half_close() {
     let (one, two, port) = (replica("one").await.0, replica("two").await.0, free_port().await);
     let mut proxy = proxy();
     let wanted = [(tcp(port), vec![backend(1, one), backend(2, two)])].into();
-    assert!(proxy.publish(&wanted).await.is_empty());
+    assert!(proxy.publish(&wanted).is_empty());
     let mut responses = vec![
         send_request(port, "hello").await,
         send_request(port, "hello").await,
@@ -134,7 +134,7 @@ async fn unreachable_replica_is_skipped() {
     let (closed, two, port) = (free_port().await, replica("two").await.0, free_port().await);
     let mut proxy = proxy();
     let wanted = [(tcp(port), vec![backend(1, closed), backend(2, two)])].into();
-    proxy.publish(&wanted).await;
+    proxy.publish(&wanted);
     for _ in 0..3 {
         assert_eq!(send_request(port, "x").await, "two:x");
     }
@@ -144,7 +144,7 @@ async fn unreachable_replica_is_skipped() {
 async fn published_port_closes_connection_if_service_has_no_replicas() {
     let port = free_port().await;
     let mut proxy = proxy();
-    proxy.publish(&[(tcp(port), vec![])].into()).await;
+    proxy.publish(&[(tcp(port), vec![])].into());
     let mut client = TcpStream::connect((ANY, port)).await.expect("connect");
     let ended = client.read(&mut [0; 1]).await;
     assert!(matches!(ended, Ok(0) | Err(_)), "{ended:?}");
@@ -156,7 +156,7 @@ async fn published_port_that_is_in_use_is_reported_and_bind_is_retried() {
     let port = other.local_addr().expect("address").port();
     let mut proxy = proxy();
     let wanted = [(tcp(port), vec![backend(1, replica("one").await.0)])].into();
-    let failed = proxy.publish(&wanted).await;
+    let failed = proxy.publish(&wanted);
     assert_eq!(
         failed[&tcp(port).port],
         format!(
@@ -165,7 +165,7 @@ async fn published_port_that_is_in_use_is_reported_and_bind_is_retried() {
         )
     );
     drop(other);
-    assert!(proxy.publish(&wanted).await.is_empty());
+    assert!(proxy.publish(&wanted).is_empty());
     assert_eq!(send_request(port, "x").await, "one:x");
 }
 
@@ -173,11 +173,11 @@ async fn published_port_that_is_in_use_is_reported_and_bind_is_retried() {
 async fn unpublishing_a_port_closes_its_listener_but_keeps_existing_connections() {
     let ((one, reached), port) = (replica("one").await, free_port().await);
     let mut proxy = proxy();
-    proxy.publish(&[(tcp(port), vec![backend(1, one)])].into()).await;
+    proxy.publish(&[(tcp(port), vec![backend(1, one)])].into());
     let mut open = TcpStream::connect((ANY, port)).await.expect("connect");
     open.write_all(b"begun ").await.expect("request");
     reached.notified().await;
-    proxy.publish(&BTreeMap::new()).await;
+    proxy.publish(&BTreeMap::new());
     while TcpStream::connect((ANY, port)).await.is_ok() {
         tokio::task::yield_now().await;
     }
@@ -205,9 +205,7 @@ async fn udp_is_forwarded_in_both_directions() {
         port: HostPort::new(port, true),
         ip: Some(ANY),
     };
-    let failed = proxy
-        .publish(&[(bind_address, vec![backend(1, replica_port)])].into())
-        .await;
+    let failed = proxy.publish(&[(bind_address, vec![backend(1, replica_port)])].into());
     assert!(failed.is_empty(), "{failed:?}");
     for payload in ["one", "two"] {
         let client = UdpSocket::bind((ANY, 0)).await.expect("a port");
