@@ -69,6 +69,8 @@ pub struct Config {
     pub role: Role,
 }
 
+/// The format version of the data directory. Raise it for any change that the previous release cannot read.
+const DATA_FORMAT_VERSION: u32 = 1;
 /// Number of local connections that can wait to be served.
 const BACKLOG: usize = 64;
 /// Time that a stopping manager waits for the results of its proposals. After a leadership transfer this
@@ -108,6 +110,7 @@ pub async fn run_on(
     config: Config,
     stop: CancellationToken,
 ) -> Result<(), DaemonError> {
+    bulkhead_data_format::ensure_format(&config.data, DATA_FORMAT_VERSION)?;
     let incoming =
         listen_local(&config.socket, hardening::DaemonKind::Manager).map_err(|error| match error.kind() {
             io::ErrorKind::AddrInUse => DaemonError::InUse(config.data.clone()),

@@ -291,8 +291,9 @@ async fn three_managers_join_with_tokens_and_one_leaves() {
     let kept = std::fs::read_dir(directories[1].path())
         .expect("a directory")
         .flatten();
-    let kept: Vec<_> = kept.map(|entry| entry.file_name()).collect();
-    assert_eq!(kept, ["manager.sock"]);
+    let mut kept: Vec<_> = kept.map(|entry| entry.file_name()).collect();
+    kept.sort();
+    assert_eq!(kept, ["format-version", "manager.sock"]);
     let two = async {
         loop {
             let mut control = ControlClient::new(unix_socket::connect(&managers[2].socket));

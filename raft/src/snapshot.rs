@@ -15,7 +15,7 @@ use zeroize::Zeroizing;
 use crate::encoding::{MalformedRaftMessageError, from_head, to_head};
 use crate::encryption::{Frame, FrameError, FramePosition, HEADER_BYTES, RaftStoreSection};
 use crate::file_system::{File, OpenMode};
-use crate::state::{SnapshotDecoder, State, chunks};
+use crate::state::{SnapshotDecoder, SnapshotError, State, chunks};
 use crate::store_config::Store;
 use crate::type_config::SnapshotMeta;
 use bulkhead_proto::mutants::{Bug, is_injected};
@@ -70,7 +70,8 @@ impl Store {
     /// Loads the latest snapshot, if there is one, with its size in bytes. Blocks.
     ///
     /// # Errors
-    /// Returns any I/O error, or [`io::ErrorKind::InvalidData`] if the snapshot is corrupt.
+    /// Returns any I/O error, [`io::ErrorKind::InvalidData`] if the snapshot is corrupt, or
+    /// [`io::ErrorKind::Unsupported`] if a newer release wrote it.
     pub(crate) fn load_snapshot(&self) -> io::Result<Option<(SnapshotMeta, State, u64)>> {
         let path = self.directory.join(SNAPSHOT_FILE);
         if is_injected(Bug::SkipsLoadingSnapshot) {
@@ -90,6 +91,10 @@ impl Store {
         match reader.read() {
             Ok((meta, state)) => Ok(Some((meta, state, reader.end))),
             Err(SnapshotLoadError::Io(error)) => Err(error),
+            Err(SnapshotLoadError::State(error @ SnapshotError::NewerRelease)) => {
+                let message = format!("{}: {error}; install that release again", path.display());
+                Err(io::Error::new(io::ErrorKind::Unsupported, message))
+            }
             Err(what) => {
                 let file = path.display();
                 let offset = reader.offset;
@@ -109,7 +114,7 @@ enum SnapshotLoadError {
     #[error(transparent)]
     Head(#[from] MalformedRaftMessageError),
     #[error(transparent)]
-    State(#[from] crate::state::SnapshotError),
+    State(#[from] SnapshotError),
     #[error("an encrypted block of the Raft snapshot is out of sequence")]
     Chain,
     #[error("the Raft snapshot has unexpected data after its last block")]

@@ -32,6 +32,8 @@ use std::time::Duration;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::timeout;
 
+/// The format version of the worker's data directory. Raise it for any change that the previous release cannot read.
+const DATA_FORMAT_VERSION: u32 = 1;
 /// Poll interval for the join token file.
 const TOKEN_POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Backoff after a failed attempt to join the cluster automatically.
@@ -80,6 +82,7 @@ pub async fn run(
     config: Config,
     stop: impl Future<Output = ()>,
 ) -> Result<(), WorkerError> {
+    bulkhead_data_format::ensure_format(&config.data, DATA_FORMAT_VERSION)?;
     let driver = tokio::spawn(machine.launcher.driver);
     let (phase, watched) = watch::channel(NodePhase::Uninitialized);
     let (drain, drained) = oneshot::channel::<()>();

@@ -9,6 +9,7 @@ mod lock;
 mod recover;
 pub(crate) mod recovery_key;
 mod status;
+mod versions;
 
 use std::net::SocketAddr;
 use std::path::PathBuf;

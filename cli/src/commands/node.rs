@@ -424,7 +424,16 @@ async fn ls(app: &mut CliInvocation<'_>, filters: &FilterArgs) -> Result<(), Cli
     );
     let listing = ObjectListing {
         headers: &HEADERS,
-        keys: &["id", "name", "role", "state", "availability", "leader", "address"],
+        keys: &[
+            "id",
+            "name",
+            "role",
+            "state",
+            "availability",
+            "leader",
+            "address",
+            "version",
+        ],
         rows,
     };
     app.list(listing, filters)?;
@@ -461,10 +470,6 @@ fn row(app: &CliInvocation<'_>, machine: &ClusterHost, status: &ClusterStatus) -
     let id = text::id(&node.id);
     let json = machine.json(status);
     let simulated = if is_simulated(node) { ", simulated" } else { "" };
-    let version = node
-        .description
-        .as_ref()
-        .map(|description| description.binary_version.clone());
     let cells = vec![
         app.id_cell(&id),
         node.name.clone(),
@@ -476,7 +481,7 @@ fn row(app: &CliInvocation<'_>, machine: &ClusterHost, status: &ClusterStatus) -
         format_clock_offset(node),
         text::from_now(issued_at(node)),
         text::from_now(not_after(node)),
-        version.unwrap_or_default(),
+        machine.versions().join(","),
     ];
     ListingRow { id, cells, json }
 }

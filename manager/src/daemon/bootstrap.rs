@@ -16,7 +16,7 @@ use bulkhead_platform::environment::random;
 use bulkhead_proto::wire::restore_request::Message;
 use bulkhead_proto::wire::{EnrollResponse, InitResponse, RestoreRequest, RestoreResponse, Transaction};
 use bulkhead_proto::{Code, MemberId, NodeId};
-use bulkhead_raft::state::{FEATURE_VERSION, State};
+use bulkhead_raft::state::{FEATURE_VERSION, SnapshotError, State};
 use tokio::time::timeout;
 use tonic::{Status, Streaming};
 
@@ -228,6 +228,10 @@ fn invalid_backup(error: &ReadBackupError) -> Status {
         ReadBackupError::File(BackupError::NotBackup | BackupError::Version) => (
             Code::NotBackup,
             "specify a file that `bulkhead cluster backup create` wrote",
+        ),
+        ReadBackupError::State(SnapshotError::NewerRelease) => (
+            Code::NotBackup,
+            "install the release that `bulkhead cluster backup inspect` shows, or a newer one",
         ),
         ReadBackupError::File(BackupError::Key { .. }) => (
             Code::WrongRecoveryKey,

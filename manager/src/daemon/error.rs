@@ -3,6 +3,7 @@
 use std::io;
 use std::path::PathBuf;
 
+use bulkhead_data_format::DataFormatError;
 use bulkhead_identity::enrollment::reenroll::RenewError;
 use bulkhead_identity::key_file::StoreError;
 use bulkhead_identity::x509::bundle::RootError;
@@ -27,6 +28,9 @@ pub enum DaemonError {
     /// The data directory, or a file in it, cannot be used.
     #[error("cannot use the data directory {0}; check that it exists and is owned by the daemon's user")]
     DataDirectory(PathBuf, #[source] io::Error),
+    /// This binary cannot read the data directory.
+    #[error(transparent)]
+    DataFormat(#[from] DataFormatError),
     /// The image store cannot be opened.
     #[error("cannot use the image store {0}")]
     ImageStore(PathBuf, #[source] BlobError),
@@ -88,6 +92,11 @@ impl DaemonError {
         const CONFIGURATION: u8 = 78; // EX_CONFIG
         match self {
             Self::InUse(_) | Self::Replica(StartError::Log(OpenStoreError::Locked { .. })) => BUSY,
+            Self::DataFormat(DataFormatError::Io(..)) => IO,
+            Self::DataFormat(_) => CONFIGURATION,
+            Self::Replica(StartError::Snapshot(error)) if error.kind() == io::ErrorKind::Unsupported => {
+                CONFIGURATION
+            }
             Self::Replica(StartError::Log(OpenStoreError::Io { .. }) | StartError::Snapshot(_)) => IO,
             Self::DataDirectory(..) | Self::ImageStore(..) | Self::Stopped(FatalReplicaError::Store(_)) => IO,
             Self::Replica(StartError::Log(_))

@@ -18,6 +18,7 @@ use bulkhead_raft::state::StateObject;
 use tokio::time::{Instant, timeout};
 
 use super::client::{self, ISOLATION_TIMEOUT, RENEWAL_TIMEOUT, try_each};
+use super::environment::describe_host;
 use super::error::{DaemonError, MaintenanceError};
 use super::member::Member;
 use crate::ca::{self, trust};
@@ -175,8 +176,8 @@ fn locked_with(member: &Member) -> u32 {
         .map_or(0, UnlockKey::generation)
 }
 
-/// Updates this manager's node object with the root CAs that it trusts, its certificate, and the versions of
-/// the cluster encryption key and the unlock key that it uses.
+/// Updates this manager's node object with its description, the root CAs that it trusts, its certificate, and the
+/// versions of the cluster encryption key and the unlock key that it uses.
 async fn report(member: &Member, cluster: &Cluster) {
     let updated = member.update_own_record(|node| {
         *node = trust::with_trust_report(
@@ -185,6 +186,7 @@ async fn report(member: &Member, cluster: &Cluster) {
             &member.key_store.identity.current(),
             member.now_ms(),
         );
+        node.description = Some(describe_host());
         node.unlock_key_generation = locked_with(member);
         // Without an envelope for the latest epoch, keep the previously reported one.
         node.decrypted_epoch = member.key_ring.newest(cluster).unwrap_or(node.decrypted_epoch);

@@ -136,7 +136,10 @@ impl StandbyManager {
         let send = |manager: Channel| async {
             let trusts = current.bundle.key_ids();
             let response = client(manager.clone())
-                .standby_heartbeat(StandbyHeartbeatRequest { trusts })
+                .standby_heartbeat(StandbyHeartbeatRequest {
+                    trusts,
+                    binary_version: env!("CARGO_PKG_VERSION").to_owned(),
+                })
                 .await;
             response.map(|response| (manager, response.into_inner()))
         };

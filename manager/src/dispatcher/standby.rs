@@ -7,11 +7,12 @@ use tonic::Status;
 
 use super::worker::with_trust;
 use crate::auth::authz::{Principal, stale_replica_error};
+use crate::ca::admission::sanitize_text;
 use crate::ca::{manager_addresses, trust};
 use crate::context::Context;
 use crate::plan::Step;
 
-/// Responds to a heartbeat from a standby node, and records which root CAs that node trusts.
+/// Responds to a heartbeat from a standby node, and records its version and the root CAs that it trusts.
 pub(super) fn handle_heartbeat(
     context: &Context,
     caller: &Principal,
@@ -28,7 +29,10 @@ pub(super) fn handle_heartbeat(
     if is_standby {
         context.heartbeats.record(subject.node, context.clock.monotonic());
     }
-    let new = with_trust(context, cluster, node, caller, &request.trusts);
+    let mut new = with_trust(context, cluster, node, caller, &request.trusts);
+    if !request.binary_version.is_empty() {
+        new.description.get_or_insert_default().binary_version = sanitize_text(&request.binary_version);
+    }
     // A manager that is still being demoted records its own trusted roots.
     if is_standby && new != *node {
         spawn_node_update(context, caller, node, new);

@@ -164,8 +164,14 @@ impl Proposer {
     }
 
     fn encode(&self, actor: &str, request: RequestId, term: u64, step: Step) -> Result<Bytes, ProposeError> {
+        // Not this binary's highest version: during an upgrade, that would stop the managers of the previous release.
+        let active = self
+            .replica
+            .state()
+            .cluster()
+            .map_or(0, |cluster| cluster.feature_version);
         let transaction = Transaction {
-            feature_version: raft::state::FEATURE_VERSION,
+            feature_version: active.max(1),
             request_id: request.to_wire(),
             actor: actor.to_owned(),
             at: self.clock.now_ms(),

@@ -1,7 +1,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bulkhead_proto::NodeId;
-use bulkhead_proto::wire::{Change, Object, Secret, Transaction, change, object};
+use bulkhead_proto::wire::{Change, Cluster, Object, Secret, Transaction, change, object};
 use prost::Message as _;
 
 use super::*;
@@ -166,4 +166,26 @@ fn snapshot_of_another_store_is_rejected() {
         ..sealing()
     };
     assert!(store(&fs, other).load_snapshot().is_err());
+}
+
+#[test]
+fn snapshot_with_a_newer_feature_version_is_unsupported_and_not_lost_data() {
+    let cluster = Cluster {
+        id: vec![1; 16],
+        feature_version: crate::state::FEATURE_VERSION + 1,
+        ..Default::default()
+    };
+    let transaction = Transaction {
+        feature_version: 1,
+        changes: vec![crate::state::create(cluster)],
+        ..Default::default()
+    };
+    let mut state = State::default();
+    let applied = state.apply(1, 1, &transaction.encode_to_vec());
+    assert_eq!(applied.expect("a known feature version").outcome.rejection, None);
+    let fs = disk();
+    store_on(&fs).save_snapshot(&meta(1), &state).expect("a snapshot");
+    let error = store_on(&fs).load_snapshot().expect_err("too new");
+    assert!(error.to_string().contains("newer release"), "{error}");
+    assert!(!crate::StartError::Snapshot(error).is_data_loss());
 }

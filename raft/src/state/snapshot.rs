@@ -9,7 +9,7 @@ use bulkhead_proto::wire::{AuditRecord, Object, StateHeader};
 use prost::Message;
 
 use super::events::RecentChanges;
-use super::{AuditLog, State, object};
+use super::{AuditLog, FEATURE_VERSION, State, object};
 
 /// An error from decoding a snapshot.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
@@ -20,6 +20,8 @@ pub enum SnapshotError {
     Record,
     #[error("the snapshot is incomplete or its digest does not match")]
     Incomplete,
+    #[error("the cluster state was written by a newer release of Bulkhead, which this binary cannot read")]
+    NewerRelease,
 }
 
 /// Encodes a state as a header, then chunks of objects, then chunks of audit records. Each chunk holds about
@@ -86,14 +88,12 @@ impl SnapshotDecoder {
     pub fn push(&mut self, mut chunk: &[u8]) -> Result<(), SnapshotError> {
         while !chunk.is_empty() {
             if self.objects > 0 {
-                let object =
-                    Object::decode_length_delimited(&mut chunk).map_err(|_| SnapshotError::Record)?;
+                let object: Object = decode_record(&mut chunk)?;
                 let key = object::key(&object).ok_or(SnapshotError::Record)?;
                 self.state.insert(key, Arc::new(object));
                 self.objects -= 1;
             } else {
-                let record =
-                    AuditRecord::decode_length_delimited(&mut chunk).map_err(|_| SnapshotError::Record)?;
+                let record: AuditRecord = decode_record(&mut chunk)?;
                 self.audit.restore(record).map_err(|_| SnapshotError::Record)?;
                 self.records = self.records.checked_sub(1).ok_or(SnapshotError::Record)?;
             }
@@ -103,8 +103,48 @@ impl SnapshotDecoder {
 
     /// Returns the state, if it is complete and its digest matches.
     pub fn finish(mut self) -> Result<State, SnapshotError> {
+        if self
+            .state
+            .cluster()
+            .is_some_and(|cluster| cluster.feature_version > FEATURE_VERSION)
+        {
+            return Err(SnapshotError::NewerRelease);
+        }
         self.state.audit = Arc::new(self.audit);
         let whole = (self.objects, self.records) == (0, 0) && self.state.digest() == self.digest;
         whole.then_some(self.state).ok_or(SnapshotError::Incomplete)
+    }
+}
+
+/// Decodes the next length-delimited message of a chunk. Protobuf skips unknown fields, which would change the state's
+/// digest and make an intact snapshot look corrupt, so they are an error of their own.
+fn decode_record<M: Message + Default>(chunk: &mut &[u8]) -> Result<M, SnapshotError> {
+    let length = prost::decode_length_delimiter(&mut *chunk).map_err(|_| SnapshotError::Record)?;
+    let (bytes, rest) = (*chunk).split_at_checked(length).ok_or(SnapshotError::Record)?;
+    *chunk = rest;
+    let message = M::decode(bytes).map_err(|_| SnapshotError::Record)?;
+    if message.encoded_len() < length {
+        return Err(SnapshotError::NewerRelease);
+    }
+    Ok(message)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn record_with_an_unknown_field_is_reported_as_newer_and_not_as_corrupt() {
+        // Field 1000 with the value 1.
+        const UNKNOWN_FIELD: [u8; 3] = [0xc0, 0x3e, 1];
+        let record = [&[3][..], &UNKNOWN_FIELD].concat();
+        assert_eq!(
+            decode_record::<Object>(&mut &record[..]),
+            Err(SnapshotError::NewerRelease)
+        );
+        assert_eq!(
+            decode_record::<Object>(&mut &record[..3]),
+            Err(SnapshotError::Record)
+        );
     }
 }

@@ -21,6 +21,8 @@ pub enum DaemonError {
     Rootless(#[from] RootlessError),
     #[error(transparent)]
     Spawner(#[from] SpawnerError),
+    #[error(transparent)]
+    DataFormat(#[from] bulkhead_data_format::DataFormatError),
     #[error("another launcher is using {0}: stop it, or use a different data directory")]
     DataDirectoryInUse(PathBuf),
     #[error(

@@ -9,6 +9,9 @@ use std::fs::{self, File};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
+/// The format version of the launcher's records, layers and volumes. Raise it for any change that the previous release cannot read.
+const DATA_FORMAT_VERSION: u32 = 1;
+
 /// Opens and locks the data directory. Only one launcher may use it at a time.
 pub(crate) fn open_data(data: &Path) -> Result<(PathBuf, File), DaemonError> {
     let failed = || format!("could not open {}", data.display());
@@ -22,6 +25,7 @@ pub(crate) fn open_data(data: &Path) -> Result<(PathBuf, File), DaemonError> {
     safe_fs::ensure_owned_dir(&data, 0o711).with_context(failed)?;
     let state = data.join("launcher");
     safe_fs::ensure_owned_dir(&state, 0o700).with_context(failed)?;
+    bulkhead_data_format::ensure_format(&state, DATA_FORMAT_VERSION)?;
     let lock = File::options()
         .create(true)
         .truncate(false)

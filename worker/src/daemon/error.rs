@@ -12,6 +12,8 @@ use tokio::time::error::Elapsed;
 /// An error that stops the worker. The launcher then restarts it.
 #[derive(Debug, thiserror::Error)]
 pub enum WorkerError {
+    #[error(transparent)]
+    DataFormat(#[from] bulkhead_data_format::DataFormatError),
     #[error("could not open the local socket")]
     OpenLocalSocket(#[source] io::Error),
     #[error("the API server on the worker's local socket failed")]

@@ -5,6 +5,7 @@ use bulkhead_proto::wire::{ClusterStatus, MemberStatus, Node, NodeStatus};
 use serde_json::{Value, json};
 
 use super::ca;
+use super::versions::ClusterVersions;
 use crate::app::CliInvocation;
 use crate::args::quantity::millis_or_never_text;
 use crate::commands::node::ClusterHost;
@@ -34,6 +35,9 @@ pub(super) async fn run(app: &mut CliInvocation<'_>) -> Result<(), CliError> {
             let mut json = json(&status);
             json["nodes"] = json!((!status.stale).then_some(machines.len()));
             json["nodes_ready"] = json!((!status.stale).then_some(count_ready(&machines)));
+            let versions = ClusterVersions::of(&machines);
+            json["versions"] = versions.json();
+            json["upgrade_in_progress"] = json!((!status.stale).then_some(versions.is_upgrade_in_progress()));
             json["attention"] = attention_items(&status, &machines, now).into();
             json
         },
@@ -58,6 +62,9 @@ fn format_text(status: &ClusterStatus, machines: &[ClusterHost], now: i64) -> St
             count_ready(machines),
             machines.len()
         ));
+    }
+    if let Some(summary) = ClusterVersions::of(machines).summary() {
+        out.push(format!("version    {summary}"));
     }
     out.push(format!(
         "tasks      {} running, {} pending",
@@ -128,6 +135,7 @@ fn attention_items(status: &ClusterStatus, machines: &[ClusterHost], now: i64) -
         .iter()
         .filter_map(|machine| rejected_address(&machine.node));
     items.extend(rejected.take(MAX_LISTED_NODES));
+    items.extend(ClusterVersions::of(machines).skew_warning());
     items.extend(quorum_advice(
         status.members.iter().filter(|member| member.voter).count(),
     ));

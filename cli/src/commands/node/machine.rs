@@ -90,6 +90,16 @@ impl ClusterHost {
         self.records().map(|node| text::role(node.role())).collect()
     }
 
+    /// Returns the versions that the machine's daemons report, the manager's first. There are two if only one daemon
+    /// has been restarted after an upgrade.
+    pub(crate) fn versions(&self) -> Vec<&str> {
+        let descriptions = self.records().filter_map(|node| node.description.as_ref());
+        let mut versions: Vec<&str> = descriptions.map(|about| about.binary_version.as_str()).collect();
+        versions.retain(|version| !version.is_empty());
+        versions.dedup();
+        versions
+    }
+
     /// Returns the state of the machine: `degraded` if one of its two daemons is down.
     pub(crate) fn state(&self) -> &'static str {
         let is_down = |node: &Node| node.status() == NodeStatus::Down;
@@ -105,6 +115,7 @@ impl ClusterHost {
     pub(crate) fn json(&self, status: &ClusterStatus) -> Value {
         let mut json = super::json(&self.node, status);
         json["roles"] = self.roles().into();
+        json["version"] = self.versions().join(",").into();
         json["state"] = self.state().into();
         if let Some(companion) = &self.companion {
             let manager = super::json(companion, status);
