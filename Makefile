@@ -12,7 +12,7 @@ BINARIES := bulkhead-manager bulkhead-probe bulkhead bulkhead-worker bulkhead-pr
 PACKAGES := -p bulkhead-manager -p bulkhead-probe -p bulkhead-cli -p bulkhead-worker -p bulkhead-proxy -p bulkhead-launcher \
 	-p bulkhead-simulated-worker
 
-.PHONY: all setup test test-kernels test-interop test-rotation chaos soak mutants fuzz demo compose-image compose-test package test-hosts lint bench bench-log clean
+.PHONY: all setup test test-kernels test-interop test-rotation test-upgrade golden chaos soak mutants fuzz demo compose-image compose-test package test-hosts lint bench bench-log clean
 
 # Cargo builds into a directory named after the target triple. This hard-links one profile's binaries into the usual directory.
 define link
@@ -57,6 +57,22 @@ test-rotation: setup
 	"$(DEBUG)/bulkhead-chaos" sim --seeds 100 --level wire --report chaos-report/rotations
 	"$(DEBUG)/bulkhead-chaos" run chaos/scenarios/rotation-with-manager-faults.yml --report chaos-report/manager-faults
 	cargo test --locked --workspace --test e2e -- --ignored --nocapture ca_rotation_stress::
+
+# Upgrades a real cluster under load from FROM to the working tree, and rolls one machine back. FROM is a Git revision, which is
+# built first, or a directory of binaries. It needs root.
+test-upgrade: setup
+	@[ -n "$(FROM)" ] || { echo "usage: make test-upgrade FROM=REVISION" >&2; exit 2; }
+	@bash scripts/setup.sh networks
+	cargo build --locked --workspace --bins
+	from="$(FROM)"; [ -d "$$from" ] || from=$$(bash scripts/build-revision.sh "$$from" "$(TARGET_DIR)/upgrade"); \
+	bash tests/hosts/upgrade.sh "$$from" "$(DEBUG)"
+
+# Regenerates the golden API descriptors, data directories and backup. See "Compatibility" in CONTRIBUTING.md. It needs root.
+golden: setup
+	@bash scripts/setup.sh networks
+	cargo build --locked --workspace --bins
+	UPDATE_GOLDEN=1 cargo test --locked -p bulkhead-proto --lib compatibility::
+	BULKHEAD_BIN="$(DEBUG)" bash tests/hosts/golden.sh create
 
 # Simulates Raft replicas with SEEDS seeds and whole daemons with 100. As root, it also injects all fault types into a real
 # cluster for MINUTES. It finishes within 15 minutes. It uses the debug build, because an optimized build takes longer than all

@@ -24,6 +24,7 @@ if [ "${1:-}" = networks ] && [ "$(id -u)" = 0 ]; then # these tests only run as
     PATH=$PATH:/usr/sbin:/sbin
     command -v ip >/dev/null || missing+=(iproute2)
     command -v nft >/dev/null || missing+=(nftables)
+    command -v curl >/dev/null || missing+=(curl)
     command -v newuidmap >/dev/null || missing+=(uidmap)
 fi
 if [ "${1:-}" = guest ] && [ "$(id -u)" = 0 ] && [ "$(uname -m)" = x86_64 ]; then # other hosts skip the guest tests

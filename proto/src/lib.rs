@@ -4,6 +4,8 @@
 
 pub mod audit;
 pub mod code;
+#[cfg(test)]
+mod compatibility;
 pub mod constraint;
 mod docker_syntax;
 pub mod egress;

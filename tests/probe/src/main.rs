@@ -18,10 +18,11 @@ mod serve;
 mod sha256;
 
 use std::io::Write;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::path::Path;
 use std::time::Duration;
 
-const USAGE: &str = "usage: bulkhead-probe serve [--port N] | echo | call NAME:PORT[/PATH]... | inspect | syscalls | env | copy | show PATH... | exit CODE | crash |
+const USAGE: &str = "usage: bulkhead-probe serve [--port N | --dual-stack] | echo | call NAME:PORT[/PATH]... | inspect | syscalls | env | copy | show PATH... | exit CODE | crash |
        keep DIR [WORD] | deep DIR LEVELS | dial ABSTRACT-SOCKET | sleep [SECONDS] | hog-memory | fork-bomb | log LINES | lines LENGTH COUNT | reopen | ignore-term |
        threads COUNT | replace-directory PATH";
 
@@ -38,7 +39,12 @@ fn main() {
             } else {
                 80
             };
+            let address = match text(2).as_str() {
+                "--dual-stack" => IpAddr::V6(Ipv6Addr::UNSPECIFIED),
+                _ => IpAddr::V4(Ipv4Addr::UNSPECIFIED),
+            };
             serve::serve(
+                address,
                 u16::try_from(port).expect("a port is at most 65535"),
                 &descriptors,
             );

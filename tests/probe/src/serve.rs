@@ -2,15 +2,15 @@
 
 use crate::{call, inspect, pace};
 use std::io::{BufRead, BufReader, Read, Write};
-use std::net::{Ipv4Addr, TcpListener, TcpStream, UdpSocket};
+use std::net::{IpAddr, TcpListener, TcpStream, UdpSocket};
 use std::time::Duration;
 
 /// The size limit of a request. It is small because only the request line is used.
 const MAX_REQUEST_BYTES: u64 = 8_192;
 
 /// Serves until the process is terminated.
-pub fn serve(port: u16, descriptors: &[i32]) {
-    let listener = match TcpListener::bind((Ipv4Addr::UNSPECIFIED, port)) {
+pub fn serve(address: IpAddr, port: u16, descriptors: &[i32]) {
+    let listener = match TcpListener::bind((address, port)) {
         Ok(listener) => listener,
         Err(error) => {
             eprintln!("could not listen on port {port}: {error}");
@@ -20,7 +20,7 @@ pub fn serve(port: u16, descriptors: &[i32]) {
     // As PID 1 of a namespace, the process gets SIGTERM only if it installs a handler.
     // SAFETY: `end` only calls _exit, which is async-signal-safe.
     unsafe { libc::signal(libc::SIGTERM, end as *const () as libc::sighandler_t) };
-    if let Ok(socket) = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, port)) {
+    if let Ok(socket) = UdpSocket::bind((address, port)) {
         std::thread::spawn(move || echo(&socket));
     }
     println!("listening on port {port}");
@@ -66,7 +66,7 @@ fn handle_connection(mut connection: TcpStream, descriptors: &[i32]) -> std::io:
         "/caller" => (
             "200 OK",
             "text/plain",
-            format!("{}\n", connection.peer_addr()?.ip()),
+            format!("{}\n", connection.peer_addr()?.ip().to_canonical()),
         ),
         path if path.starts_with("/pace/") || path.starts_with("/stay/") => {
             let (name, count) = path[6..].split_once('/').unwrap_or((&path[6..], ""));

@@ -28,6 +28,7 @@ mod examples;
 mod exec;
 mod external_signer;
 mod host_access;
+mod hosts;
 mod interop_image;
 mod interop_registry;
 mod join_tokens;

@@ -1,0 +1,33 @@
+//! Runs the scripts in `tests/hosts`, which give each node its own network namespace and start its daemons as the
+//! packaged systemd units do.
+
+use std::ffi::OsStr;
+use std::path::Path;
+use std::process::Command;
+
+use bulkhead_tests::{CommandOutput, TestCluster, bin_dir, installed, may_run};
+
+fn run_script(name: &str, arguments: &[&OsStr]) {
+    if !may_run() || !installed("curl") {
+        return;
+    }
+    // Dropping this checks for leaks.
+    let cluster = TestCluster::empty();
+    let mut command = Command::new("bash");
+    command
+        .arg(Path::new(env!("CARGO_MANIFEST_DIR")).join("hosts").join(name))
+        .args(arguments)
+        .env("BULKHEAD_BIN", bin_dir())
+        .env("TMPDIR", cluster.directory());
+    CommandOutput::run(&mut command, b"").success();
+}
+
+#[test]
+fn worker_behind_nat_is_reachable_and_ports_are_published_on_ipv4_and_ipv6() {
+    run_script("addresses.sh", &[]);
+}
+
+#[test]
+fn golden_data_directories_and_backup_are_readable_and_newer_formats_are_left_unchanged() {
+    run_script("golden.sh", &["check".as_ref()]);
+}
