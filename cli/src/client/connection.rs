@@ -16,6 +16,9 @@ use bulkhead_proto::wire::{
     ClusterStatus, CreateRequest, GetClusterStatusRequest, Kind, ListItem, ListRequest, RemoveRequest,
 };
 use bulkhead_proto::{Code, KeyId, limits};
+use futures::StreamExt as _;
+use futures::future::join_all;
+use futures::stream::FuturesUnordered;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tonic::transport::Channel;
 use tonic::{Response, Status};
@@ -28,8 +31,11 @@ use crate::client::refresh::{reenroll_with_key, refresh_credentials};
 use crate::error::{CliError, CliResultExt as _, from_status};
 use crate::output::text;
 
-/// Timeout of a status probe. A manager that does not respond in time is skipped.
-const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
+/// Timeout of a status probe. A manager that does not respond in time is skipped. Connecting and probing
+/// take three round trips, and a lost packet adds a second.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
+/// Time after which the CLI also probes the next manager, so that a silent manager delays a command only briefly.
+const NEXT_PROBE_DELAY: Duration = Duration::from_millis(250);
 /// Timeout of one attempt of an ordinary request.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout for a request, including all retries. It is much longer than a Raft election, but short enough for
@@ -314,8 +320,9 @@ impl ApiConnection {
         // The list of managers comes from the latest status.
         let members = self.status().await?.members;
         let mut all = Vec::new();
-        for (at, endpoint) in self.endpoints.iter().enumerate() {
-            let status = self.probe(at).await.map_err(|status| root_cause(&status));
+        let statuses = join_all((0..self.endpoints.len()).map(|at| self.probe(at))).await;
+        for (status, endpoint) in statuses.into_iter().zip(&self.endpoints) {
+            let status = status.map_err(|status| root_cause(&status));
             // For a local socket, only the response identifies the manager.
             let member = members.iter().find(|member| match &status {
                 Ok(status) => member.node_id == status.node_id,
@@ -405,12 +412,36 @@ impl ApiConnection {
         is_renewed && Self::from_context(context).map(|again| *self = again).is_ok()
     }
 
-    async fn find_manager(&mut self) -> Result<usize, CliError> {
+    /// Probes the managers in turn, and returns the results in the order of their arrival. Stops at the first manager
+    /// that is up to date or that denies the request.
+    async fn probe_in_turn(&self) -> Vec<(usize, Result<ClusterStatus, Status>)> {
         let count = self.endpoints.len();
+        let mut untried = (0..count).map(|step| (self.next + step) % count);
+        let (mut probes, mut results) = (FuturesUnordered::new(), Vec::new());
+        loop {
+            probes.extend(untried.next().map(|at| async move { (at, self.probe(at).await) }));
+            match timeout(NEXT_PROBE_DELAY, probes.next()).await {
+                Err(_elapsed) => {}
+                Ok(None) => return results,
+                Ok(Some((at, result))) => {
+                    let is_final = match &result {
+                        Ok(status) => !status.stale,
+                        Err(status) => retry_decision(status) == RetryDecision::Fail,
+                    };
+                    results.push((at, result));
+                    if is_final {
+                        return results;
+                    }
+                }
+            }
+        }
+    }
+
+    async fn find_manager(&mut self) -> Result<usize, CliError> {
         let (mut stale, mut reasons) = (None, Vec::new());
-        for at in (0..count).map(|step| (self.next + step) % count) {
+        for (at, result) in self.probe_in_turn().await {
             let address = &self.endpoints[at].address;
-            match self.probe(at).await {
+            match result {
                 Ok(status) if status.stale => stale = stale.or(Some(at)),
                 Ok(status) => return self.select_manager(at, &status).await,
                 // A denial is final: every other manager would respond the same way.
@@ -674,7 +705,7 @@ mod tests {
                 true,
             ),
             ("invalid peer certificate: UnknownIssuer", false),
-            ("no response within 1 s", false),
+            ("no response within 3 s", false),
         ] {
             assert_eq!(is_validity_error(reason), about, "{reason}");
         }
