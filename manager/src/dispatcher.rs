@@ -38,6 +38,7 @@ use crate::replication::peers::Peers;
 use crate::ticker::Ticker;
 use crate::workers::{assignments, ownership};
 
+use task_certificates::TaskCertifier;
 use worker::Worker;
 
 /// Capacity of the queue of messages to a worker.
@@ -54,6 +55,7 @@ pub(crate) struct DispatcherService {
     context: Arc<Context>,
     registry: Registry,
     enrollment: EnrollmentService,
+    certifier: Arc<TaskCertifier>,
 }
 
 type RpcResult<T> = Result<Response<T>, Status>;
@@ -81,6 +83,7 @@ impl DispatcherService {
             context,
             registry,
             enrollment,
+            certifier: Arc::default(),
         };
         DispatcherServer::new(service)
             .max_decoding_message_size(limits::MAX_MESSAGE_BYTES)
@@ -141,8 +144,11 @@ impl Dispatcher for DispatcherService {
     }
 
     async fn certify_tasks(&self, request: Request<CertifyTasksRequest>) -> RpcResult<CertifyTasksResponse> {
-        let (subject, _) = Principal::of(&request)?.node_and_key()?;
-        task_certificates::certify(&self.context, subject.node, request.get_ref()).map(Response::new)
+        let caller = Principal::of(&request)?;
+        let certified = self
+            .certifier
+            .certify(self.context.clone(), &caller, request.into_inner());
+        certified.await.map(Response::new)
     }
 
     async fn announce_restart(

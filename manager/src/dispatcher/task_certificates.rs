@@ -1,17 +1,80 @@
 //! Issues the certificates with which a node's tasks authenticate in the service mesh.
 
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
 use bulkhead_identity::x509::csr::PublicKey;
 use bulkhead_identity::x509::workload::Workload;
+use bulkhead_platform::environment::blocking;
+use bulkhead_platform::rate_limit::{KeyedRateLimiter, Rate};
+use bulkhead_platform::sync::lock;
 use bulkhead_proto::wire::{CertifyTasksRequest, CertifyTasksResponse, TaskKey};
 use bulkhead_proto::{ClusterId, Code, NodeId, limits};
+use tokio::sync::Semaphore;
 use tonic::Status;
 
-use crate::auth::authz::stale_replica_error;
+use crate::auth::authz::{Principal, stale_replica_error};
 use crate::context::Context;
 use crate::workers::endpoints::authorized_identity;
 
-/// Issues certificates for the keys of a node's own tasks.
-pub(super) fn certify(
+/// The number of task keys that one worker may have certified. The burst covers the restart of a node with thousands
+/// of tasks, and the sustained rate costs a few percent of one CPU.
+const KEY_RATE_LIMIT: Rate = Rate::events(8_192, Duration::from_millis(5));
+/// Maximum number of requests for which a manager signs at the same time. Further requests wait in order.
+const MAX_CONCURRENT_REQUESTS: usize = 2;
+
+/// The issuer of task certificates, which limits the CPU time that workers can make a manager spend on signing.
+#[derive(Debug)]
+pub(super) struct TaskCertifier {
+    rate_limiter: Mutex<KeyedRateLimiter<NodeId>>,
+    permits: Arc<Semaphore>,
+}
+
+impl Default for TaskCertifier {
+    fn default() -> Self {
+        Self {
+            // Only members of the cluster may call, which bounds the keys.
+            rate_limiter: Mutex::new(KeyedRateLimiter::new(KEY_RATE_LIMIT, usize::MAX)),
+            permits: Arc::new(Semaphore::new(MAX_CONCURRENT_REQUESTS)),
+        }
+    }
+}
+
+impl TaskCertifier {
+    /// Issues certificates for the keys of the calling worker's own tasks, on a thread that serves no requests.
+    pub(super) async fn certify(
+        &self,
+        context: Arc<Context>,
+        caller: &Principal,
+        request: CertifyTasksRequest,
+    ) -> Result<CertifyTasksResponse, Status> {
+        let node = caller.node_and_key()?.0.node;
+        if !self.try_charge(node, request.tasks.len(), context.clock.monotonic()) {
+            context.record_denial(caller, "task certificates: over the rate limit");
+            return Err(Code::Busy.to_status(
+                "this worker has exceeded its rate limit for task certificates",
+                "try again shortly",
+            ));
+        }
+        let failed =
+            || Code::Internal.to_status("signing the task certificates failed", "try another manager");
+        let permit = self.permits.clone().acquire_owned().await.map_err(|_| failed())?;
+        let signed = blocking(move || {
+            let _permit = permit; // held until the signing ends, even if the worker cancels its request
+            sign(&context, node, &request)
+        });
+        signed.await.map_err(|_| failed())?
+    }
+
+    /// Charges a request with this many keys to a worker's rate limit. Returns `false` if the worker must wait.
+    fn try_charge(&self, node: NodeId, keys: usize, now: Duration) -> bool {
+        // Even a request without keys decrypts the issuer's key.
+        let cost = keys.clamp(1, limits::MAX_TASK_KEYS);
+        lock(&self.rate_limiter).try_spend(node, cost as u64, now)
+    }
+}
+
+fn sign(
     context: &Context,
     node: NodeId,
     request: &CertifyTasksRequest,
@@ -43,4 +106,21 @@ pub(super) fn certify(
         certificates: certificates.map(Option::unwrap_or_default).collect(),
         issuers: issuers.iter().map(|issuer| issuer.der().to_vec()).collect(),
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn worker_that_floods_certificate_requests_is_rate_limited_without_affecting_other_workers() {
+        let (flooder, other) = (NodeId::from_bytes([1; 16]), NodeId::from_bytes([2; 16]));
+        for (keys, burst) in [(0, 8_192), (limits::MAX_TASK_KEYS, 32)] {
+            let (certifier, now) = (TaskCertifier::default(), Duration::from_secs(1));
+            let allowed = (0..10_000).filter(|_| certifier.try_charge(flooder, keys, now));
+            assert_eq!(allowed.count(), burst);
+            assert!(certifier.try_charge(other, keys, now));
+            assert!(certifier.try_charge(flooder, keys, now + Duration::from_secs(2)));
+        }
+    }
 }
