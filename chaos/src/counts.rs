@@ -59,6 +59,8 @@ pub(crate) enum RunEventCounter {
     LeadershipTransfers,
     /// The number of forged Raft messages that malicious members sent.
     HostileMessages,
+    /// Faults that must cause no election.
+    ToleratedFaults,
     /// Raft terms that had a leader.
     Terms,
     /// The number of root CA rotations that were started.
@@ -147,6 +149,12 @@ const SIMULATED: &[(RunEventCounter, &str, MinRate, MinRate)] = &[
         RunEventCounter::HostileMessages,
         "messages from hostile members",
         (1, 1),
+        NONE,
+    ),
+    (
+        RunEventCounter::ToleratedFaults,
+        "tolerated faults",
+        (1, 10),
         NONE,
     ),
     (RunEventCounter::Terms, "terms", (2, 1), (1, 1)),

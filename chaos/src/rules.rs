@@ -36,6 +36,10 @@ pub(crate) enum InvariantRule {
     NoPanic,
     /// A daemon can restart from the state on its disk after any crash.
     CrashRecovery,
+    /// With the default timeouts, no election happens and no write fails unless a fault requires it.
+    NoNeedlessElection,
+    /// With the default timeouts, writes resume 250 ms after the leader exits, and 2 s after it goes silent.
+    FastFailover,
     /// After all faults are reverted, a write succeeds within 10 s.
     WritesResume,
     ReplicasConverge,
@@ -107,6 +111,14 @@ impl InvariantRule {
             Self::HonestMessagesAccepted => (CORE, "Raft messages from honest members are accepted"),
             Self::NoPanic => (ALL, "consensus does not panic"),
             Self::CrashRecovery => (ALL, "a daemon can restart from the state on its disk"),
+            Self::NoNeedlessElection => (
+                CORE,
+                "no election or failed write that the fault does not require",
+            ),
+            Self::FastFailover => (
+                CORE,
+                "a killed leader is replaced in 250 ms, and a silent one in 2 s",
+            ),
             Self::WritesResume => (ALL, "after all faults are reverted, a write succeeds within 10 s"),
             Self::ReplicasConverge => (ALL, "after all faults are reverted, the replicas converge"),
             Self::RootKeyDecryptable => (WIRE, "every manager can decrypt the issuing root's key"),

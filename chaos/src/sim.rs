@@ -3,6 +3,8 @@
 //!
 //! The safety phase injects faults and checks that no acknowledged write is lost or contradicted. The
 //! liveness phase reverts the faults and checks that the cluster serves requests again within seconds.
+//!
+//! One seed in ten instead runs with the default timeouts, and injects faults that must cause no election.
 
 mod client;
 mod cluster;
@@ -19,6 +21,7 @@ pub(crate) mod shrink;
 pub(crate) mod sweep;
 #[cfg(test)]
 pub(crate) mod tests;
+mod tolerated;
 mod watch_clients;
 pub(crate) mod world;
 
@@ -26,6 +29,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bulkhead_proto::timeouts::Timeouts;
 use bulkhead_raft::RaftTiming;
 use bulkhead_raft::log_store::{FlushMode, Options};
 use bulkhead_raft::runtime::{PauseGate, seeded};
@@ -86,6 +90,9 @@ pub(crate) struct SimulationPlan {
     pub(crate) events: usize,
     /// Whether faults are injected. If not, the run applies only load.
     pub(crate) faults: bool,
+    /// Whether the cluster has the default timeouts and gets only faults that it must tolerate. Otherwise it has
+    /// the shortest timeouts.
+    pub(crate) tolerated: bool,
     /// The sequence numbers of the faults to skip. Skipping faults reduces a failing run to a minimal one.
     pub(crate) without: BTreeSet<u32>,
     /// Whether the trace includes every message between replicas.
@@ -101,9 +108,23 @@ impl SimulationPlan {
         }
     }
 
-    /// Derives the parameters of a Raft-only simulation from `seed`. The seed selects three or five managers,
-    /// frequent or rare snapshots, and fast or slow disks.
+    /// Derives the parameters of a Raft-only simulation from `seed`. Seeds that end in 9 inject tolerated faults.
     pub(crate) fn for_core(seed: u64) -> Self {
+        let plan = Self::for_severe_faults(seed);
+        if seed % 10 != 9 {
+            return plan;
+        }
+        Self {
+            tolerated: true,
+            fault_phase: Duration::from_secs(8),
+            flush_micros: 3_000,
+            ..plan
+        }
+    }
+
+    /// Derives the parameters of a Raft-only simulation with crashes and partitions. The seed selects three or five
+    /// managers, frequent or rare snapshots, and fast or slow disks.
+    fn for_severe_faults(seed: u64) -> Self {
         let rng = SimRng::new(seed, 0);
         Self {
             level: SimulationLevel::Core,
@@ -123,6 +144,7 @@ impl SimulationPlan {
             segment_bytes: 64 << 10,
             events: if rng.percent(50) { 8 } else { 1_000 },
             faults: true,
+            tolerated: false,
             without: BTreeSet::new(),
             every_message: false,
         }
@@ -147,7 +169,7 @@ impl SimulationPlan {
             keep: if store.percent(50) { 40 } else { 10_000 },
             flush_micros: if store.percent(20) { 30_000 } else { 3_000 },
             segment_bytes: 256 << 10,
-            ..Self::for_core(seed)
+            ..Self::for_severe_faults(seed)
         }
     }
 
@@ -184,9 +206,15 @@ impl SimulationPlan {
         }
     }
 
-    /// Returns the snapshot and log retention settings.
+    /// Returns the election timeout, and the snapshot and log retention settings.
     pub(crate) fn timing(&self) -> RaftTiming {
+        let timeouts = if self.tolerated {
+            Timeouts::DEFAULT
+        } else {
+            Timeouts::SHORTEST
+        };
         RaftTiming {
+            election_timeout: timeouts.election,
             snapshot_every: self.snapshot_every,
             retained_entries: self.keep,
             ..RaftTiming::default()
@@ -237,6 +265,9 @@ async fn simulate(cluster: Arc<SimRaftCluster>) -> SimRunResult {
     let mut nemesis = FaultInjector::new(cluster.clone());
     let pauses = SimRng::new(plan.seed, 5);
     let fault_phase_end = Instant::now() + plan.fault_phase;
+    if plan.tolerated {
+        tolerated::inject_faults(&cluster).await;
+    }
     while Instant::now() < fault_phase_end && !record.violated() {
         sleep(pauses.micros(50_000, 700_000)).await;
         if plan.faults {

@@ -3,6 +3,7 @@
 
 mod bootstrap;
 mod client;
+mod consensus_runtime;
 mod demotion;
 mod election_timeout;
 mod environment;
@@ -50,6 +51,7 @@ use self::stage::DaemonStage;
 use self::standby::StandbyManager;
 use self::task_group::TaskGroup;
 
+pub use self::consensus_runtime::ConsensusRuntime;
 pub use self::environment::{ManagerEnvironment, ReplicaObserver};
 pub use self::error::DaemonError;
 pub use self::join::UnattendedJoin;
@@ -98,7 +100,12 @@ pub(crate) struct ManagerDaemon {
 /// # Errors
 /// Returns a [`DaemonError`], which has an exit code.
 pub async fn run(config: Config, stop: CancellationToken) -> Result<(), DaemonError> {
-    run_on(ManagerEnvironment::real(config.data.clone()), config, stop).await
+    let (consensus, _threads) = ConsensusRuntime::start().map_err(DaemonError::ConsensusRuntime)?;
+    let environment = ManagerEnvironment {
+        consensus,
+        ..ManagerEnvironment::real(config.data.clone())
+    };
+    run_on(environment, config, stop).await
 }
 
 /// Runs a manager in the given environment until `stop` is canceled.

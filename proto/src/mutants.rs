@@ -151,6 +151,20 @@ bugs! {
         /// Injected bug: a Raft member accepts whichever leader a response names, even for a term in which no
         /// election took place.
         AcceptsAnyLeader,
+        /// Injected bug: a Raft leader serves reads while its lease is valid, although the followers may replace it
+        /// sooner.
+        ReadsFromLease,
+        /// Injected bug: a Raft follower treats a reset connection as proof that the leader has exited.
+        SkipsLeaderProbe,
+        /// Injected bug: a Raft follower waits for the lease of a leader whose port refuses connections.
+        IgnoresRefusedConnection,
+        /// Injected bug: a Raft follower starts an election although no other voter has lost the leader.
+        CampaignsWithoutMajority,
+        /// Injected bug: all Raft followers that have lost the leader start an election at the same time.
+        CampaignsOutOfTurn,
+        /// Injected bug: the response to a Raft heartbeat must arrive within one heartbeat interval, which is shorter
+        /// than the round-trip time between regions.
+        ShortensHeartbeatDeadline,
     }
     Rotation {
         /// Injected bug: a root CA rotation does not wait for any node.

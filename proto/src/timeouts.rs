@@ -16,16 +16,16 @@ pub const NEVER_MS: u64 = u64::MAX;
 /// The cluster's two heartbeat timeouts: one for Raft leader election, and one for marking a worker down.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Timeouts {
-    /// The longest time that a follower waits for a heartbeat of the leader before it starts an election.
+    /// The time within which the managers replace a silent leader. They tolerate silence for 3/4 of it.
     pub election: Duration,
     /// The time without a heartbeat after which a worker is marked down.
     pub node: Duration,
 }
 
 impl Timeouts {
-    /// The timeouts of a new cluster. They tolerate hosts that stall for seconds.
+    /// The timeouts of a new cluster. They tolerate links between continents, and hosts that stall.
     pub const DEFAULT: Self = Self {
-        election: Duration::from_secs(3),
+        election: Duration::from_secs(2),
         node: Duration::from_secs(15),
     };
 
@@ -69,7 +69,7 @@ impl Timeouts {
     /// Returns how long a Raft replica counts as up to date after it obtains a read index. A partitioned
     /// manager may still accept a revoked key for this long.
     pub const fn freshness(election: Duration) -> Duration {
-        election.saturating_mul(10).checked_div(9).expect("9 is not zero")
+        election.saturating_mul(3).checked_div(2).expect("2 is not zero")
     }
 
     /// Returns the time without a heartbeat after which a worker is suspect: 3 s, or less if the node timeout

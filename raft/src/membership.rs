@@ -35,7 +35,7 @@ pub struct Members {
     /// Whether Raft is in a joint consensus configuration, because a membership change is in progress or was
     /// interrupted by a crash.
     pub joint: bool,
-    /// Members that responded within two election timeouts, including this one. Empty except on the leader.
+    /// Members that responded within the election timeout, including this one. Empty except on the leader.
     pub alive: BTreeSet<u64>,
 }
 

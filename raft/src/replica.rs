@@ -2,6 +2,7 @@
 //! changes.
 
 mod config;
+mod failover;
 mod leadership;
 mod reseal;
 #[cfg(test)]
@@ -148,7 +149,7 @@ struct SharedReplicaState {
     leadership: Receiver<LeadershipStatus>,
     /// Whether free disk space is above the reserved minimum.
     has_disk_space: AtomicBool,
-    lease: Duration,
+    election_timeout: Duration,
     proposals: Semaphore,
     watcher: Mutex<Option<JoinHandle<()>>>,
     snapshots: Arc<SnapshotStore>,
@@ -198,7 +199,8 @@ impl Replica {
         }
         let view = machine.view.clone();
         let keeper = machine.snapshots.clone();
-        let raft = Raft::new(member, config, replica_config.network, log.clone(), machine).await;
+        let network = replica_config.network;
+        let raft = Raft::new(member, config, network.clone(), log.clone(), machine).await;
         let leadership = Sender::new(LeadershipStatus::default());
         let replica = Self(Arc::new(SharedReplicaState {
             member,
@@ -206,14 +208,22 @@ impl Replica {
             view,
             leadership: leadership.subscribe(),
             has_disk_space: AtomicBool::new(store.has_disk_space()),
-            lease: timing.election_timeout(),
+            election_timeout: timing.election_timeout,
             proposals: Semaphore::new(MAX_PENDING_PROPOSALS),
             watcher: Mutex::default(),
             snapshots: keeper,
             rollback_detector: replica_config.rollback_detector,
             log: Mutex::new(Some(log)),
         }));
-        let watcher = replica.clone().watch(leadership, timing.heartbeat);
+        let leadership = replica.clone().watch(leadership, timing.heartbeat_interval());
+        let failover = failover::run(replica.0.raft.clone(), network, timing);
+        let watcher = async move {
+            tokio::select! {
+                biased;
+                () = leadership => {}
+                () = failover => {}
+            }
+        };
         *lock(&replica.0.watcher) = Some(<Runtime as openraft::AsyncRuntime>::spawn(watcher));
         Ok(replica)
     }
@@ -237,7 +247,7 @@ impl Replica {
 
     /// Returns the election timeout that this Raft replica was started with.
     pub fn election_timeout(&self) -> Duration {
-        self.0.lease
+        self.0.election_timeout
     }
 
     /// Returns how long this Raft replica's state counts as up to date after it has obtained a read index.
@@ -352,7 +362,12 @@ impl Replica {
         if is_injected(Bug::ReadsWithoutQuorum) && self.members().leader == Some(self.0.member) {
             return Ok(self.index());
         }
-        let request = self.0.raft.get_read_log_id(ReadPolicy::ReadIndex);
+        // A lease is not enough: followers replace a leader that refuses connections before its lease expires.
+        let policy = match is_injected(Bug::ReadsFromLease) {
+            true => ReadPolicy::LeaseRead,
+            false => ReadPolicy::ReadIndex,
+        };
+        let request = self.0.raft.get_read_log_id(policy);
         let response = timeout(self.freshness(), request).await;
         match response.map_err(|_| RaftReadError::NoQuorum)? {
             Ok((read, _)) if is_injected(Bug::UsesStaleReadIndex) => Ok(read.index().saturating_sub(3)),
@@ -393,9 +408,9 @@ impl Replica {
         }
     }
 
-    /// Returns whether a response received at `at` is still within the leader's lease.
+    /// Returns whether a response received at `at` is at most one election timeout old.
     fn is_recent(&self, at: &impl openraft::Instant) -> bool {
-        at.elapsed() <= self.0.lease
+        at.elapsed() <= self.0.election_timeout
     }
 
     /// Returns the membership, or an error if this Raft replica is not the leader.

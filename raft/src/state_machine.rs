@@ -127,6 +127,9 @@ impl SnapshotStore {
 /// Maximum number of applied entries that become visible to readers at once. Batching helps because each
 /// update wakes all watchers and forces the next change to copy parts of the state.
 const MAX_PUBLISH_BATCH: usize = 64;
+/// Number of changed objects after which the state machine lets other tasks use its thread, so that a long
+/// backlog of entries does not delay heartbeats.
+const MAX_EVENTS_BETWEEN_YIELDS: usize = 256;
 
 /// The events and responses of entries that were applied but not made visible to readers yet.
 #[derive(Default)]
@@ -262,15 +265,21 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         S: Stream<Item = Result<EntryResponder<TypeConfig>, io::Error>> + Unpin + Send,
     {
         let mut batch = UnpublishedBatch::default();
+        let mut unyielded_events = 0;
         while let Some(next) = entries.next().await {
             let (entry, responder) = next?;
             let applied = self.apply_one(entry)?;
+            unyielded_events += applied.events.len();
             batch.events.push(applied.events);
             if let Some(responder) = responder {
                 batch.responses.push((responder, applied.outcome));
             }
             if batch.events.len() == MAX_PUBLISH_BATCH {
                 self.publish(&mut batch);
+            }
+            if unyielded_events >= MAX_EVENTS_BETWEEN_YIELDS {
+                unyielded_events = 0;
+                tokio::task::yield_now().await;
             }
         }
         if !batch.events.is_empty() {

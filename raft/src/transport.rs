@@ -7,6 +7,7 @@
 
 mod bounds;
 mod in_flight;
+mod leader_loss;
 mod message;
 mod network;
 mod rollback_detection;
@@ -28,6 +29,7 @@ use crate::encoding::{from_head, to_head};
 use bounds::LogThrottle;
 
 pub use bounds::{InvalidMessageError, PlausibilityLimits};
+pub(crate) use leader_loss::FollowedLeader;
 pub use network::{DialError, MemberDialer, Network, PendingCall, RaftTransport, Requests};
 pub use rollback_detection::{RollbackDetector, RolledBackError, WatermarkKey};
 pub use service::{MemberAuthenticator, RaftService};
@@ -35,6 +37,9 @@ pub use service::{MemberAuthenticator, RaftService};
 /// Time without a response after which a stream of Raft appends is closed. It allows for several disk
 /// flushes. A longer timeout would only delay the detection of a dead peer.
 const APPEND_TIMEOUT: Duration = Duration::from_secs(2);
+/// The slowest transfer rate that extends [`APPEND_TIMEOUT`] for a large append. TCP reaches about twice this rate
+/// with a round-trip time of 300 ms and 1% packet loss.
+const MIN_BYTES_PER_SECOND: u32 = 32 << 10;
 /// Time after which a snapshot transfer is aborted if the next chunk is not received or consumed.
 const CHUNK_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum total size of a snapshot, which a manager has to hold decoded in memory.

@@ -191,7 +191,8 @@ impl SimClient {
             .record_response(number, operation, returned, response);
     }
 
-    async fn read(&self, at: Arc<SimProcess>) {
+    /// Performs a linearizable read, and checks that it is not stale.
+    pub(super) async fn read(&self, at: Arc<SimProcess>) {
         let record = &self.cluster.record;
         let history = &self.cluster.record.history;
         let (newest, called) = (history.lock().last_acked_index, history.now_us());

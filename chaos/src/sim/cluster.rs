@@ -6,6 +6,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use bulkhead_platform::error::error_chain;
+use bulkhead_platform::sync::lock;
 use bulkhead_proto::mutants::{Bug, is_injected};
 use bulkhead_proto::wire::RaftMessage;
 use bulkhead_proto::{ClusterId, Method, NodeId};
@@ -17,6 +18,7 @@ use bulkhead_raft::transport::{MemberIdentity, Network, RaftService, RollbackDet
 use bulkhead_raft::{FatalReplicaError, Member, RaftTiming, ReconcileProgress, Replica, ReplicaConfig};
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use tokio::time::{Instant, sleep, timeout};
+use tokio_util::sync::CancellationToken;
 use tonic::{Extensions, Status};
 
 use super::SimulationPlan;
@@ -86,6 +88,8 @@ pub(super) struct SimRaftCluster {
     /// The machines that should be Raft members, keyed by member ID.
     machines: Mutex<BTreeMap<u64, SimRaftMachine>>,
     links: Mutex<NetworkLinkFaults>,
+    /// For each `(client, server)` pair of members, a token that is canceled when their connection is reset.
+    connections: Mutex<BTreeMap<(u64, u64), CancellationToken>>,
 }
 
 fn member(id: u64) -> Member {
@@ -103,6 +107,7 @@ impl SimRaftCluster {
             crashes: SimRng::new(plan.seed, 2),
             machines: Mutex::default(),
             links: Mutex::default(),
+            connections: Mutex::default(),
             record: SimRecorder::new(plan, SimClock::Tokio(Instant::now())),
         });
         for id in 1..=cluster.record.plan.members {
@@ -148,6 +153,25 @@ impl SimRaftCluster {
 
     pub(super) fn links(&self) -> MutexGuard<'_, NetworkLinkFaults> {
         self.links.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Returns a token that is canceled when the current connection from `client` to `server` is reset.
+    pub(super) fn connection(&self, client: u64, server: u64) -> CancellationToken {
+        lock(&self.connections)
+            .entry((client, server))
+            .or_default()
+            .clone()
+    }
+
+    /// Resets the connections for which `is_affected(client, server)` holds. A reset does not cross a partition.
+    pub(super) fn reset_connections(&self, is_affected: impl Fn(u64, u64) -> bool) {
+        let links = self.links();
+        lock(&self.connections).retain(|&(client, server), reset| {
+            if is_affected(client, server) && links.is_open(client, server) && links.is_open(server, client) {
+                reset.cancel();
+            }
+            !reset.is_cancelled()
+        });
     }
 
     pub(super) fn machines(&self) -> MutexGuard<'_, BTreeMap<u64, SimRaftMachine>> {
@@ -202,6 +226,11 @@ impl SimRaftCluster {
         };
         let cluster = self.clone();
         let rollback_detector = RollbackDetector::default();
+        let transport = SimTransport {
+            cluster,
+            me: incarnation,
+        };
+        let network = Network::new(transport, binding, rollback_detector.clone());
         let gate = PauseGate::default();
         let parts = ReplicaConfig {
             store: Store {
@@ -216,21 +245,14 @@ impl SimRaftCluster {
                 entropy: Arc::new(SimRng::new(seed, 3)),
                 log: plan.log_options(seed, machine.stall),
             },
-            network: Network::new(
-                SimTransport {
-                    cluster,
-                    me: incarnation,
-                },
-                binding,
-                rollback_detector.clone(),
-            ),
+            network: network.clone(),
             timing: RaftTiming {
                 snapshot_timeout: Duration::from_secs(5),
                 events: plan.events,
                 ..plan.timing()
             },
             blocking: BlockingExecutor::Inline,
-            rollback_detector: rollback_detector.clone(),
+            rollback_detector,
         };
         // If a simulated power loss removed the directory, it is created again. Acknowledged data was synced.
         let replica = match gate.clone().hold(Replica::start(parts)).await {
@@ -242,12 +264,7 @@ impl SimRaftCluster {
         };
         let process = Arc::new(SimProcess {
             incarnation,
-            service: RaftService::new(
-                replica.raft(),
-                binding,
-                Arc::new(AcceptAnyPeer),
-                rollback_detector,
-            ),
+            service: RaftService::new(replica.raft(), network, Arc::new(AcceptAnyPeer)),
             replica,
             gate,
         });
@@ -302,7 +319,10 @@ impl SimRaftCluster {
         let machine = self.machines()[&id].clone();
         self.machines().entry(id).or_default().process = None;
         match how {
-            StopMode::Killed => machine.disk.kill(),
+            StopMode::Killed => {
+                machine.disk.kill();
+                self.reset_connections(|client, server| client == id || server == id);
+            }
             StopMode::PowerLost => machine.disk.crash(&mut |count| self.crashes.below(count)),
         }
         machine.stall.open();

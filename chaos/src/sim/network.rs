@@ -3,10 +3,11 @@
 //! It behaves like TCP. The messages of one RPC stay in order, a lost message arrives late because it is
 //! retransmitted, and nothing crosses a partition before the caller's deadline. A message sent during a
 //! partition may still arrive after the heal, long after its caller gave up, because the kernel keeps
-//! retransmitting it.
+//! retransmitting it. When a process is killed, its connections are reset and its port refuses new ones.
 
 use std::collections::BTreeSet;
-use std::future::pending;
+use std::future::{pending, ready};
+use std::io;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,10 +16,11 @@ use bulkhead_proto::Method;
 use bulkhead_proto::wire::RaftMessage;
 use bulkhead_raft::Member;
 use bulkhead_raft::transport::{
-    InvalidMessageError, MemberAuthenticator, PendingCall, RaftTransport, Requests,
+    InvalidMessageError, MemberAuthenticator, Messages, PendingCall, RaftTransport, Requests,
 };
 use futures::{StreamExt as _, stream};
 use tokio::time::sleep;
+use tokio_util::sync::CancellationToken;
 use tonic::{Code, Extensions, Status};
 
 use super::cluster::{ProcessIncarnation, SimRaftCluster};
@@ -33,6 +35,8 @@ const LATE_DELIVERY_PERCENT: usize = 30;
 /// The interval between simulated TCP retransmissions.
 const RETRANSMIT_INTERVAL: Duration = Duration::from_millis(150);
 const MAX_RETRANSMITS: usize = 40;
+/// TCP's first retransmission timeout on a link with a round-trip time of 300 ms.
+const LONG_DISTANCE_RETRANSMIT: Duration = Duration::from_millis(500);
 
 /// The active network faults. The default is a healthy network.
 #[derive(Default)]
@@ -43,16 +47,28 @@ pub(super) struct NetworkLinkFaults {
     pub(super) clogged: BTreeSet<(u64, u64)>,
     /// Whether messages are slow, and some are lost.
     pub(super) storm: bool,
+    /// Whether every link has a round-trip time of 300 ms and loses 1% of the messages.
+    pub(super) long_distance: bool,
+    /// The `(client, server)` pairs whose new connections a firewall refuses.
+    pub(super) rejected: Vec<(u64, u64)>,
     /// The hostile member, if any.
     pub(super) hostile: Option<HostileMember>,
 }
 
 impl NetworkLinkFaults {
-    fn is_open(&self, from: u64, to: u64) -> bool {
+    pub(super) fn is_open(&self, from: u64, to: u64) -> bool {
         !self.cut.contains(&(from, to)) && !self.clogged.contains(&(from.min(to), from.max(to)))
     }
 
     fn delay(&self, rng: &SimRng) -> Duration {
+        if self.long_distance {
+            let (mut delay, mut retransmit) = (rng.micros(148_000, 152_000), LONG_DISTANCE_RETRANSMIT);
+            while rng.percent(1) {
+                delay += retransmit;
+                retransmit *= 2;
+            }
+            return delay;
+        }
         if !self.storm {
             return rng.micros(100, 900);
         }
@@ -173,16 +189,35 @@ impl SimTransport {
 
 type RpcResult = Result<RaftMessage, Status>;
 
+/// Ends a stream of messages with an error when its connection is reset. Messages in transit are lost.
+fn until_reset(messages: Messages, reset: CancellationToken) -> Messages {
+    let messages = messages.take_until(reset.clone().cancelled_owned());
+    let error = async move {
+        reset
+            .is_cancelled()
+            .then(|| Err(Status::unknown("connection reset")))
+    };
+    messages.chain(stream::once(error).filter_map(ready)).boxed()
+}
+
+fn connection_refused() -> Status {
+    let refused = io::Error::from(io::ErrorKind::ConnectionRefused);
+    Status::from_error(tonic::ConnectError(refused.into()).into())
+}
+
 impl RaftTransport for SimTransport {
     fn call(&self, to: u64, _member: &Member, method: Method, requests: Requests) -> PendingCall {
         let sender = self.clone();
         let transport = self.clone();
         Box::pin(async move {
             let requests = requests.then(move |request| sender.clone().send(to, method, request));
-            let mut requests = requests.boxed().peekable();
+            let me = transport.me.member;
+            let reset = transport.cluster.connection(me, to);
+            let mut requests = until_reset(requests.boxed(), reset.clone()).peekable();
             Pin::new(&mut requests).peek().await; // the first request opens the connection
-            let process = transport.cluster.process(to);
-            let process = process.ok_or_else(|| Status::unavailable("connection refused"))?;
+            let is_rejected = transport.cluster.links().rejected.contains(&(me, to));
+            let process = transport.cluster.process(to).filter(|_| !is_rejected);
+            let process = process.ok_or_else(connection_refused)?;
             let responses = process.service.serve(method, Extensions::new(), requests.boxed());
             let responses = responses.await;
             if method == Method::RaftInstallSnapshot && responses.is_ok() {
@@ -190,9 +225,8 @@ impl RaftTransport for SimTransport {
             }
             let responses = responses.unwrap_or_else(|rejection| stream::iter([Err(rejection)]).boxed());
             let from = process.incarnation;
-            Ok(responses
-                .then(move |response| transport.clone().receive(from, method, response))
-                .boxed())
+            let responses = responses.then(move |response| transport.clone().receive(from, method, response));
+            Ok(until_reset(responses.boxed(), reset))
         })
     }
 

@@ -19,7 +19,7 @@ const PARTITION_DURATION: Duration = Duration::from_secs(10);
 /// The delay between writes, which limits the precision of the measurement.
 const WRITE_INTERVAL: Duration = Duration::from_millis(20);
 /// Maximum time from a network partition until the cluster acknowledges a write again. It is long enough for
-/// ten elections at the longest election timeout.
+/// several elections at the shortest election timeout.
 pub(crate) const MAX_RECOVERY_TIME: Duration = Duration::from_secs(2);
 /// The maximum acceptable number of leader changes after a partition. One change elects a reachable leader. A
 /// second is allowed in case two elections start simultaneously.
@@ -50,7 +50,7 @@ pub(crate) fn run(shape: PartitionTopology, seed: u64) -> PartitionResult {
     let plan = SimulationPlan {
         members: 5,
         faults: false,
-        ..SimulationPlan::for_core(seed)
+        ..SimulationPlan::for_severe_faults(seed)
     };
     super::run_single_threaded(plan, async |cluster| simulate(shape, cluster).await)
 }

@@ -138,6 +138,7 @@ impl SimDaemonMachine {
             blocking: BlockingExecutor::Inline,
             log: plan.log_options(seed, PauseGate::default()),
             timing: plan.timing(),
+            consensus: manager::ConsensusRuntime::default(),
             observer: Some(ReplicaObserver(Arc::new(move |replica| {
                 drop(slot.send_replace(Some(replica)))
             }))),

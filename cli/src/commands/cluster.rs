@@ -97,7 +97,7 @@ struct ManagerAddressArgs {
 /// The timeouts of failure detection.
 #[derive(Debug, Default, Clone, Copy, Args)]
 pub(crate) struct TimeoutFlags {
-    /// Time without a heartbeat from the leader after which the managers elect a new one: 450ms to 10s [initially 3s]
+    /// Time within which the managers replace a silent leader: 450ms to 10s [initially 2s]
     #[arg(long, value_name = "DURATION", value_parser = duration_in(ELECTION_TIMEOUTS))]
     pub(crate) election_timeout: Option<Duration>,
     /// Time without a heartbeat after which a worker is down: 2500ms to 10m [initially 15s]

@@ -30,17 +30,17 @@ const RESTART_SPACING: Duration = Duration::from_secs(3);
 pub(super) fn timing(environment: &ManagerEnvironment) -> RaftTiming {
     let text = read_text(&environment.data.join(FILE_NAME)).ok();
     match text.and_then(|text| text.trim().parse().ok()) {
-        Some(millis) => {
-            let timeout = timeouts::clamp(millis, &ELECTION_TIMEOUTS);
-            environment.timing.clone().with_election_timeout(timeout)
-        }
+        Some(millis) => RaftTiming {
+            election_timeout: timeouts::clamp(millis, &ELECTION_TIMEOUTS),
+            ..environment.timing.clone()
+        },
         None => environment.timing.clone(),
     }
 }
 
 /// Stores the election timeout for the next start of the Raft replica.
 pub(super) fn store(environment: &ManagerEnvironment, timeout: Duration) -> io::Result<()> {
-    if timing(environment).election_timeout() == timeout {
+    if timing(environment).election_timeout == timeout {
         return Ok(());
     }
     let line = format!("{}\n", timeouts::as_millis(timeout));
@@ -52,12 +52,9 @@ pub(super) async fn follow(daemon: Arc<ManagerDaemon>, member: Arc<Member>) {
     let mut ticks = Ticker::new(CHECK_INTERVAL, &member.stop);
     while ticks.next().await {
         let wanted = Timeouts::of(member.replica.state().cluster()).election;
-        let running = RaftTiming::default()
-            .with_election_timeout(wanted)
-            .election_timeout();
         // A manager that is still joining, or whose replica is stale, may see an outdated setting.
         let is_settled = matches!(daemon.stage(), DaemonStage::Member(_)) && member.fresh.is_fresh();
-        if running == member.replica.election_timeout() || !is_settled {
+        if wanted == member.replica.election_timeout() || !is_settled {
             continue;
         }
         if let Err(error) = store(&member.environment, wanted) {

@@ -18,6 +18,7 @@ use bulkhead_raft::state::{FEATURE_VERSION, State};
 use bulkhead_raft::store::Store;
 use bulkhead_raft::{Member, RaftTiming, Replica, log_store};
 
+use super::consensus_runtime::ConsensusRuntime;
 use super::error::{DaemonError, StartClusterError};
 use crate::keys::key_ring::KeyRing;
 
@@ -49,6 +50,8 @@ pub struct ManagerEnvironment {
     pub log: log_store::Options,
     /// Raft's heartbeat and election timing.
     pub timing: RaftTiming,
+    /// The async runtime for Raft.
+    pub consensus: ConsensusRuntime,
     /// Observer for replicas. Set only in simulations.
     pub observer: Option<ReplicaObserver>,
 }
@@ -64,6 +67,7 @@ impl ManagerEnvironment {
             blocking: BlockingExecutor::Threads,
             log: log_store::Options::default(),
             timing: RaftTiming::default(),
+            consensus: ConsensusRuntime::default(),
             observer: None,
         }
     }

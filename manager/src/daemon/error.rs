@@ -58,6 +58,9 @@ pub enum DaemonError {
     /// The key, the certificate and the roots do not match.
     #[error("the private key, the certificate and the root CAs in the key file do not belong together")]
     Credentials(#[from] CredentialsError),
+    /// The threads for Raft cannot be created.
+    #[error("cannot start the threads for Raft; check the limits on processes and open files")]
+    ConsensusRuntime(#[source] io::Error),
     /// The Raft replica failed to start.
     #[error("cannot start the Raft replica")]
     Replica(#[from] StartError),
@@ -102,9 +105,12 @@ impl DaemonError {
             Self::Replica(StartError::Log(_))
             | Self::Lost { .. }
             | Self::Keys(StoreError::Corrupt { .. }) => DATA,
-            Self::Replica(_) | Self::Stopped(_) | Self::TaskExited(_) | Self::Key(_) | Self::Entropy(_) => {
-                SOFTWARE
-            }
+            Self::ConsensusRuntime(_)
+            | Self::Replica(_)
+            | Self::Stopped(_)
+            | Self::TaskExited(_)
+            | Self::Key(_)
+            | Self::Entropy(_) => SOFTWARE,
             Self::LocalSocket(..)
             | Self::Listen(..)
             | Self::WrongRole(_)

@@ -1,5 +1,6 @@
 //! A manager that is a running member of a cluster, with all of its components.
 
+use std::future::ready;
 use std::io;
 use std::ops::Deref;
 use std::sync::Arc;
@@ -7,8 +8,8 @@ use std::time::Duration;
 
 use bulkhead_identity::LocalConnection;
 use bulkhead_identity::key_file::{KeyFile, ManagerKeyFileState, StandbyRecord};
-use bulkhead_identity::tls::{self, ExpectedServer};
-use bulkhead_identity::{Certificate, PinnedKeys};
+use bulkhead_identity::tls::{self, ExpectedServer, Incoming};
+use bulkhead_identity::{Certificate, Peer, PinnedKeys};
 use bulkhead_platform::error::error_chain;
 use bulkhead_platform::grpc::SingleMessageLayer;
 use bulkhead_platform::net::Listener;
@@ -151,7 +152,8 @@ impl Member {
         let trusted_peers =
             TrustedPeers::new(identity.clone(), clock.clone(), key_store.file().managers.clone());
         let known = trusted_peers.known();
-        let dialer = ManagerDialer::new(identity.clone(), known.clone());
+        // Each dialer has its own connections, so log entries, heartbeats and other RPCs never queue behind each other.
+        let dialer = || ManagerDialer::new(identity.clone(), known.clone());
         let marks = WatermarkKey::new(&part.envelope_key, &part.store, part.epoch, part.member.0);
         let rollback_detector =
             RollbackDetector::open(&*environment.fs, &environment.watermarks_path(), marks);
@@ -164,14 +166,18 @@ impl Member {
         };
         let mut store = environment.store(&part);
         store.log.must_exist = true;
-        let replica = start_replica(&environment, &store, &dialer, binding, &rollback_detector).await?;
+        let network =
+            Network::new(dialer(), binding, rollback_detector.clone()).with_heartbeat_transport(dialer());
+        let consensus = environment.consensus.clone();
+        let starting = Box::pin(start_replica(&environment, &store, &network, &rollback_detector));
+        let replica = consensus.clone().enter(starting).await?;
         if let Some(ReplicaObserver(observe)) = &environment.observer {
             observe(replica.clone());
         }
         let address = &part.listen;
         let listener = Listener::bind(address).await;
         let listener = listener.map_err(|error| DaemonError::Listen(address.clone(), error))?;
-        let peers = Peers::new(replica.clone(), dialer);
+        let peers = Peers::new(replica.clone(), dialer());
         let registry = Registry::open(&environment.images_path(), Arc::new(peers.clone()));
         let registry = registry.map_err(|error| DaemonError::ImageStore(environment.images_path(), error))?;
 
@@ -180,22 +186,26 @@ impl Member {
         let mut tasks = TaskGroup::new(stop.clone());
         let common = ManagerComponents::start(&identity, peers, registry, key_ring, &environment, &mut tasks);
         trusted_peers.attach_replica(replica.clone(), common.fresh.clone());
-        let raft = RaftService::new(
-            replica.raft(),
-            binding,
-            trusted_peers.clone(),
-            rollback_detector.clone(),
-        );
+        let raft = RaftService::new(replica.raft(), network, trusted_peers.clone());
         let services = common.services(&identity, &mut tasks)?;
         let listing = common.listing.clone();
         let is_listed = move |presented: &Certificate| {
             listing.lookup(&presented.subject(), presented.key_id(), clock.now_ms())
                 == CallerKeyStatus::Listed
         };
+        let listener = consensus.register(listener);
         let incoming = tls::incoming(listener, identity, environment.clock.clone(), is_listed);
+        let (from_managers, incoming) = split_off_managers(incoming);
         let routes = services.network.add_service(raft.into_server());
+        let served = serve(
+            services.authz.clone(),
+            routes.clone(),
+            from_managers,
+            stop.clone(),
+        );
+        tasks.spawn("the server for managers", consensus.enter(served));
         let served = serve(services.authz.clone(), routes, incoming, stop.clone());
-        tasks.spawn("the server for managers, workers and operators", served);
+        tasks.spawn("the server for workers and operators", served);
         let (sender, connections) = mpsc::channel(BACKLOG);
         let incoming = ReceiverStream::new(connections).map(Ok::<_, io::Error>);
         let routes = services.local.add_service(local::server(daemon));
@@ -237,6 +247,22 @@ async fn ensure_store(
     keys.manager.clone().ok_or_else(|| environment.not_a_manager())
 }
 
+/// Splits incoming connections into those from managers and all others. The first stream advances only while the
+/// second is polled.
+fn split_off_managers(incoming: Incoming) -> (Incoming, Incoming) {
+    let (managers, from_managers) = mpsc::channel(BACKLOG);
+    let others = incoming.filter_map(move |connection| {
+        let peer = connection.as_ref().map(|connection| &connection.info.peer);
+        if matches!(peer, Ok(Peer::Node(certificate)) if certificate.subject().role.is_raft_member()) {
+            // If the queue is full, the connection is dropped and the other manager reconnects.
+            let _full = managers.try_send(connection);
+            return ready(None);
+        }
+        ready(Some(connection))
+    });
+    (ReceiverStream::new(from_managers).boxed(), others.boxed())
+}
+
 /// Serves `routes` on these connections until `stop` is canceled.
 async fn serve<T>(
     authz: AuthzLayer,
@@ -262,15 +288,14 @@ async fn serve<T>(
 async fn start_replica(
     environment: &ManagerEnvironment,
     store: &Store,
-    dialer: &ManagerDialer,
-    binding: MemberIdentity,
+    network: &Network,
     rollback_detector: &RollbackDetector,
 ) -> Result<Replica, StartError> {
     let until = Instant::now() + LOG_LOCK_TIMEOUT;
     loop {
         let parts = ReplicaConfig {
             store: store.clone(),
-            network: Network::new(dialer.clone(), binding, rollback_detector.clone()),
+            network: network.clone(),
             timing: election_timeout::timing(environment),
             blocking: environment.blocking,
             rollback_detector: rollback_detector.clone(),

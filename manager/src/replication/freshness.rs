@@ -18,7 +18,7 @@ use std::{collections::VecDeque, time::Duration};
 /// longer than a leader election.
 const GAP_RETENTION: Duration = Duration::from_secs(5);
 
-/// Maximum number of Raft read indexes that this manager has received but not yet applied. About 3.3 read
+/// Maximum number of Raft read indexes that this manager has received but not yet applied. About four read
 /// indexes are requested in the time for which one is valid, so only the latest four matter. The rest of the
 /// limit is a safety margin.
 const MAX_PENDING_READS: usize = 8;

@@ -1,4 +1,4 @@
-//! Connections to the other managers: one mTLS connection each, shared by all manager-to-manager RPCs.
+//! Connections to the other managers: a dialer holds one mTLS connection to each.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
@@ -73,6 +73,20 @@ impl Peers {
         let members = self.replica.members();
         let channel = self.dialer.channel(member, members.nodes.get(&member)?).ok()?;
         Some(client(channel))
+    }
+
+    /// Waits for `call`, which is an RPC to the member `leader`. Returns `None` as soon as this manager follows
+    /// another leader, because a silent leader never responds.
+    pub(crate) async fn while_following<T>(&self, leader: u64, call: impl Future<Output = T>) -> Option<T> {
+        let mut leadership = self.replica.leadership();
+        // A hint can name a new leader while this manager still follows the previous one.
+        let known = leadership.borrow_and_update().leader;
+        let replaced = leadership.wait_for(|now| ![None, known, Some(leader)].contains(&now.leader));
+        tokio::select! {
+            biased;
+            response = call => Some(response),
+            _ = replaced => None,
+        }
     }
 
     /// Returns a channel to each of the other members.

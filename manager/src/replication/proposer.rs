@@ -20,11 +20,11 @@ use crate::plan::Step;
 use crate::replication::peers::Peers;
 use crate::status_error::{self, failed_precondition};
 
-/// Time that a client's transaction waits for a leader. An election takes about a third of a second; after
-/// this long, an error is more useful to the caller.
+/// Time that a client's transaction waits for a leader. It covers a failover with the default election
+/// timeout; after this long, an error is more useful to the caller.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(5);
 /// Poll interval while no leader is known.
-const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(20);
+const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// Timeout for a forwarded transaction, after which its outcome is unknown.
 const FORWARD_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time to wait for the local replica to apply a commit, so that the caller reads its own writes.
@@ -187,10 +187,28 @@ impl Proposer {
         Ok(transaction.encode_to_vec().into())
     }
 
-    /// Submits the transaction to the current Raft leader. Retries only if it is certain that the failed
-    /// attempt did not propose the transaction. Otherwise the client decides whether to retry.
+    /// Submits the transaction to the current Raft leader.
+    ///
+    /// If forwarding ends without a response, the transaction is submitted once more, so that a failover does not
+    /// fail the request. The state machine recognizes the request id. Only a success settles the outcome then,
+    /// because the second attempt may be rejected for the very reason that the first was committed.
     async fn submit_to_leader(&self, transaction: Bytes) -> Result<Outcome, ProposeError> {
         let until = Instant::now() + LEADER_TIMEOUT;
+        let is_follower = self.replica.leadership().borrow().leader != Some(self.replica.member());
+        match self.submit_once(&transaction, until).await {
+            Err(ProposeError::Unknown) if is_follower && Instant::now() < until => {
+                let outcome = self.submit_once(&transaction, until).await.ok();
+                outcome
+                    .filter(|outcome| outcome.rejection.is_none())
+                    .ok_or(ProposeError::Unknown)
+            }
+            result => result,
+        }
+    }
+
+    /// Submits the transaction to the current Raft leader. Retries only if it is certain that the failed
+    /// attempt did not propose the transaction.
+    async fn submit_once(&self, transaction: &Bytes, until: Instant) -> Result<Outcome, ProposeError> {
         let mut hint = None;
         loop {
             let leader = hint.take().or(self.replica.leadership().borrow().leader);
@@ -236,10 +254,11 @@ impl Proposer {
         let Some(mut client) = self.peers.client(member) else {
             return Ok(ForwardResponse::default());
         };
-        match timeout(FORWARD_TIMEOUT, client.forward(ForwardRequest { transaction })).await {
-            Ok(Ok(response)) => Ok(response.into_inner()),
-            Ok(Err(status)) => final_error(&status).map_or(Ok(ForwardResponse::default()), Err),
-            Err(_) => Err(ProposeError::Unknown),
+        let call = Box::pin(client.forward(ForwardRequest { transaction }));
+        match timeout(FORWARD_TIMEOUT, self.peers.while_following(member, call)).await {
+            Ok(Some(Ok(response))) => Ok(response.into_inner()),
+            Ok(Some(Err(status))) => final_error(&status).map_or(Ok(ForwardResponse::default()), Err),
+            Ok(None) | Err(_) => Err(ProposeError::Unknown),
         }
     }
 }

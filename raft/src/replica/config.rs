@@ -18,9 +18,11 @@ impl RaftTiming {
     pub(super) fn config(&self) -> Result<Config, StartError> {
         let config = Config {
             cluster_name: "bulkhead".to_owned(),
-            election_timeout_min: self.election_ms.start,
-            election_timeout_max: self.election_ms.end,
-            heartbeat_interval: as_millis(self.heartbeat),
+            // openraft's election timer is the fallback for the `failover` module. It waits for the lease, and
+            // then for a random time in this range. The lease equals the end of the range.
+            election_timeout_min: as_millis(self.election_timeout * 11 / 20),
+            election_timeout_max: as_millis(self.lease()),
+            heartbeat_interval: as_millis(self.heartbeat_deadline()),
             install_snapshot_timeout: as_millis(self.snapshot_timeout),
             snapshot_policy: SnapshotPolicy::LogsSinceLast(self.snapshot_every),
             max_in_snapshot_log_to_keep: self.retained_entries,
@@ -33,7 +35,7 @@ impl RaftTiming {
             enable_pre_vote: Some(true),
             enable_leader_restore: Some(false),
             allow_log_reversion: Some(false),
-            quorum_loss_probe_interval: Some(self.election_ms.end * 2),
+            quorum_loss_probe_interval: Some(as_millis(self.lease()) * 2),
             backoff: "50ms 100ms ...500ms".to_owned(),
             ..Config::default()
         };

@@ -16,14 +16,16 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::task::{Poll, Waker};
+use std::time::Duration;
 
 use bulkhead_platform::sync::lock;
 use futures::{Stream, StreamExt as _, stream};
+use openraft::EntryPayload;
 use openraft::raft::{AppendEntriesRequest, StreamAppendError, StreamAppendResult};
 use tokio::sync::Notify;
 use tokio::time::sleep;
 
-use super::{APPEND_TIMEOUT, InvalidMessageError, PlausibilityLimits, votes};
+use super::{APPEND_TIMEOUT, InvalidMessageError, MIN_BYTES_PER_SECOND, PlausibilityLimits, votes};
 use crate::type_config::{LogId, TypeConfig, Vote};
 use bulkhead_proto::mutants::{Bug, is_injected};
 
@@ -37,6 +39,8 @@ struct PendingAppend {
     previous: Option<LogId>,
     /// The last entry, or the previous log id if the append is empty.
     last: Option<LogId>,
+    /// The time that the member has to respond.
+    timeout: Duration,
 }
 
 /// The latest entry that each member has acknowledged, and the leader's vote at that time. Clones share the
@@ -120,6 +124,7 @@ impl InFlightAppends {
                     vote: request.vote,
                     previous: request.prev_log_id,
                     last: last.or(request.prev_log_id),
+                    timeout: response_timeout(request),
                 });
                 in_flight.more.notify_one();
             }
@@ -182,17 +187,29 @@ impl InFlightAppends {
     /// Resolves when a Raft member is too slow to respond: an append is still unanswered, and the timeout has
     /// passed since this call.
     pub(super) async fn overdue(&self) {
-        while self.state().pending.is_empty() {
-            self.more.notified().await;
+        loop {
+            let timeout = self.state().pending.front().map(|oldest| oldest.timeout);
+            match timeout {
+                Some(timeout) => return sleep(timeout).await,
+                None => self.more.notified().await,
+            }
         }
-        sleep(APPEND_TIMEOUT).await;
     }
+}
+
+/// Returns the time that a member has to respond to an append. It grows with the size, because otherwise a large
+/// entry would never cross a slow link, and would block all later entries.
+fn response_timeout(request: &Request) -> Duration {
+    let sizes = request.entries.iter().map(|entry| match &entry.payload {
+        EntryPayload::Normal(command) => command.0.len() as u64,
+        EntryPayload::Blank | EntryPayload::Membership(_) => 0,
+    });
+    APPEND_TIMEOUT + Duration::from_secs(sizes.sum()) / MIN_BYTES_PER_SECOND
 }
 
 #[cfg(test)]
 mod tests {
     use futures::FutureExt as _;
-    use openraft::EntryPayload;
 
     use super::*;
     use crate::type_config::Entry;
@@ -247,6 +264,17 @@ mod tests {
             respond(&in_flight, Ok(Some(id(matching)))).map(|delivered| delivered.is_some())
         });
         assert_eq!(delivered, [Ok(false), Ok(false), Ok(true), Ok(true)]);
+    }
+
+    #[test]
+    fn large_raft_append_has_more_time_to_be_acknowledged() {
+        let mut request = append(3, 4);
+        assert_eq!(response_timeout(&request), APPEND_TIMEOUT);
+        request.entries[0].payload = EntryPayload::Normal(crate::Command(vec![0; 1 << 20].into()));
+        assert_eq!(
+            response_timeout(&request),
+            APPEND_TIMEOUT + Duration::from_secs(32)
+        );
     }
 
     #[test]

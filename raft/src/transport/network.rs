@@ -18,6 +18,7 @@ use openraft::raft::{
     TransferLeaderRequest, VoteRequest, VoteResponse,
 };
 use prost::Message;
+use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
 use tonic::client::Grpc;
 use tonic::codegen::http::uri::PathAndQuery;
@@ -89,9 +90,14 @@ fn over_grpc(channel: Result<Channel, DialError>, method: Method, requests: Requ
 /// openraft's network: creates the clients for the other members.
 #[derive(Clone)]
 pub struct Network {
-    transport: Arc<dyn RaftTransport>,
-    local: LocalPeer,
+    /// The transport for log entries and snapshots.
+    replication: Arc<dyn RaftTransport>,
+    /// The transport for heartbeats and votes.
+    pub(super) heartbeats: Arc<dyn RaftTransport>,
+    pub(super) local: LocalPeer,
     acknowledged: AcknowledgedEntries,
+    /// Signaled when an incoming stream of appends breaks.
+    pub(super) broken_stream: Arc<Notify>,
 }
 
 impl std::fmt::Debug for Network {
@@ -103,10 +109,37 @@ impl std::fmt::Debug for Network {
 impl Network {
     /// Creates a network that sends over `transport` as the member in `binding`.
     pub fn new(transport: impl RaftTransport, binding: MemberIdentity, detector: RollbackDetector) -> Self {
+        let transport: Arc<dyn RaftTransport> = Arc::new(transport);
         Self {
-            transport: Arc::new(transport),
+            replication: transport.clone(),
+            heartbeats: transport,
             local: LocalPeer::new(binding, detector),
             acknowledged: AcknowledgedEntries::default(),
+            broken_stream: Arc::default(),
+        }
+    }
+
+    /// Sends heartbeats and votes over a transport with its own connections, so that they do not queue behind log
+    /// entries or a snapshot.
+    #[must_use]
+    pub fn with_heartbeat_transport(self, transport: impl RaftTransport) -> Self {
+        Self {
+            heartbeats: Arc::new(transport),
+            ..self
+        }
+    }
+
+    pub(super) fn client(
+        &self,
+        transport: &Arc<dyn RaftTransport>,
+        target: u64,
+        member: &Member,
+    ) -> RaftPeerClient {
+        RaftPeerClient {
+            network: self.clone(),
+            transport: transport.clone(),
+            target,
+            member: member.clone(),
         }
     }
 }
@@ -115,20 +148,27 @@ impl RaftNetworkFactory<TypeConfig> for Network {
     type Network = RaftPeerClient;
 
     async fn new_client(&mut self, target: u64, member: &Member) -> RaftPeerClient {
-        RaftPeerClient {
-            network: self.clone(),
-            target,
-            member: member.clone(),
-        }
+        self.client(&self.replication, target, member)
+    }
+
+    async fn new_heartbeat_client(&mut self, target: u64, member: &Member) -> RaftPeerClient {
+        self.client(&self.heartbeats, target, member)
     }
 }
 
 /// The client for one other member.
-#[derive(Debug)]
 pub struct RaftPeerClient {
     network: Network,
+    /// The transport for this client's appends.
+    transport: Arc<dyn RaftTransport>,
     target: u64,
     member: Member,
+}
+
+impl std::fmt::Debug for RaftPeerClient {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_tuple("RaftPeerClient").field(&self.target).finish()
+    }
 }
 
 type RpcResult<T> = Result<T, RPCError<TypeConfig>>;
@@ -137,7 +177,10 @@ type RaftVoteResponse = VoteResponse<TypeConfig>;
 
 impl RaftPeerClient {
     async fn call(&self, method: Method, requests: Requests) -> RpcResult<Messages> {
-        let transport = &self.network.transport;
+        let transport = match method {
+            Method::RaftAppend | Method::RaftInstallSnapshot => &self.transport,
+            _ => &self.network.heartbeats,
+        };
         let calling = transport.call(self.target, &self.member, method, requests);
         calling.await.map_err(to_rpc_error)
     }
@@ -165,7 +208,7 @@ impl RaftPeerClient {
     /// Converts a failed validation of the member's response into an RPC error, and reports it.
     fn require_valid<T>(&self, checked: Result<T, InvalidMessageError>) -> RpcResult<T> {
         checked.map_err(|rejected| {
-            self.network.transport.on_rejected(self.target, rejected);
+            self.transport.on_rejected(self.target, rejected);
             Unreachable::new(&self.network.local.log_throttle.warn_once(self.target, rejected)).into()
         })
     }
@@ -196,13 +239,13 @@ impl RaftPeerClient {
     }
 
     /// Requests a vote or a pre-vote.
-    async fn request_vote(
+    pub(super) async fn request_vote(
         &self,
         method: Method,
         request: RaftVoteRequest,
-        option: RPCOption,
+        limit: Duration,
     ) -> RpcResult<RaftVoteResponse> {
-        let response = self.call_unary(method, message::from_vote_request(&request), option.hard_ttl());
+        let response = self.call_unary(method, message::from_vote_request(&request), limit);
         let response = message::to_vote_response(response.await?);
         self.require_valid(PlausibilityLimits::now().check_vote_response(&response))?;
         Ok(votes::adjust_response(request.vote, self.target, response))
@@ -307,11 +350,13 @@ impl RaftNetworkV2<TypeConfig> for RaftPeerClient {
     }
 
     async fn vote(&mut self, request: RaftVoteRequest, option: RPCOption) -> RpcResult<RaftVoteResponse> {
-        self.request_vote(Method::RaftVote, request, option).await
+        self.request_vote(Method::RaftVote, request, option.hard_ttl())
+            .await
     }
 
     async fn pre_vote(&mut self, request: RaftVoteRequest, option: RPCOption) -> RpcResult<RaftVoteResponse> {
-        self.request_vote(Method::RaftPreVote, request, option).await
+        self.request_vote(Method::RaftPreVote, request, option.hard_ttl())
+            .await
     }
 
     async fn full_snapshot(

@@ -16,10 +16,7 @@ use tonic::{Extensions, Request, Response, Status, Streaming};
 
 use super::bounds::{InvalidMessageError, PlausibilityLimits};
 use super::message::{from_append_result, from_vote_response, to_append, to_transfer, to_vote_request};
-use super::{
-    CHUNK_TIMEOUT, LocalPeer, MAX_SNAPSHOT_BYTES, MemberIdentity, Messages, PendingCall, RollbackDetector,
-    votes,
-};
+use super::{CHUNK_TIMEOUT, MAX_SNAPSHOT_BYTES, Messages, Network, PendingCall, votes};
 use crate::encoding::{MalformedRaftMessageError, from_vote, to_head};
 use crate::state::SnapshotDecoder;
 use crate::state_machine::Snapshot;
@@ -39,7 +36,7 @@ pub trait MemberAuthenticator: Send + Sync + 'static {
 #[derive(Clone)]
 pub struct RaftService {
     raft: Raft,
-    local: LocalPeer,
+    network: Network,
     peers: Arc<dyn MemberAuthenticator>,
     /// Allows one snapshot transfer at a time, because it is decoded in memory.
     installing: Arc<Semaphore>,
@@ -47,21 +44,18 @@ pub struct RaftService {
 
 impl std::fmt::Debug for RaftService {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_tuple("RaftService").field(&self.local.binding).finish()
+        f.debug_tuple("RaftService")
+            .field(&self.network.local.binding)
+            .finish()
     }
 }
 
 impl RaftService {
-    /// Creates the service for the Raft instance of a replica.
-    pub fn new(
-        raft: &Raft,
-        binding: MemberIdentity,
-        peers: Arc<dyn MemberAuthenticator>,
-        detector: RollbackDetector,
-    ) -> Self {
+    /// Creates the service for the Raft instance of a replica. `network` is a clone of the replica's network.
+    pub fn new(raft: &Raft, network: Network, peers: Arc<dyn MemberAuthenticator>) -> Self {
         Self {
             raft: raft.clone(),
-            local: LocalPeer::new(binding, detector),
+            network,
             peers,
             installing: Arc::new(Semaphore::new(1)),
         }
@@ -93,7 +87,7 @@ impl RaftService {
     }
 
     fn check(&self, extensions: &Extensions, message: &RaftMessage) -> Result<(), Status> {
-        if !self.local.is_recipient_of(message) {
+        if !self.network.local.is_recipient_of(message) {
             return Err(Status::failed_precondition(
                 "the Raft message is for another cluster, epoch or member",
             ));
@@ -106,13 +100,13 @@ impl RaftService {
                 "a removed manager must rejoin with a join token and an empty data directory",
             ));
         }
-        let verified = self.local.rollback_detector.check_watermarks(message);
+        let verified = self.network.local.rollback_detector.check_watermarks(message);
         verified.map_err(|found| Status::failed_precondition(found.to_string()))
     }
 
     /// Rejects and reports a message that failed validation, even though its sender is authenticated.
     fn require_valid(&self, from: u64, checked: Result<(), InvalidMessageError>) -> Result<(), Status> {
-        checked.map_err(|rejected| self.local.log_throttle.warn_once(from, rejected).into())
+        checked.map_err(|rejected| self.network.local.log_throttle.warn_once(from, rejected).into())
     }
 
     /// Handles a vote, pre-vote or leadership transfer request.
@@ -134,15 +128,19 @@ impl RaftService {
                 .await
                 .map_err(stopped)?;
             taken.map_err(|error| Status::failed_precondition(error.to_string()))?;
-            return Ok(self.local.encode_message(from, &VoteMessage::default()));
+            return Ok(self.network.local.encode_message(from, &VoteMessage::default()));
         }
         let request = to_vote_request(ballot);
         self.require_valid(from, PlausibilityLimits::now().check_vote_request(from, &request))?;
         let voted = match method {
             Method::RaftVote => self.raft.vote(votes::adjust_request(request)).await,
+            _ if request.leadership_transfer => {
+                Ok(self.network.answer_if_lost(&self.raft, request.vote).await)
+            }
             _ => self.raft.pre_vote(votes::adjust_request(request)).await,
         };
         Ok(self
+            .network
             .local
             .encode_message(from, &from_vote_response(&voted.map_err(stopped)?)))
     }
@@ -184,14 +182,20 @@ impl RaftService {
         let error_slot = first_error.clone();
         let rest = messages.scan((), move |(), message| {
             // A stream error means that the client is gone, so no response is needed.
+            if message.is_err() {
+                service.network.broken_stream.notify_one();
+            }
             let opened = message
                 .ok()
                 .map(|message| service.decode_append(&caller, message));
             ready(opened.and_then(|opened| opened.map_err(|status| error_slot.set(status)).ok()))
         });
         let responses = self.raft.stream_append(stream::iter([first]).chain(rest));
-        let responses =
-            responses.map_ok(move |result| self.local.encode_message(leader, &from_append_result(&result)));
+        let responses = responses.map_ok(move |result| {
+            self.network
+                .local
+                .encode_message(leader, &from_append_result(&result))
+        });
         let rejected = stream::once(async move { first_error.get().cloned().map(Err) }).filter_map(ready);
         Ok(responses.map_err(stopped).chain(rejected).boxed())
     }
@@ -239,7 +243,7 @@ impl RaftService {
             vote,
             ..VoteMessage::default()
         };
-        Ok(self.local.encode_message(from, &response))
+        Ok(self.network.local.encode_message(from, &response))
     }
 }
 

@@ -73,18 +73,17 @@ impl TestRaftMember {
     async fn start_with(id: u64, timing: RaftTiming, detector: RollbackDetector) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
         let address = listener.local_addr().expect("bound").to_string();
-        let binding = binding(id);
+        let network = Network::new(PlaintextDialer, binding(id), detector.clone());
         let replica = Replica::start(ReplicaConfig {
             store: store(&SimFileSystem::new(), "/raft", 1, id),
-            network: Network::new(PlaintextDialer, binding, detector.clone()),
+            network: network.clone(),
             timing,
             blocking: BlockingExecutor::Threads,
-            rollback_detector: detector.clone(),
+            rollback_detector: detector,
         })
         .await
         .expect("a new replica starts");
-        let service =
-            RaftService::new(replica.raft(), binding, Arc::new(TestAuthenticator), detector).into_server();
+        let service = RaftService::new(replica.raft(), network, Arc::new(TestAuthenticator)).into_server();
         let stop = CancellationToken::new();
         let stopped = stop.clone().cancelled_owned();
         let server = tokio::spawn(async move {
@@ -122,8 +121,7 @@ fn binding(member: u64) -> MemberIdentity {
 /// Returns generous timeouts for busy machines; these tests do not measure election speed.
 fn timing() -> RaftTiming {
     RaftTiming {
-        election_ms: 1_000..2_000,
-        heartbeat: Duration::from_millis(100),
+        election_timeout: Duration::from_secs(3),
         ..RaftTiming::default()
     }
 }

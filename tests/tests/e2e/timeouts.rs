@@ -10,14 +10,12 @@ use nix::unistd::Pid;
 /// than the timeouts that the test configures.
 const STALL: Duration = Duration::from_secs(4);
 
-#[test]
-fn longer_timeouts_tolerate_a_stalled_leader_and_worker() {
-    if !may_run() {
-        return;
-    }
-    let cluster = TestCluster::up(3, 2);
+const MANAGERS: [&str; 3] = ["manager-1", "manager-2", "manager-3"];
+
+/// Sets the longest election timeout and a long node timeout, and waits until every manager uses them.
+fn use_longest_timeouts(cluster: &TestCluster) {
     cluster.ok("cluster update --election-timeout 10s --node-timeout 2m");
-    for manager in ["manager-1", "manager-2", "manager-3"] {
+    for manager in MANAGERS {
         eventually("the manager restarts its replica", || {
             let log = cluster.log(manager);
             let (_, after) = log
@@ -31,6 +29,15 @@ fn longer_timeouts_tolerate_a_stalled_leader_and_worker() {
     }
     cluster.until_all_ready();
     cluster.secret("before", b"the cluster has a leader");
+}
+
+#[test]
+fn longer_timeouts_tolerate_a_stalled_leader_and_worker() {
+    if !may_run() {
+        return;
+    }
+    let cluster = TestCluster::up(3, 2);
+    use_longest_timeouts(&cluster);
     let status = cluster.json("cluster status");
     cluster.pack("web:1");
     cluster.ok("service create -d --name web --replicas 2 web:1");
@@ -53,6 +60,27 @@ fn longer_timeouts_tolerate_a_stalled_leader_and_worker() {
     // The worker may have been suspect. If it had been down, its task would have moved to the other worker.
     cluster.until_all_ready();
     assert_eq!(cluster.pids("web"), tasks);
+}
+
+#[test]
+fn killed_leader_is_replaced_without_waiting_for_the_election_timeout() {
+    if !may_run() {
+        return;
+    }
+    let cluster = TestCluster::up(3, 0);
+    use_longest_timeouts(&cluster);
+    let status = cluster.json("cluster status");
+    let leader = status["leader"].as_str().expect("a leader");
+
+    kill(
+        Pid::from_raw(cluster.pid(leader, "bulkhead-manager")),
+        Signal::SIGKILL,
+    )
+    .expect("it runs");
+
+    cluster.secret("after", b"the cluster has a new leader");
+    let logs = MANAGERS.map(|manager| cluster.log(manager)).concat();
+    assert!(logs.contains("the leader refuses connections"), "{logs}");
 }
 
 #[test]

@@ -113,10 +113,11 @@ impl FreshnessMonitor {
 
     /// Polls the leader for read indexes until `stop` is canceled.
     pub(crate) async fn follow(self, peers: Peers, stop: CancellationToken) {
-        let mut ticks = interval(MAX_REQUEST_INTERVAL.min(self.replica.freshness() * 3 / 10));
+        let mut ticks = interval(MAX_REQUEST_INTERVAL.min(self.replica.freshness() / 4));
         ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
         // Requests run concurrently, so that a slow response does not delay the next request.
         let mut requests = JoinSet::new();
+        let mut leadership = self.replica.leadership();
         loop {
             // Cancel-safe: a tick or a finished request that is not handled now is handled in the next
             // iteration.
@@ -124,6 +125,8 @@ impl FreshnessMonitor {
                 biased;
                 () = stop.cancelled() => return,
                 Some(_) = requests.join_next() => {}
+                // Do not wait for the next tick after a failover: the replica may be about to become stale.
+                Ok(()) = leadership.changed() => ticks.reset_immediately(),
                 _ = ticks.tick() => {
                     let (fresh, peers) = (self.clone(), peers.clone());
                     requests.spawn(async move { fresh.poll_leader(&peers).await });
@@ -159,7 +162,9 @@ impl FreshnessMonitor {
             return Some(ReadIndexResponse { index, ahead_ms: 0 });
         }
         let now = self.clock.now_ms();
-        let response = peers.client(leader)?.read_index(ReadIndexRequest { now }).await;
+        let mut client = peers.client(leader)?;
+        let call = Box::pin(client.read_index(ReadIndexRequest { now }));
+        let response = peers.while_following(leader, call).await?;
         if response.as_ref().err().and_then(status_error::code) == Some(Code::NotReady) {
             self.dropped.notify_one();
         }

@@ -1,0 +1,92 @@
+//! The async runtime on which Raft and the connections from other managers run. It has its own threads, so a
+//! heartbeat never waits for an operator's or a worker's request, for signing, or for the scheduler.
+
+use std::future::poll_fn;
+use std::io;
+use std::net::SocketAddr;
+use std::pin::pin;
+
+use bulkhead_platform::net::{Listener, ListeningSocket, Stream};
+use futures::future::BoxFuture;
+use tokio::runtime::{Builder, Handle, Runtime};
+
+/// Number of threads for consensus. One can apply a large entry while the other handles heartbeats.
+const THREADS: usize = 2;
+
+/// A handle to the consensus runtime. The default value uses the caller's runtime instead, as a simulation must.
+#[derive(Debug, Clone, Default)]
+pub struct ConsensusRuntime(Option<Handle>);
+
+/// A guard that stops the threads of the consensus runtime when it is dropped.
+pub(super) struct ConsensusThreads(Option<Runtime>);
+
+impl Drop for ConsensusThreads {
+    fn drop(&mut self) {
+        // Dropping a runtime blocks, which an async task must not do.
+        if let Some(runtime) = self.0.take() {
+            runtime.shutdown_background();
+        }
+    }
+}
+
+impl ConsensusRuntime {
+    /// Starts the runtime's threads.
+    pub(super) fn start() -> io::Result<(Self, ConsensusThreads)> {
+        let runtime = Builder::new_multi_thread()
+            .worker_threads(THREADS)
+            .thread_name("consensus")
+            .enable_all()
+            .build()?;
+        Ok((
+            Self(Some(runtime.handle().clone())),
+            ConsensusThreads(Some(runtime)),
+        ))
+    }
+
+    /// Polls `future` in the current task. The tasks that it spawns and the sockets that it opens belong to the
+    /// consensus runtime.
+    pub(super) async fn enter<F: Future>(self, future: F) -> F::Output {
+        let mut future = pin!(future);
+        poll_fn(|context| {
+            let _entered = self.0.as_ref().map(Handle::enter);
+            future.as_mut().poll(context)
+        })
+        .await
+    }
+
+    /// Makes the consensus runtime poll the readiness of the sockets that `listener` accepts. A socket cannot change
+    /// its runtime later, when the TLS handshake shows that the client is a manager.
+    pub(super) fn register(&self, listener: Listener) -> Listener {
+        let runtime = self.clone();
+        Listener(Box::new(RegisteredListener { runtime, listener }))
+    }
+}
+
+#[derive(Debug)]
+struct RegisteredListener {
+    runtime: ConsensusRuntime,
+    listener: Listener,
+}
+
+impl ListeningSocket for RegisteredListener {
+    fn accept(&self) -> BoxFuture<'_, io::Result<(Stream, SocketAddr)>> {
+        Box::pin(self.runtime.clone().enter(self.listener.0.accept()))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn consensus_task_runs_while_the_main_runtime_is_blocked() {
+        let (runtime, _threads) = ConsensusRuntime::start().expect("the threads start");
+        let (sender, receiver) = std::sync::mpsc::sync_channel(1);
+        let spawn = async { drop(tokio::spawn(async move { sender.send(()) })) };
+        runtime.enter(spawn).await;
+        // This blocks the only thread of the test's runtime.
+        assert_eq!(receiver.recv_timeout(Duration::from_secs(30)), Ok(()));
+    }
+}
