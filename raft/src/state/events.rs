@@ -6,6 +6,7 @@ use std::sync::Arc;
 use bulkhead_proto::limits;
 use bulkhead_proto::wire::{self, Object, event};
 use imbl::Vector;
+use prost::Message as _;
 
 use super::Key;
 use bulkhead_proto::mutants::{Bug, is_injected};
@@ -37,6 +38,14 @@ impl Event {
     pub fn key(&self) -> Key {
         match self.change {
             ObjectChange::Put(key, _) | ObjectChange::Deleted(key) => key,
+        }
+    }
+
+    /// Returns the encoded size of the object that the event keeps in memory.
+    fn object_bytes(&self) -> usize {
+        match &self.change {
+            ObjectChange::Put(_, object) => object.encoded_len(),
+            ObjectChange::Deleted(_) => 0,
         }
     }
 
@@ -101,13 +110,19 @@ impl RecentChanges {
     }
 }
 
-/// A ring buffer of events. A client that requests evicted events must list again.
+/// Maximum encoded size of the objects in an [`EventRing`]. Each event keeps an old version of its object in
+/// memory, and an object can have hundreds of kilobytes, so a limit on the number of events is not enough.
+const MAX_EVENT_BYTES: usize = 8 * limits::MAX_TRANSACTION_BYTES;
+
+/// A ring buffer of events, limited in number and in size. A client that requests evicted events must list again.
 #[derive(Debug)]
 pub struct EventRing {
     events: VecDeque<Arc<Event>>,
     /// The Raft index after which all events are still retained.
     floor: u64,
     capacity: usize,
+    /// The encoded size of the objects in `events`.
+    bytes: usize,
 }
 
 /// An error for a watch whose start index is too old. The client must list the objects again, and then watch
@@ -129,6 +144,7 @@ impl EventRing {
             events: VecDeque::new(),
             floor: index,
             capacity,
+            bytes: 0,
         }
     }
 
@@ -142,11 +158,16 @@ impl EventRing {
     /// Adds the events of one entry. Entries are evicted whole, so that no watcher sees a partial
     /// transaction.
     pub fn push(&mut self, events: Vec<Event>) {
+        // The newest entry stays regardless of its size, because no watcher has received it yet.
+        let added = events.len();
+        self.bytes += events.iter().map(Event::object_bytes).sum::<usize>();
         self.events.extend(events.into_iter().map(Arc::new));
-        while self.events.len() > self.capacity {
+        while self.events.len() > self.capacity || (self.bytes > MAX_EVENT_BYTES && self.events.len() > added)
+        {
             let Some(first) = self.events.front() else { return };
             let gone = first.index;
-            while self.events.front().is_some_and(|event| event.index <= gone) {
+            while let Some(event) = self.events.front().filter(|event| event.index <= gone) {
+                self.bytes -= event.object_bytes();
                 self.events.pop_front();
             }
             if !is_injected(Bug::WatchLosesEvent) {
@@ -168,5 +189,56 @@ impl EventRing {
         let last_seen = index.saturating_sub(is_injected(Bug::WatchRepeatsEvent).into());
         let start = self.events.partition_point(|event| event.index <= last_seen);
         Ok(self.events.range(start..).cloned().collect())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use bulkhead_proto::object::IntoObject as _;
+    use bulkhead_proto::wire::{Kind, Task, TaskStatus};
+
+    use super::*;
+
+    /// Returns the event of a task's start, whose status has a sandbox profile of the given size.
+    fn task_start(index: u64, profile_bytes: usize) -> Event {
+        let task = Task {
+            status: Some(TaskStatus {
+                profile: vec![b' '; profile_bytes],
+                ..TaskStatus::default()
+            }),
+            ..Task::default()
+        };
+        Event {
+            index,
+            at: 0,
+            actor: "".into(),
+            change: ObjectChange::Put(Key::new(Kind::Task, [1; 16]), Arc::new(task.into_object())),
+        }
+    }
+
+    #[test]
+    fn event_buffer_stays_within_its_size_limit_during_a_crash_loop() {
+        let mut ring = EventRing::new(0, usize::MAX);
+        for index in 1..=2_000 {
+            ring.push(vec![task_start(index, 16 << 10)]);
+        }
+        let retained = ring
+            .since(ring.floor())
+            .expect("the events above the floor are retained");
+        let bytes: usize = retained.iter().map(|event| event.object_bytes()).sum();
+        assert!(
+            (MAX_EVENT_BYTES / 2..=MAX_EVENT_BYTES).contains(&bytes),
+            "{bytes}"
+        );
+        assert_eq!(ring.floor() + retained.len() as u64, 2_000);
+    }
+
+    #[test]
+    fn event_buffer_keeps_the_newest_entry_even_if_it_exceeds_the_size_limit() {
+        let mut ring = EventRing::new(0, usize::MAX);
+        ring.push(vec![task_start(1, 1)]);
+        ring.push(vec![task_start(2, MAX_EVENT_BYTES), task_start(2, 1)]);
+        assert_eq!(ring.floor(), 1);
+        assert_eq!(ring.since(1).expect("the newest entry is retained").len(), 2);
     }
 }
