@@ -58,6 +58,8 @@ pub(crate) struct ControlApiClient {
     pub(crate) managers: ManagerClients,
     pub(crate) history: SharedClientHistory,
     pub(crate) rng: SimRng,
+    /// The lower limit for the timeout of each attempt, which a slow network needs.
+    pub(crate) min_timeout: Duration,
     number: u64,
     serial: u64,
     created_secrets: VecDeque<String>,
@@ -75,6 +77,7 @@ impl ControlApiClient {
             managers,
             history: history.clone(),
             rng: SimRng::new(seed, 100 + number),
+            min_timeout: Duration::ZERO,
             number,
             serial: 0,
             created_secrets: VecDeque::new(),
@@ -97,9 +100,11 @@ impl ControlApiClient {
         F: Future<Output = Result<Response<T>, Status>>,
     {
         let (first, end) = (self.random_manager(), Instant::now() + RETRY_TIMEOUT);
-        let mut sent = false;
+        let attempt_timeout = attempt_timeout.max(self.min_timeout);
+        let (first_sent_us, mut sent) = (self.history.now_us(), false);
         for turn in 0.. {
-            let Ok(control) = self.managers.control((first + turn) % self.managers.count()) else {
+            let (manager, sent_us) = ((first + turn) % self.managers.count(), self.history.now_us());
+            let Ok(control) = self.managers.control(manager) else {
                 break;
             };
             if sent {
@@ -113,9 +118,13 @@ impl ControlApiClient {
                     return WriteRequestOutcome::Unknown;
                 }
                 Ok(Err(status)) if is_definite_failure(&status) => return WriteRequestOutcome::Rejected,
-                Ok(Err(_)) | Err(_) => sent = true,
+                Ok(Err(status)) => self.history.record_failure(manager, sent_us, status.message()),
+                Err(_) => {} // the next manager gets the request
             }
+            sent = true;
             if Instant::now() > end {
+                let error = "no manager acknowledged the write in time";
+                self.history.record_failure(manager, first_sent_us, error);
                 break;
             }
             sleep(RETRY_DELAY).await;
@@ -176,13 +185,18 @@ impl ControlApiClient {
 
     /// Reads a service from a random manager. Returns its spec, its version and the log index of the read.
     pub(crate) async fn read_service(&mut self, name: &str) -> Option<(ServiceSpec, u64, u64)> {
-        let mut control = self.managers.control(self.random_manager()).ok()?;
+        let (manager, sent_us) = (self.random_manager(), self.history.now_us());
+        let mut control = self.managers.control(manager).ok()?;
         let newest = self.history.lock().last_acked_index;
         let request = ListRequest {
             selector: name.to_owned(),
             ..ListRequest::of(Kind::Service)
         };
-        let Ok(Ok(response)) = timeout(RPC_TIMEOUT, control.list_objects(request)).await else {
+        let result = timeout(RPC_TIMEOUT.max(self.min_timeout), control.list_objects(request)).await;
+        if let Ok(Err(status)) = &result {
+            self.history.record_failure(manager, sent_us, status.message());
+        }
+        let Ok(Ok(response)) = result else {
             self.history.count(RunEventCounter::FailedReads);
             return None;
         };

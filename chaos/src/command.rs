@@ -13,6 +13,7 @@ use std::process::ExitCode;
 
 use anyhow::Context as _;
 use bulkhead_harness::{TestClusterConfig, TestNetworkKind};
+use bulkhead_proto::timeouts::Timeouts;
 use clap::{Parser, Subcommand};
 
 use crate::live::{DIRECTORY, clean_up};
@@ -135,6 +136,7 @@ impl ClusterDirectories {
             prefix,
             network,
             disk: None,
+            timeouts: Timeouts::SHORTEST,
         })
     }
 }

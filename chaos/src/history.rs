@@ -33,6 +33,16 @@ pub(crate) struct AcknowledgedWrite {
     pub(crate) done_us: u64,
 }
 
+/// An attempt of a control API request that got an error, or a write that ran out of retries.
+#[derive(Debug)]
+pub(crate) struct FailedApiRequest {
+    /// The index of the manager that received the request.
+    pub(crate) manager: usize,
+    pub(crate) sent_us: u64,
+    pub(crate) done_us: u64,
+    pub(crate) error: String,
+}
+
 /// The client operations and invariant violations that were recorded during a fault injection run.
 #[derive(Debug, Default)]
 pub(crate) struct ClientHistoryData {
@@ -40,6 +50,7 @@ pub(crate) struct ClientHistoryData {
     /// The last known write outcome of each object that only one client writes, keyed by object name.
     pub(crate) objects: BTreeMap<String, WriteOutcome>,
     pub(crate) acks: Vec<AcknowledgedWrite>,
+    pub(crate) failures: Vec<FailedApiRequest>,
     /// The log index of the latest acknowledged write. A read that starts now must see it.
     pub(crate) last_acked_index: u64,
     /// The operation histories of the objects that several clients updated concurrently.
@@ -125,6 +136,17 @@ impl SharedClientHistory {
         data.objects.insert(name.to_owned(), outcome);
         data.acks.push(AcknowledgedWrite { sent_us, done_us });
         data.last_acked_index = data.last_acked_index.max(index);
+    }
+
+    /// Records that the request that was sent to `manager` at `sent_us` has failed.
+    pub(crate) fn record_failure(&self, manager: usize, sent_us: u64, error: &str) {
+        let failure = FailedApiRequest {
+            manager,
+            sent_us,
+            done_us: self.now_us(),
+            error: error.to_owned(),
+        };
+        self.lock().failures.push(failure);
     }
 
     /// Records that an object was definitely not created.

@@ -14,6 +14,7 @@ mod driver;
 mod fault;
 mod journal;
 mod judge;
+mod latency;
 mod links;
 mod load;
 mod logs;
@@ -22,6 +23,7 @@ mod record;
 mod relay;
 mod report;
 mod scenario;
+mod tolerance;
 mod watch;
 mod workload;
 

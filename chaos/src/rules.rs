@@ -51,8 +51,12 @@ pub(crate) enum InvariantRule {
     RotationCompletes,
     /// Every disconnected node rejoins automatically.
     NodesRejoin,
-    /// A task keeps running unless a fault affects its node.
+    /// A task keeps running unless its worker crashes, is drained, or is silent for the node timeout.
     TasksKeepRunning,
+    /// The leader changes only if a fault takes away the leader or the quorum.
+    NoNeedlessElections,
+    /// A request to a manager or to a service fails only if a fault requires it.
+    NoNeedlessFailures,
     /// A secret's value is in no file, log or packet, and in no process that does not need it.
     NoSecretLeaks,
     /// Removing the cluster leaks no resources.
@@ -128,7 +132,9 @@ impl InvariantRule {
                 "a rotation completes by its deadline and leaves only the new root",
             ),
             Self::NodesRejoin => (DAEMON_LEVELS, "every disconnected node rejoins automatically"),
-            Self::TasksKeepRunning => (LIVE, "a task keeps running unless a fault affects its node"),
+            Self::TasksKeepRunning => (LIVE, "no task stops unless a fault requires it"),
+            Self::NoNeedlessElections => (LIVE, "no election happens unless a fault requires it"),
+            Self::NoNeedlessFailures => (LIVE, "no request fails unless a fault requires it"),
             Self::NoSecretLeaks => (LIVE, "a secret's value is exposed only to its tasks"),
             Self::NoResourceLeaks => (LIVE, "removing the cluster leaks no resources"),
             Self::ExpectationsMet => (LIVE, "the scenario's expectations are met"),

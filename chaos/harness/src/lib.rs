@@ -16,6 +16,7 @@ pub mod system;
 #[cfg(test)]
 mod testing;
 pub mod tool;
+pub mod tun;
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
@@ -23,6 +24,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context as _, bail};
+use bulkhead_proto::timeouts::{Timeouts, as_millis};
 use bulkhead_proto::wire::{
     ClusterStatus, GetClusterStatusRequest, Kind, ListRequest, Node, NodeStatus, Role,
 };
@@ -58,6 +60,8 @@ pub struct TestClusterConfig {
     pub network: TestNetworkKind,
     /// The size of a tmpfs for each manager's data, or `None` for plain directories on disk.
     pub disk: Option<u64>,
+    /// The cluster's election and node timeouts.
+    pub timeouts: Timeouts,
 }
 
 /// The kind of network between the nodes.
@@ -165,7 +169,12 @@ impl TestCluster {
             .managers
             .split_first()
             .context("the test cluster has no managers")?;
-        self.run_on_node(first, &["init", "--allow-fault-injection"])
+        let election = format!(
+            "--election-timeout={}ms",
+            as_millis(self.config.timeouts.election)
+        );
+        let node = format!("--node-timeout={}ms", as_millis(self.config.timeouts.node));
+        self.run_on_node(first, &["init", "--allow-fault-injection", &election, &node])
             .await?;
         let key = self.path().join("config/bulkhead/contexts/default/key");
         self.operator = Some(OperatorCredentials::load(&key)?);

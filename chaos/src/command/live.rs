@@ -6,6 +6,7 @@ use std::time::Duration;
 use anyhow::Context as _;
 use bulkhead_harness::TestNetworkKind;
 use bulkhead_harness::namespace::NetworkBridge;
+use bulkhead_proto::timeouts::Timeouts;
 
 use super::{ClusterDirectories, minutes, nodes, runtime};
 use crate::live::{
@@ -103,6 +104,7 @@ impl LiveRunArgs {
                     directories,
                     ClusterSize { managers, workers },
                     self.random_scenario.plan == RandomFaultPlan::Disk,
+                    self.random_scenario.plan.timeouts().values(),
                 )?,
                 format!("--nodes {managers}+{workers}"),
             ),
@@ -167,7 +169,7 @@ impl RunScenarioArgs {
                     .schedule
                     .iter()
                     .any(|scheduled| scheduled.fault.fills_disk());
-                namespaces(directories, scenario.cluster, fills)?
+                namespaces(directories, scenario.cluster, fills, scenario.timeouts.values())?
             }
         };
         if let Some(scheduled) = scenario
@@ -218,10 +220,12 @@ fn namespaces(
     directories: &ClusterDirectories,
     nodes: ClusterSize,
     fills_disks: bool,
+    timeouts: Timeouts,
 ) -> anyhow::Result<ClusterKind> {
     let mut config =
         directories.cluster_config("cluster.", TestNetworkKind::Namespaces(NetworkBridge::create()?))?;
     config.disk = fills_disks.then_some(DISK_BYTES);
+    config.timeouts = timeouts;
     Ok(ClusterKind::Namespaces { config, nodes })
 }
 

@@ -6,11 +6,13 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::Duration;
 
 use anyhow::{Context as _, bail};
 use bulkhead_harness::capture::PacketCapture;
 use bulkhead_harness::client::ManagerClients;
 use bulkhead_harness::{claims_of, status, system};
+use bulkhead_proto::timeouts::Timeouts;
 use bulkhead_proto::wire::Kind;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::{Instant, sleep};
@@ -135,13 +137,13 @@ impl FaultInjectionCampaign {
             journal.record(UndoAction::Remove { directory })?;
         }
         let mut cluster = LiveCluster::open(&self.target, run_dir, journal).await?;
-        ensure_faults_allowed(&mut cluster.client()?).await?;
+        let timeouts = test_cluster_timeouts(&mut cluster.client()?).await?;
         validate_targets(&self.scenario.schedule, &cluster.names(0..cluster.nodes.len()))?;
         stop.up.set(true);
         let record = Arc::new(LiveRunRecorder::begin(&cluster.nodes));
         let mut created = CreatedObjects::new();
         let result = self
-            .run_scenario(&mut cluster, &record, journal, stop, &mut created)
+            .run_scenario(&mut cluster, timeouts, &record, journal, stop, &mut created)
             .await;
         if !self.target.is_temporary() {
             let secret = |name: &String| (Kind::Secret, name.clone());
@@ -155,6 +157,7 @@ impl FaultInjectionCampaign {
     async fn run_scenario(
         &self,
         cluster: &mut LiveCluster,
+        timeouts: Timeouts,
         record: &Arc<LiveRunRecorder>,
         journal: &mut FaultUndoJournal,
         stop: &StopFlag,
@@ -203,6 +206,7 @@ impl FaultInjectionCampaign {
             ..LiveRunResult::default()
         };
         run.check_invariants(&record.history.lock(), secrets);
+        run.check_disruptions(&record.history.lock(), timeouts, &scenario.services);
         run.check_expectations(&scenario.expect);
         let directory = self.report.join("logs");
         let handshakes = logs::save(cluster, &run.nodes, &directory, began).await?;
@@ -223,12 +227,17 @@ impl FaultInjectionCampaign {
     }
 }
 
-/// Fails unless the cluster was created with `--allow-fault-injection`.
-async fn ensure_faults_allowed(managers: &mut ManagerClients) -> anyhow::Result<()> {
+/// Returns the cluster's timeouts. Fails unless the cluster was created with `--allow-fault-injection`.
+async fn test_cluster_timeouts(managers: &mut ManagerClients) -> anyhow::Result<Timeouts> {
     let mut last = None;
     for at in 0..managers.count() {
         match status(&mut managers.control(at)?).await {
-            Ok(status) if status.allow_fault_injection => return Ok(()),
+            Ok(status) if status.allow_fault_injection => {
+                return Ok(Timeouts {
+                    election: Duration::from_millis(status.election_timeout_ms),
+                    node: Duration::from_millis(status.node_timeout_ms),
+                });
+            }
             Ok(_) => bail!(
                 "this cluster was not created with --allow-fault-injection; create one that allows faults \
                  with `bulkhead cluster init --allow-fault-injection` or `bulkhead dev up`"

@@ -61,13 +61,15 @@ impl ClusterKind {
     pub(crate) fn supports(&self, fault: LiveFault) -> bool {
         match self {
             Self::Namespaces { .. } => true,
-            Self::Compose { .. } => !fault.fills_disk(),
+            Self::Compose { .. } => !fault.fills_disk() && !fault.adds_latency(),
             // The nodes share one local network or run on other machines, and a service manager restarts
             // them.
             Self::Context { .. } => match fault.action {
                 FaultAction::Stop
                 | FaultAction::Disconnect
                 | FaultAction::FillDisk
+                | FaultAction::AddLatency
+                | FaultAction::SaturateCpus
                 | FaultAction::Partition(_)
                 | FaultAction::Impair(_) => false,
                 FaultAction::Kill
@@ -348,6 +350,17 @@ impl LiveCluster {
             ClusterBackend::Dev(dev) => dev.processes(&self.nodes[at].name),
         };
         found.unwrap_or_default()
+    }
+
+    /// Returns the address and the network namespace of each node. Fails unless this tool created the namespaces.
+    pub(super) fn namespaces(&self) -> anyhow::Result<Vec<(Ipv4Addr, &NetworkNamespace)>> {
+        let ClusterBackend::Namespaces(test_cluster) = &self.backend else {
+            bail!("latency faults require a cluster in namespaces");
+        };
+        let machines = test_cluster.machines();
+        Ok(machines
+            .filter_map(|machine| Some((machine.ip, machine.namespace.as_ref()?)))
+            .collect())
     }
 
     /// Runs a command line in the network namespace of a node.

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context as _;
@@ -18,6 +19,7 @@ use super::cluster::{ClusterBackend, LiveCluster};
 use super::fault::{FaultAction, FaultScope, LiveFault, ScheduledFault, Target};
 use super::journal::{FaultUndoJournal, ProcessStateBeforeFault, UndoAction};
 use super::judge::FaultRecord;
+use super::latency;
 use super::links::{self, FaultTopology, Links, NetworkFault, RelayRedirectRule};
 use super::record::{EventKind, LiveRunRecorder};
 use super::relay::{self, TrafficImpairment};
@@ -37,6 +39,8 @@ const HEAL_TIMEOUT: Duration = Duration::from_secs(60);
 /// The time for which the CPU starvation fault keeps a process stopped in each cycle.
 const STARVE_STOP_TIME: Duration = Duration::from_millis(90);
 const STARVE_RUN_TIME: Duration = Duration::from_millis(10);
+/// The number of busy threads per CPU in the CPU saturation fault.
+const BUSY_THREADS_PER_CPU: usize = 4;
 /// The client number that identifies the fault driver's own API client.
 const DRIVER_CLIENT_NUMBER: u64 = 1_000;
 
@@ -243,7 +247,7 @@ impl<'a> LiveFaultInjector<'a> {
             number,
             fault,
             target: scheduled.target.clone(),
-            workers: BTreeSet::new(),
+            affected: BTreeSet::new(),
             nodes: self.cluster.names(active.nodes.clone()),
             same_side: self.cluster.names(self.same_side_nodes(&active)),
             start_us,
@@ -258,8 +262,8 @@ impl<'a> LiveFaultInjector<'a> {
             self.revert(active).await?;
             format!("#{number} {fault} is skipped: {why}")
         } else {
-            done.workers
-                .extend(self.cluster.names(self.affected_workers(&active)));
+            done.affected
+                .extend(self.cluster.names(self.affected_nodes(&active)));
             done.injected_us = self.record.now_us();
             done.end_us = done.injected_us;
             if !fault.is_instantaneous() {
@@ -283,18 +287,15 @@ impl<'a> LiveFaultInjector<'a> {
         }
     }
 
-    /// Returns the workers whose tasks are allowed to stop because of this fault. Isolating a single manager
-    /// must not stop any task.
-    fn affected_workers(&self, active: &ActiveFault) -> Vec<usize> {
-        let is_worker = |at: &usize| !self.cluster.nodes[*at].manager;
-        let mut reached = active.nodes.clone();
-        let targets_one_manager =
-            active.fault.scope == FaultScope::Node && !active.nodes.iter().any(is_worker);
-        if let Some(cut) = self.links.get(&active.number).filter(|_| !targets_one_manager) {
-            reached.extend(cut.drops.iter().flat_map(|(from, to)| [*from, *to]));
-            reached.extend(&cut.lossy);
+    /// Returns the nodes that a fault may make unavailable. A fault that targets one node affects no other.
+    fn affected_nodes(&self, active: &ActiveFault) -> Vec<usize> {
+        let mut affected = active.nodes.clone();
+        if let Some(cut) = self.links.get(&active.number)
+            && active.fault.scope != FaultScope::Node
+        {
+            affected.extend(cut.disturbed_nodes(self.cluster.managers(), self.cluster.nodes.len()));
         }
-        reached.into_iter().filter(is_worker).collect()
+        affected
     }
 
     /// Applies a fault to the network, to the cluster or to each target node.
@@ -307,6 +308,10 @@ impl<'a> LiveFaultInjector<'a> {
         let cut = match active.fault.action {
             FaultAction::Partition(cut) => cut(&layout),
             FaultAction::Impair(impairment) => self.start_relays(active, layout, impairment).await?,
+            FaultAction::AddLatency => {
+                return latency::start(&self.cluster.namespaces()?, &self.client.rng, &mut active.tasks);
+            }
+            FaultAction::SaturateCpus => return saturate_cpus(&mut active.tasks),
             FaultAction::RotateRoot => {
                 let request = rotate_root_request()?;
                 return self
@@ -372,7 +377,11 @@ impl<'a> LiveFaultInjector<'a> {
                 self.journal_node(active, at)?;
                 self.set_availability(at, Availability::Drain).await?;
             }
-            FaultAction::Partition(_) | FaultAction::Impair(_) | FaultAction::RotateRoot => {} // not per-node faults
+            FaultAction::Partition(_)
+            | FaultAction::Impair(_)
+            | FaultAction::AddLatency
+            | FaultAction::SaturateCpus
+            | FaultAction::RotateRoot => {} // not per-node faults
         }
         Ok(())
     }
@@ -649,6 +658,24 @@ async fn starve(pids: Vec<u32>) {
             sleep(time).await;
         }
     }
+}
+
+/// Keeps all CPUs busy until the task that this function adds to `tasks` is dropped.
+fn saturate_cpus(tasks: &mut JoinSet<()>) -> anyhow::Result<()> {
+    let guard = Arc::new(());
+    for _ in 0..std::thread::available_parallelism()?.get() * BUSY_THREADS_PER_CPU {
+        let guard = Arc::downgrade(&guard);
+        std::thread::Builder::new().spawn(move || {
+            while guard.strong_count() > 0 {
+                std::hint::spin_loop();
+            }
+        })?;
+    }
+    tasks.spawn(async move {
+        let _guard = guard;
+        std::future::pending::<()>().await;
+    });
+    Ok(())
 }
 
 /// Sets a process's clock offset, unless the process has exited.

@@ -41,6 +41,10 @@ pub(super) enum FaultAction {
     Partition(fn(&FaultTopology) -> NetworkFault),
     /// Routes connections to the node through a relay that delays or corrupts them.
     Impair(TrafficImpairment),
+    /// Delays all packets between nodes, and loses a few, as between distant regions.
+    AddLatency,
+    /// Keeps all CPUs of this machine busy.
+    SaturateCpus,
     /// Fills the node's disk.
     FillDisk,
     /// Skews the node's wall clock by the number of seconds that the contained function returns. The
@@ -57,7 +61,37 @@ pub(super) enum FaultAction {
     Drain,
 }
 
+/// The worst effect that a fault may have on the nodes that it affects.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum NodeEffect {
+    /// The node keeps working, although it may be slower.
+    Tolerated,
+    /// The node keeps running, but other nodes may not hear from it.
+    Silence,
+    /// A manager loses its process, or a worker loses its tasks.
+    Crash,
+}
+
 impl FaultAction {
+    pub(super) fn effect(self) -> NodeEffect {
+        match self {
+            Self::AddLatency | Self::SaturateCpus | Self::Starve | Self::RotateRoot => NodeEffect::Tolerated,
+            // A node with a skewed clock may reject the certificates of other nodes.
+            Self::KillAgent
+            | Self::Pause
+            | Self::Disconnect
+            | Self::Partition(_)
+            | Self::Impair(_)
+            | Self::SkewClock(_) => NodeEffect::Silence,
+            Self::Kill
+            | Self::Stop
+            | Self::LoseStore
+            | Self::FillDisk
+            | Self::ExhaustDescriptors
+            | Self::Drain => NodeEffect::Crash,
+        }
+    }
+
     /// Describes how the fault is reverted, for reports.
     pub(super) fn revert_description(self) -> &'static str {
         match self {
@@ -66,6 +100,8 @@ impl FaultAction {
             Self::Pause | Self::Starve => "SIGCONT",
             Self::Disconnect => "reconnecting the network",
             Self::Partition(_) | Self::Impair(_) => "removing the rules",
+            Self::AddLatency => "removing the routes",
+            Self::SaturateCpus => "stopping the load",
             Self::FillDisk => "freeing disk space",
             Self::SkewClock(_) => "restoring the clock",
             Self::ExhaustDescriptors => "restoring the open file limit",
@@ -138,6 +174,8 @@ static FAULTS: &[LiveFault] = &[
         FaultScope::Manager,
         FaultAction::Impair(TrafficImpairment::Corrupt(CORRUPT_ONE_IN)),
     ),
+    fault("latency", FaultScope::All, FaultAction::AddLatency),
+    fault("saturate-cpus", FaultScope::All, FaultAction::SaturateCpus),
     fault("disk-full", FaultScope::Manager, FaultAction::FillDisk),
     fault(
         "clock-ahead",
@@ -180,6 +218,7 @@ impl LiveFault {
             | FaultAction::Pause
             | FaultAction::Starve => false,
             FaultAction::Disconnect | FaultAction::Partition(_) | FaultAction::Impair(_) => false,
+            FaultAction::AddLatency | FaultAction::SaturateCpus => false,
             FaultAction::FillDisk
             | FaultAction::SkewClock(_)
             | FaultAction::ExhaustDescriptors
@@ -190,6 +229,11 @@ impl LiveFault {
     /// Returns whether the fault affects the network between nodes.
     pub(super) fn is_network_fault(self) -> bool {
         matches!(self.action, FaultAction::Partition(_) | FaultAction::Impair(_))
+    }
+
+    /// Returns whether the fault delays the packets between all nodes.
+    pub(super) fn adds_latency(self) -> bool {
+        matches!(self.action, FaultAction::AddLatency)
     }
 
     /// Returns whether the fault requires managers with size-limited disks.

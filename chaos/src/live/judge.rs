@@ -5,20 +5,19 @@ use std::collections::BTreeSet;
 use std::path::PathBuf;
 
 use bulkhead_harness::capture::PacketCaptureSummary;
+use bulkhead_proto::timeouts::Timeouts;
 use serde::Serialize;
 
 use super::cluster::LiveNode;
 use super::fault::{FaultAction, LiveFault, Target};
 use super::micros;
 use super::record::{ClusterObservations, EventKind};
-use super::scenario::Expect;
+use super::scenario::{Expect, Service};
+use super::tolerance::RequiredDisruptions;
 use crate::counts::{RunEventCounter, RunEventCounts};
 use crate::history::ClientHistoryData;
 use crate::rules::{InvariantRule, InvariantViolation};
 
-/// The time after a fault on a node during which that node's tasks may stop without violating an invariant.
-/// The time allows for the node to be marked down, to rejoin, and to learn that its tasks were replaced.
-const GRACE_US: u64 = 45_000_000;
 /// The time after a disk-full fault ends during which the manager is still allowed to exit because of the
 /// full disk.
 const DISK_FULL_GRACE_US: u64 = 5_000_000;
@@ -38,8 +37,8 @@ pub(super) struct FaultRecord {
     pub(super) nodes: Vec<String>,
     /// The nodes on the target's side of a partition.
     pub(super) same_side: Vec<String>,
-    /// The workers whose tasks the fault may stop.
-    pub(super) workers: BTreeSet<String>,
+    /// The names of the nodes that the fault may make unavailable.
+    pub(super) affected: BTreeSet<String>,
     pub(super) start_us: u64,
     /// The time when injection finished. The fault took effect between `start_us` and this time.
     pub(super) injected_us: u64,
@@ -143,8 +142,7 @@ impl LiveRunResult {
         for (rule, evidence) in at_end {
             self.record_violation(rule, evidence);
         }
-        self.violations
-            .extend([self.unexpected_exits(), self.unexpected_task_stops()].concat());
+        self.violations.extend(self.unexpected_exits());
 
         let no_tasks = self.observed.runs.is_empty();
         let no_rejections = history.counts[RunEventCounter::RejectedWrites] == 0;
@@ -171,6 +169,32 @@ impl LiveRunResult {
         );
         self.untested_if(no_node_faults, &[InvariantRule::NodesRejoin]);
         self.untested_if(!rotated, &[InvariantRule::RotationCompletes]);
+    }
+
+    /// Checks that a fault required each stopped task, each election and each failed request. With timeouts
+    /// below the defaults, a busy machine alone causes elections, so only the tasks are checked.
+    pub(super) fn check_disruptions(
+        &mut self,
+        history: &ClientHistoryData,
+        timeouts: Timeouts,
+        services: &[Service],
+    ) {
+        let is_shortened =
+            timeouts.election < Timeouts::DEFAULT.election || timeouts.node < Timeouts::DEFAULT.node;
+        let required = RequiredDisruptions::of(self, timeouts);
+        let mut found = required.needless_task_stops();
+        if !is_shortened {
+            found.extend(required.needless_elections());
+            found.extend(required.needless_failures(&history.failures, services));
+        }
+        self.violations.extend(found);
+        self.untested_if(
+            is_shortened,
+            &[
+                InvariantRule::NoNeedlessElections,
+                InvariantRule::NoNeedlessFailures,
+            ],
+        );
     }
 
     /// Checks the run against its scenario's expectations.
@@ -240,26 +264,6 @@ impl LiveRunResult {
         }
         found
     }
-
-    /// Returns a violation for each task that stopped although no fault affected its node.
-    fn unexpected_task_stops(&self) -> Vec<InvariantViolation> {
-        let mut found = Vec::new();
-        for run in self.observed.runs.values() {
-            let Some(gone) = run.gone_us else { continue };
-            let mut at_its_node = self.injected().filter(|fault| fault.workers.contains(&run.node));
-            if !at_its_node
-                .any(|fault| fault.start_us <= gone && run.seen_us <= fault.end_us.saturating_add(GRACE_US))
-            {
-                let evidence = format!("a task of {} on {} stopped", run.service, run.node);
-                found.push(InvariantViolation::new(
-                    InvariantRule::TasksKeepRunning,
-                    gone,
-                    evidence,
-                ));
-            }
-        }
-        found
-    }
 }
 
 /// Returns the longest time without an acknowledged write that a fault may have caused. Writes acknowledged
@@ -280,23 +284,26 @@ fn longest_write_gap(ack_times: &[u64], start_us: u64, injected_us: u64) -> Opti
 mod tests {
     use super::*;
     use crate::check::{OperationOutcome, RegisterAction};
-    use crate::live::record::{LiveRunEvent, TaskRun};
+    use crate::live::record::LiveRunEvent;
     use crate::live::scenario::ScenarioDuration;
 
-    fn done(fault: &str, workers: &[&str], start_us: u64, end_us: u64) -> FaultRecord {
-        FaultRecord {
-            number: 1,
-            fault: LiveFault::named(fault).expect("the fault exists"),
-            target: Target::Leader,
-            nodes: Vec::new(),
-            same_side: Vec::new(),
-            workers: workers.iter().map(|name| (*name).to_owned()).collect(),
-            start_us,
-            injected_us: start_us,
-            end_us,
-            skipped: None,
-            undo: "a start",
-            gap_us: None,
+    impl FaultRecord {
+        /// Returns the record of a fault that affected the named nodes.
+        pub(in crate::live) fn for_test(fault: &str, affected: &[&str], start_us: u64, end_us: u64) -> Self {
+            Self {
+                number: 1,
+                fault: LiveFault::named(fault).expect("the fault exists"),
+                target: Target::Leader,
+                nodes: Vec::new(),
+                same_side: Vec::new(),
+                affected: affected.iter().map(|name| (*name).to_owned()).collect(),
+                start_us,
+                injected_us: start_us,
+                end_us,
+                skipped: None,
+                undo: "a start",
+                gap_us: None,
+            }
         }
     }
 
@@ -312,24 +319,25 @@ mod tests {
     }
 
     #[test]
-    fn chaos_run_fails_if_a_task_stops_on_a_node_without_an_injected_fault() {
-        let (mut run, history) = (LiveRunResult::default(), ClientHistoryData::default());
-        let task = TaskRun {
-            service: "web".into(),
-            node: "worker-1".into(),
-            seen_us: 50,
-            gone_us: Some(60),
-        };
-        run.observed.runs.insert(vec![1], task);
-        assert_eq!(rules(&mut run, &history, &[]), [InvariantRule::TasksKeepRunning]);
-        let mut killed =
-            |worker, start, end| rules(&mut run, &history, &[done("kill", &[worker], start, end)]);
-        assert_eq!(killed("worker-2", 10, 70), [InvariantRule::TasksKeepRunning]);
-        assert_eq!(killed("worker-1", 61, 70), [InvariantRule::TasksKeepRunning]);
-        assert_eq!(killed("worker-1", 55, 70), []);
-        assert_eq!(killed("worker-1", 10, 20), []);
-        run.observed.runs.values_mut().for_each(|run| run.gone_us = None);
-        assert_eq!(rules(&mut run, &history, &[]), []);
+    fn elections_are_judged_only_if_the_timeouts_are_not_shortened() {
+        for (timeouts, is_judged) in [(Timeouts::DEFAULT, true), (Timeouts::SHORTEST, false)] {
+            let mut run = LiveRunResult::default();
+            run.nodes.push(LiveNode {
+                name: "manager-1".into(),
+                manager: true,
+                address: std::net::Ipv4Addr::LOCALHOST,
+            });
+            for term in [1, 2] {
+                let what = EventKind::BecameLeader { node: 0, term };
+                run.observed.events.push(LiveRunEvent { at_us: term, what });
+            }
+            run.check_disruptions(&ClientHistoryData::default(), timeouts, &[]);
+            assert_eq!(run.violations.len(), usize::from(is_judged));
+            assert_eq!(
+                run.untested.contains(&InvariantRule::NoNeedlessElections),
+                !is_judged
+            );
+        }
     }
 
     #[test]
@@ -361,7 +369,7 @@ mod tests {
             address: std::net::Ipv4Addr::LOCALHOST,
         });
         for fault in ["disk-full", "no-descriptors"] {
-            let mut one = done(fault, &[], 25, 28);
+            let mut one = FaultRecord::for_test(fault, &[], 25, 28);
             assert_eq!(
                 rules(&mut run, &history, &[one.clone()]),
                 [InvariantRule::CrashRecovery, InvariantRule::NoPanic]
@@ -405,7 +413,7 @@ mod tests {
         let mut run = LiveRunResult::default();
         run.counts.count(RunEventCounter::Requests, 1_000);
         run.counts.count(RunEventCounter::FailedRequests, 11);
-        run.faults.push(done("kill", &[], 10, 20));
+        run.faults.push(FaultRecord::for_test("kill", &[], 10, 20));
         run.faults[0].gap_us = Some(2_000_001);
         let mut broken = |expect| {
             run.check_expectations(&expect);

@@ -44,6 +44,22 @@ impl NetworkFault {
             .filter(|other| *other != node && !apart(*other))
             .collect()
     }
+
+    /// Returns the nodes that lose packets at random, the managers that cannot reach another manager, and the
+    /// workers that cannot reach a majority of the managers.
+    pub(super) fn disturbed_nodes(&self, managers: usize, nodes: usize) -> Vec<usize> {
+        let is_disturbed = |node: &usize| {
+            let connected = self.connected_to(*node, nodes);
+            let reached = connected.iter().filter(|other| **other < managers).count();
+            let needed = if *node < managers {
+                managers - 1
+            } else {
+                managers / 2 + 1
+            };
+            self.lossy.contains(node) || reached < needed
+        };
+        (0..nodes).filter(is_disturbed).collect()
+    }
 }
 
 /// The cluster size and the target node of a fault.
@@ -243,6 +259,13 @@ mod tests {
                 }
             }
         }
+    }
+
+    #[test]
+    fn partition_disturbs_only_the_workers_that_lose_the_majority_of_managers() {
+        assert_eq!(at(split, 0, 3, 5).disturbed_nodes(3, 5), [0, 1, 2, 4]);
+        assert_eq!(at(bridge, 0, 3, 5).disturbed_nodes(3, 5), [0, 2]);
+        assert_eq!(at(lose, 0, 3, 5).disturbed_nodes(3, 5), [0, 1, 2, 3, 4]);
     }
 
     #[test]

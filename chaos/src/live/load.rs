@@ -18,7 +18,13 @@ const REQUEST_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Sends HTTP requests to a service until the future is dropped. The requests go round-robin to the nodes on
 /// which the service was last seen running.
-pub(super) async fn send_requests(service: Service, port: u16, record: Arc<LiveRunRecorder>) {
+pub(super) async fn send_requests(
+    service: Service,
+    port: u16,
+    min_timeout: Duration,
+    record: Arc<LiveRunRecorder>,
+) {
+    let time_limit = RPC_TIMEOUT.max(min_timeout);
     for turn in 0.. {
         let at_us = record.now_us();
         let backends = record.observations().backends.get(&service.name).cloned();
@@ -26,7 +32,7 @@ pub(super) async fn send_requests(service: Service, port: u16, record: Arc<LiveR
         if let Some(backends) = backends {
             let node = backends.get(turn % backends.len().max(1)).copied();
             let answered = match node.map(|node| record.observations().addresses[node]) {
-                Some(address) => get(address, port, &service.path).await,
+                Some(address) => get(address, port, &service.path, time_limit).await,
                 None => false,
             };
             record.history.count(RunEventCounter::Requests);
@@ -36,6 +42,7 @@ pub(super) async fn send_requests(service: Service, port: u16, record: Arc<LiveR
             let request = ServiceRequestRecord {
                 node,
                 at_us,
+                done_us: record.now_us(),
                 answered,
             };
             record.observations().requests.push(request);
@@ -45,7 +52,7 @@ pub(super) async fn send_requests(service: Service, port: u16, record: Arc<LiveR
 }
 
 /// Returns whether an HTTP GET returns a 2xx status.
-async fn get(address: Ipv4Addr, port: u16, path: &str) -> bool {
+async fn get(address: Ipv4Addr, port: u16, path: &str, time_limit: Duration) -> bool {
     let exchange = async {
         let mut stream = TcpStream::connect((address, port)).await?;
         let request = format!("GET {path} HTTP/1.0\r\nHost: {address}\r\nConnection: close\r\n\r\n");
@@ -55,7 +62,7 @@ async fn get(address: Ipv4Addr, port: u16, path: &str) -> bool {
         stream.take(1 << 16).read_to_end(&mut line).await?;
         std::io::Result::Ok(line)
     };
-    match timeout(RPC_TIMEOUT, exchange).await {
+    match timeout(time_limit, exchange).await {
         Ok(Ok(response)) => response.starts_with(b"HTTP/1.") && response.get(9) == Some(&b'2'),
         _ => false,
     }

@@ -1,7 +1,7 @@
 //! Plans generate a fault schedule from a seed before the run starts.
 //!
 //! Managers get one fault at a time, so that a plan does not accidentally cost three managers their quorum.
-//! Workers and the root CA have independent schedules, so up to three faults overlap.
+//! Workers, the root CA and short pauses of the leader have independent schedules, so up to three faults overlap.
 
 use std::time::Duration;
 
@@ -11,6 +11,7 @@ use rand::{Rng as _, SeedableRng as _};
 use serde::Serialize;
 
 use super::fault::{LiveFault, ScheduledFault, Target};
+use super::scenario::TimeoutPreset;
 
 /// The kinds of faults that a randomly generated campaign injects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, clap::ValueEnum)]
@@ -30,6 +31,8 @@ pub(crate) enum RandomFaultPlan {
     Clock,
     /// More simultaneous manager failures than the quorum tolerates.
     Quorum,
+    /// Latency, packet loss, pauses, CPU starvation, reboots and short outages, with the production timeouts.
+    Tolerated,
 }
 
 impl std::fmt::Display for RandomFaultPlan {
@@ -70,8 +73,23 @@ const ALL_MANAGERS: Target = Target::AllManagers;
 const MANAGER: Target = Target::Manager;
 const WORKER: Target = Target::Worker;
 const LEADER: Target = Target::Leader;
+const FOLLOWER: Target = Target::Follower;
 
 impl RandomFaultPlan {
+    /// Returns the timeouts of a cluster that is created for this plan.
+    pub(crate) fn timeouts(self) -> TimeoutPreset {
+        match self {
+            Self::Tolerated => TimeoutPreset::Production,
+            Self::Mixed
+            | Self::Leader
+            | Self::Partition
+            | Self::Rotation
+            | Self::Disk
+            | Self::Clock
+            | Self::Quorum => TimeoutPreset::Shortest,
+        }
+    }
+
     fn fault_schedules(self) -> Vec<FaultSchedule> {
         const PROCESS_FAULTS: &str = "kill stop pause";
         const NETWORK_FAULTS: &str = "isolate drop-inbound drop-outbound split bridge reset delay corrupt";
@@ -122,6 +140,23 @@ impl RandomFaultPlan {
                 root((25_000, 40_000)),
             ],
             Self::Quorum => vec![managers(&[(PROCESS_FAULTS, &[ALL_MANAGERS])])],
+            // The gaps are long, so that one fault's recovery does not excuse the failures of the next.
+            Self::Tolerated => vec![
+                FaultSchedule::new(
+                    &[
+                        ("latency saturate-cpus starve kill", &[LEADER]),
+                        ("starve kill pause isolate", &[FOLLOWER]),
+                    ],
+                    (6_000, 10_000),
+                    (3_000, 8_000),
+                ),
+                FaultSchedule::new(&[("pause", &[LEADER])], (10_000, 20_000), (400, 500)),
+                FaultSchedule::new(
+                    &[("kill kill-agent pause starve isolate disconnect", &[WORKER])],
+                    (12_000, 18_000),
+                    (1_000, 5_000),
+                ),
+            ],
         }
     }
 

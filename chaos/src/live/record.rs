@@ -17,6 +17,7 @@ pub(super) struct ServiceRequestRecord {
     /// The index of the node that got the request, or `None` if the service had no running task.
     pub(super) node: Option<usize>,
     pub(super) at_us: u64,
+    pub(super) done_us: u64,
     pub(super) answered: bool,
 }
 
@@ -26,6 +27,8 @@ pub(super) struct TaskRun {
     pub(super) service: String,
     /// The name of the task's node.
     pub(super) node: String,
+    /// The last time at which the task was known not to run yet.
+    pub(super) absent_us: u64,
     /// When the task was last seen running.
     pub(super) seen_us: u64,
     /// When the task was first seen to have stopped.
@@ -76,6 +79,8 @@ pub(super) struct ClusterObservations {
     pub(super) requests: Vec<ServiceRequestRecord>,
     /// Tasks, by ID.
     pub(super) runs: BTreeMap<Vec<u8>, TaskRun>,
+    /// When the latest successful request for the list of tasks was sent.
+    pub(super) tasks_requested_us: u64,
     pub(super) events: Vec<LiveRunEvent>,
     /// The members that were reported as leader, by term.
     pub(super) leaders: BTreeMap<u64, BTreeSet<u64>>,

@@ -421,6 +421,7 @@ mod tests {
         let request = |at_us, answered| ServiceRequestRecord {
             node: Some(1),
             at_us,
+            done_us: at_us,
             answered,
         };
         let requests = [

@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::Context as _;
+use bulkhead_proto::timeouts::Timeouts;
 use rand::rngs::SmallRng;
 use rand::{Rng as _, SeedableRng as _};
 use serde::{Deserialize, Deserializer, Serialize, de};
@@ -118,6 +119,9 @@ pub struct Scenario {
     /// The size of the cluster, if a new one is created.
     #[serde(default)]
     pub(crate) cluster: ClusterSize,
+    /// The timeouts of the cluster, if a new one is created in network namespaces.
+    #[serde(default)]
+    pub(crate) timeouts: TimeoutPreset,
     /// The seed for all random choices.
     #[serde(default)]
     pub(super) seed: u64,
@@ -132,6 +136,26 @@ pub struct Scenario {
     pub(crate) schedule: Vec<ScheduledFault>,
     #[serde(default)]
     pub(super) expect: Expect,
+}
+
+/// The election and node timeouts of a new cluster.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub(crate) enum TimeoutPreset {
+    /// The shortest allowed timeouts, with which even a short fault causes a failover.
+    #[default]
+    Shortest,
+    /// The timeouts that `cluster init` sets by default.
+    Production,
+}
+
+impl TimeoutPreset {
+    pub(crate) fn values(self) -> Timeouts {
+        match self {
+            Self::Shortest => Timeouts::SHORTEST,
+            Self::Production => Timeouts::DEFAULT,
+        }
+    }
 }
 
 /// The number of nodes in a cluster.
@@ -202,7 +226,7 @@ fn default_port() -> Port {
 impl Service {
     /// Returns a service that runs the built-in test web server. The service gets a random secret, which the
     /// run searches for to detect leaks.
-    fn probe(name: &str) -> Self {
+    pub(super) fn probe(name: &str) -> Self {
         Self {
             name: name.to_owned(),
             image: ServiceImageSource::Probe,
@@ -299,6 +323,7 @@ impl Scenario {
         (vault.replicas, vault.publish, vault.pinned) = (1, None, true);
         Self {
             name: plan.to_string(),
+            timeouts: plan.timeouts(),
             seed,
             length: ScenarioDuration(length),
             services: vec![Service::probe("web"), vault],
@@ -521,6 +546,7 @@ mod tests {
     const COMPLETE_SCENARIO: &str = "
 name: a whole one
 cluster: {managers: 5, workers: 3}
+timeouts: production
 seed: 7
 length: 1m
 services:
@@ -537,6 +563,7 @@ expect: {success_rate: 99.5%, recovery: 2s, restarts: 0}
     fn scenario_file_with_all_sections_is_parsed() {
         let scenario = parse(COMPLETE_SCENARIO).expect("the scenario is valid");
         assert_eq!((scenario.cluster.managers, scenario.cluster.workers), (5, 3));
+        assert_eq!(scenario.timeouts.values(), Timeouts::DEFAULT);
         assert_eq!(scenario.length.0, Duration::from_secs(60));
         assert_eq!(
             scenario.services[1].image,
@@ -557,6 +584,14 @@ expect: {success_rate: 99.5%, recovery: 2s, restarts: 0}
             "the schedule depends only on the seed"
         );
         assert!(scenario.schedule.is_sorted_by_key(|scheduled| scheduled.at));
+    }
+
+    #[test]
+    fn example_scenarios_are_valid() {
+        let directory = concat!(env!("CARGO_MANIFEST_DIR"), "/scenarios");
+        for entry in std::fs::read_dir(directory).expect("list the scenarios") {
+            Scenario::read(&entry.expect("read the entry").path()).expect("the scenario is valid");
+        }
     }
 
     #[test]

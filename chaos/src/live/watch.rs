@@ -94,9 +94,10 @@ pub(super) async fn tasks(mut managers: ManagerClients, services: Vec<String>, r
         let Ok(mut control) = managers.control(turn % managers.count()) else {
             return;
         };
+        let requested_us = record.now_us();
         if let Some(mut tasks) = tasks_of(&mut control, &services).await {
             tasks.retain(is_running);
-            record_running(&mut record.observations(), &tasks, record.now_us());
+            record_running(&mut record.observations(), &tasks, requested_us, record.now_us());
             for service in &services {
                 let service_tasks = tasks.iter().filter(|task| task.service_name == *service);
                 let backends: BTreeSet<usize> = service_tasks.filter_map(node_of).collect();
@@ -114,12 +115,16 @@ pub(super) async fn tasks(mut managers: ManagerClients, services: Vec<String>, r
     }
 }
 
-/// Records that `tasks` are running and that all other tasks have stopped.
-fn record_running(observed: &mut ClusterObservations, tasks: &[ListItem], now: u64) {
+/// Records that `tasks` are running and that all other tasks have stopped. The list was requested at
+/// `requested_us`.
+fn record_running(observed: &mut ClusterObservations, tasks: &[ListItem], requested_us: u64, now: u64) {
+    let absent_us = std::mem::replace(&mut observed.tasks_requested_us, requested_us);
     for (listed, task) in tasks.iter().filter_map(|item| Some((item, item.of::<Task>()?))) {
+        let known = observed.runs.get(&task.id);
         let run = TaskRun {
             service: listed.service_name.clone(),
             node: listed.node_name.clone(),
+            absent_us: known.map_or(absent_us, |run| run.absent_us),
             seen_us: now,
             gone_us: None,
         };
@@ -163,13 +168,14 @@ mod tests {
     #[test]
     fn chaos_observer_marks_a_task_as_gone_when_the_cluster_stops_listing_it() {
         let mut observed = ClusterObservations::default();
-        record_running(&mut observed, &[summary(1), summary(2)], 10);
-        record_running(&mut observed, &[summary(2)], 20);
-        record_running(&mut observed, &[summary(2)], 30);
+        record_running(&mut observed, &[summary(1), summary(2)], 9, 10);
+        record_running(&mut observed, &[summary(2)], 19, 20);
+        record_running(&mut observed, &[summary(2), summary(3)], 29, 30);
         let one = &observed.runs[&vec![1; 16]];
         assert_eq!((one.seen_us, one.gone_us), (10, Some(20)));
         let other = &observed.runs[&vec![2; 16]];
         assert_eq!((other.seen_us, other.gone_us), (30, None));
+        assert_eq!((other.absent_us, observed.runs[&vec![3; 16]].absent_us), (0, 19));
     }
 
     #[test]

@@ -35,6 +35,8 @@ const CONTENDERS: u64 = 3;
 /// The delay between one client's operations.
 const OPERATION_INTERVAL: Duration = Duration::from_millis(20);
 const CLIENTS_PER_SERVICE: usize = 2;
+/// The timeout of requests in a run with latency, where one request takes several round trips between nodes.
+const LATENCY_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The kinds and names of the objects that a run created. Only these are removed from an existing cluster.
 pub(super) type CreatedObjects = Vec<(Kind, String)>;
@@ -181,8 +183,18 @@ pub(super) fn clients(
     record: &Arc<LiveRunRecorder>,
 ) -> anyhow::Result<JoinSet<()>> {
     let mut clients = JoinSet::new();
+    let has_latency = scenario
+        .schedule
+        .iter()
+        .any(|scheduled| scheduled.fault.adds_latency());
+    let min_timeout = if has_latency {
+        LATENCY_TIMEOUT
+    } else {
+        Duration::ZERO
+    };
     for number in 0..=CONTENDERS {
         let mut client = ControlApiClient::new(number, scenario.seed, cluster.client()?, &record.history);
+        client.min_timeout = min_timeout;
         clients.spawn(async move {
             loop {
                 match number {
@@ -204,7 +216,12 @@ pub(super) fn clients(
         .filter_map(|service| Some((service, service.publish?)))
     {
         for _ in 0..CLIENTS_PER_SERVICE {
-            clients.spawn(load::send_requests(service.clone(), port.0, record.clone()));
+            clients.spawn(load::send_requests(
+                service.clone(),
+                port.0,
+                min_timeout,
+                record.clone(),
+            ));
         }
     }
     Ok(clients)

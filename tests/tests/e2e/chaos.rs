@@ -67,6 +67,37 @@ fn short_chaos_run_with_mixed_faults_passes_and_leaks_no_resources() {
 }
 
 #[test]
+fn tolerated_faults_cause_no_election_restart_or_failed_request() {
+    if !may_run() {
+        return;
+    }
+    let directory = tempfile::tempdir().expect("create a temporary directory");
+    let scenario = directory.path().join("scenario.yml");
+    std::fs::write(
+        &scenario,
+        "name: tolerated\nlength: 14s\ntimeouts: production\n\
+         services: [{name: web, image: probe, replicas: 2, publish: 8080}]\n\
+         faults: [{at: 1s, fault: pause, target: leader, for: 500ms}, {at: 3s, fault: latency, for: 5s},\n  \
+         {at: 9s, fault: isolate, target: worker, for: 4s}]\n",
+    )
+    .expect("written");
+    let line = format!("run {}", scenario.display());
+    let ran = CommandOutput::run(&mut campaign(directory.path(), &line), b"");
+    assert_eq!(ran.code, 0, "{}", ran.describe());
+    let text = std::fs::read_to_string(directory.path().join("report/report.json")).expect("a report");
+    let report: serde_json::Value = serde_json::from_str(&text).expect("JSON");
+    let rules = report["rules"].as_array().expect("a list");
+    for rule in [
+        "no-needless-elections",
+        "no-needless-failures",
+        "tasks-keep-running",
+    ] {
+        let has_passed = |entry: &serde_json::Value| entry["rule"] == rule && entry["status"] == "pass";
+        assert!(rules.iter().any(has_passed), "{rule}: {text}");
+    }
+}
+
+#[test]
 fn cleanup_reverts_changes_of_killed_fault_injector() {
     if !may_run() {
         return;
