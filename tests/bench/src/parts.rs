@@ -2,13 +2,15 @@
 //! rows. A failed benchmark becomes an error row, and the others still run.
 
 mod calls;
+mod churn;
 mod connections;
+mod crash_loop;
 mod endure;
+mod failover;
 mod growth;
 mod hand_over;
 mod idle;
 mod image;
-mod kill;
 mod reconnect;
 mod remove;
 mod renew;
@@ -24,10 +26,12 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::Context as _;
+use bulkhead_proto::timeouts::Timeouts;
 use bulkhead_simulated_worker::{SimulatedWorker, join_all};
 use clap::ValueEnum;
 use tokio::time::timeout;
 
+use self::failover::LeaderFault;
 use crate::report::{BenchmarkReport, BenchmarkResultRow};
 use crate::system::BackgroundLoad;
 use bulkhead_harness::{TestCluster, TestClusterConfig, TestNetworkKind};
@@ -52,6 +56,8 @@ pub(crate) enum BenchmarkKind {
     Worker,
     /// Recovery after the leader is killed
     Kill,
+    /// Recovery after the leader goes silent
+    Silence,
     /// Graceful shutdown of the leader
     HandOver,
     /// Node removal
@@ -62,6 +68,8 @@ pub(crate) enum BenchmarkKind {
     Decide,
     /// 1,000 simulated workers get 30 tasks each
     Growth,
+    /// 1,000 simulated workers create, update and remove 30,000 tasks
+    Churn,
     /// Certificate renewal and root rotation with 1,000 workers
     Renew,
     /// Reconnection of 1,000 workers after the leader is killed
@@ -74,13 +82,16 @@ pub(crate) enum BenchmarkKind {
     Start,
     /// Half an hour of writes at 90% of the maximum rate; runs only if requested
     Endure,
+    /// A manager's memory during 20,000 starts of crashing tasks; runs only if requested
+    CrashLoop,
 }
 
 impl BenchmarkKind {
     /// Returns the benchmarks that run by default.
     pub(crate) fn defaults() -> Vec<Self> {
         let all = Self::value_variants().iter().copied();
-        all.filter(|part| *part != Self::Endure).collect()
+        all.filter(|part| ![Self::Endure, Self::CrashLoop].contains(part))
+            .collect()
     }
 }
 
@@ -100,6 +111,13 @@ async fn fleet(
             .context("a simulated worker did not open its session in time")??;
     }
     Ok(fleet)
+}
+
+/// Starts `count` simulated workers, whose sessions are spread evenly over the managers.
+async fn spread_fleet(cluster: &TestCluster, count: usize) -> anyhow::Result<Vec<SimulatedWorker>> {
+    let managers = cluster.managers.iter();
+    let lists: Vec<Vec<String>> = managers.map(|manager| vec![manager.address.clone()]).collect();
+    fleet(cluster, &lists, count).await
 }
 
 /// The command-line options.
@@ -144,11 +162,14 @@ impl BenchmarkRun {
             BenchmarkKind::Calls => Box::pin(calls::measure(self)).await,
             BenchmarkKind::Image => Box::pin(image::measure(self)).await,
             BenchmarkKind::Worker => Box::pin(worker::measure(self)).await,
-            BenchmarkKind::Kill => Box::pin(kill::measure(self)).await,
+            BenchmarkKind::Kill => Box::pin(failover::measure(self, LeaderFault::Kill)).await,
+            BenchmarkKind::Silence => Box::pin(failover::measure(self, LeaderFault::Silence)).await,
             BenchmarkKind::HandOver => Box::pin(hand_over::measure(self)).await,
             BenchmarkKind::Remove => Box::pin(remove::measure(self)).await,
             BenchmarkKind::Decide => tools::decide().await,
             BenchmarkKind::Growth => Box::pin(growth::measure(self)).await,
+            BenchmarkKind::Churn => Box::pin(churn::measure(self)).await,
+            BenchmarkKind::CrashLoop => Box::pin(crash_loop::measure(self)).await,
             BenchmarkKind::Renew => Box::pin(renew::measure(self)).await,
             BenchmarkKind::Rotate => Box::pin(rotate::measure(self)).await,
             BenchmarkKind::Reconnect => Box::pin(reconnect::measure(self)).await,
@@ -187,7 +208,18 @@ impl BenchmarkRun {
             prefix: "bulkhead-bench.",
             network: TestNetworkKind::Loopback(self.options.subnet.clone()),
             disk: None,
+            timeouts: Timeouts::SHORTEST,
         }
+    }
+
+    /// Stops the current cluster, and starts one that has the default timeouts instead of the shortest.
+    async fn production_cluster(&mut self, managers: u8, workers: u8) -> anyhow::Result<TestCluster> {
+        self.cluster = None;
+        let config = TestClusterConfig {
+            timeouts: Timeouts::DEFAULT,
+            ..self.cluster_config()
+        };
+        Ok(TestCluster::up(&config, managers, workers).await?.0)
     }
 
     /// Returns `quick` in quick mode, and `full` otherwise.

@@ -16,10 +16,11 @@ use tokio::time::{Instant, sleep_until};
 use super::write::{CONNECTIONS, VALUE_BYTES, connect};
 use super::{BenchmarkRun, write};
 use crate::load::{LoadParameters, RequestSender, round};
+use crate::outage::term;
 use crate::report::{BenchmarkResultRow, MeasurementUnit};
 use crate::samples::SampleStatistics;
+use bulkhead_harness::TestCluster;
 use bulkhead_harness::client::{create, new_id, secret};
-use bulkhead_harness::{TestCluster, status};
 
 /// The number of clients, which is enough to saturate the cluster.
 const CLIENTS: u32 = 64;
@@ -179,11 +180,6 @@ pub(super) async fn measure(bench: &mut BenchmarkRun) -> anyhow::Result<Vec<Benc
         }
         .with_summary(&summary, MeasurementUnit::Millis),
     ])
-}
-
-async fn term(cluster: &TestCluster, manager: usize) -> anyhow::Result<u64> {
-    let mut control = cluster.operator()?.control(&cluster.managers[manager].address)?;
-    Ok(status(&mut control).await?.term)
 }
 
 fn pids(cluster: &TestCluster) -> anyhow::Result<Vec<u32>> {

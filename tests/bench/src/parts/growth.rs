@@ -10,20 +10,15 @@ use crate::samples::SampleStatistics;
 use bulkhead_harness::TestCluster;
 
 /// The number of simulated workers. They open real sessions and send real status reports, but run no tasks.
-const FLEET: usize = 1_000;
-const TASKS_PER_WORKER: usize = 30;
+pub(super) const FLEET: usize = 1_000;
+pub(super) const TASKS_PER_WORKER: usize = 30;
 
 /// Measures the time from service creation until simulated workers report all tasks as running.
 pub(super) async fn measure(bench: &mut BenchmarkRun) -> anyhow::Result<Vec<BenchmarkResultRow>> {
     let (count, runs) = (bench.times(FLEET, 30), bench.times(5, 1));
     bench.cluster = None;
     let (cluster, _) = TestCluster::up(&bench.cluster_config(), 3, 0).await?;
-    let each: Vec<Vec<String>> = cluster
-        .managers
-        .iter()
-        .map(|manager| vec![manager.address.clone()])
-        .collect();
-    let fleet = super::fleet(&cluster, &each, count).await?;
+    let fleet = super::spread_fleet(&cluster, count).await?;
     cluster.pack_probe(IMAGE).await?;
     let leader = cluster.leader().await?;
     let mut control = cluster.operator()?.control(&cluster.managers[leader].address)?;

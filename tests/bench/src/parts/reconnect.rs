@@ -1,21 +1,13 @@
 //! Reconnection of a large fleet after the leader is killed.
 
-use std::collections::BTreeSet;
 use std::time::Duration;
 
 use anyhow::Context as _;
 use bulkhead_harness::TestCluster;
-use bulkhead_harness::client::Control;
 use bulkhead_proto::timeouts::Timeouts;
-use bulkhead_proto::wire::{
-    Kind, NodeStatus, Role, WatchRequest, WatchResponse, event::Change, object::Object as Any,
-};
 use bulkhead_simulated_worker::SimulatedWorker;
 use futures::future::try_join_all;
-use tokio::sync::oneshot;
-use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout};
-use tonic::Streaming;
 
 use super::BenchmarkRun;
 use crate::outage;
@@ -36,7 +28,7 @@ pub(super) async fn measure(bench: &mut BenchmarkRun) -> anyhow::Result<Vec<Benc
     let leader = cluster.leader().await?;
     let mut fleet = fleet_at_leader(&cluster, leader, count).await?;
     let mut control = outage::connect_to_others(&cluster, leader).await?.swap_remove(0);
-    let (all_back, downs) = watch_downs(&mut control).await?;
+    let (all_back, downs) = outage::watch_downs(&mut control).await?;
     let before: Vec<usize> = fleet.iter().map(SimulatedWorker::session_count).collect();
     let start = Instant::now();
     cluster.managers[leader].kill()?;
@@ -77,48 +69,4 @@ async fn fleet_at_leader(
     let lists = [[others[0], others[1]], [others[1], others[0]]];
     let lists = lists.map(|[next, last]| [leader, next, last].map(address).to_vec());
     super::fleet(cluster, &lists, count).await
-}
-
-/// Counts the workers that the managers mark as down. Stops when the other end of the stop channel is
-/// dropped.
-async fn watch_downs(
-    control: &mut Control,
-) -> anyhow::Result<(oneshot::Sender<()>, JoinHandle<anyhow::Result<usize>>)> {
-    let request = WatchRequest {
-        kinds: vec![Kind::Node.into()],
-        ..WatchRequest::default()
-    };
-    let mut stream = control.watch(request).await?.into_inner();
-    stream
-        .message()
-        .await?
-        .context("the manager closed the watch stream unexpectedly")?; // this message confirms the watch
-    let (end, mut ended) = oneshot::channel();
-    let counting = tokio::spawn(async move {
-        let mut downs = BTreeSet::new();
-        loop {
-            let message = tokio::select! {
-                biased;
-                message = next(&mut stream) => message?,
-                _ = &mut ended => return Ok(downs.len()),
-            };
-            for event in message.events {
-                if let Some(Change::Put(object)) = event.change
-                    && let Some(Any::Node(node)) = object.object
-                    && node.role() == Role::Worker
-                    && node.status() == NodeStatus::Down
-                {
-                    downs.insert(node.id);
-                }
-            }
-        }
-    });
-    Ok((end, counting))
-}
-
-async fn next(stream: &mut Streaming<WatchResponse>) -> anyhow::Result<WatchResponse> {
-    stream
-        .message()
-        .await?
-        .context("the manager closed the watch stream unexpectedly")
 }

@@ -13,7 +13,7 @@ use tonic::Streaming;
 use bulkhead_harness::client::{Control, new_id, poll_until};
 
 /// The time limit for tasks to start or stop, which is far longer than they need.
-const TASK_TIMEOUT: Duration = Duration::from_secs(60);
+const TASK_TIMEOUT: Duration = Duration::from_secs(180);
 /// The image of `bulkhead-probe`, the test web server that benchmark tasks run.
 pub(super) const IMAGE: &str = "bench:1";
 

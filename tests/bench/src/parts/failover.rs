@@ -1,56 +1,86 @@
-//! Write recovery after the leader is killed.
+//! Write recovery after the leader is killed or goes silent, with the default timeouts.
 
 use std::time::Duration;
 
 use anyhow::{Context as _, bail};
 use bulkhead_proto::wire::Role;
+use nix::sys::signal::Signal;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::BenchmarkRun;
 use crate::outage;
 use crate::report::{BenchmarkResultRow, MeasurementUnit};
 use crate::samples::SampleStatistics;
-use bulkhead_harness::TestCluster;
 use bulkhead_harness::client::{create, secret};
+use bulkhead_harness::{TestCluster, send_signal};
 
 /// The timeout of one attempt. A manager responds much sooner, even when there is no leader.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(5);
 /// The delay between attempts, which prevents a retry storm.
 const RETRY_DELAY: Duration = Duration::from_millis(5);
+/// The time between a recovery and the next failure, in which the managers reconnect to each other.
+const STABLE_TIME: Duration = Duration::from_secs(1);
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Measures the time from `kill -9` of the leader until a new write is acknowledged. The client retries the
+/// The way in which the leader fails.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum LeaderFault {
+    /// The process is killed, so the kernel closes its connections.
+    Kill,
+    /// The process is stopped, so its connections stay open and the other managers must wait for a timeout.
+    Silence,
+}
+
+/// Measures the time from the leader's failure until a new write is acknowledged. The client retries the
 /// write on the other two managers in turn, over established connections.
-pub(super) async fn measure(bench: &mut BenchmarkRun) -> anyhow::Result<Vec<BenchmarkResultRow>> {
-    let count = bench.times(50, 3);
-    let cluster = bench.cluster().await?;
+pub(super) async fn measure(
+    bench: &mut BenchmarkRun,
+    fault: LeaderFault,
+) -> anyhow::Result<Vec<BenchmarkResultRow>> {
+    let count = bench.times(30, 5);
+    let mut cluster = bench.production_cluster(3, 0).await?;
     let mut times = Vec::new();
     for _ in 0..count {
-        times.push(kill_leader(cluster).await?);
+        sleep(STABLE_TIME).await;
+        times.push(fail_leader(&mut cluster, fault).await?);
     }
     let summary = SampleStatistics::of_times(&times)
         .context("the benchmark completed no runs, so there is no result")?;
     let all: Vec<f64> = times.iter().map(|time| time.as_secs_f64() * 1e3).collect();
-    Ok(vec![
-        BenchmarkResultRow {
+    let row = match fault {
+        LeaderFault::Kill => BenchmarkResultRow {
             what: "kill -9 of the leader → next acknowledged write".into(),
             swarmkit: "15.4 s",
             goal: "p50 ≤ 250 ms, p99 ≤ 600 ms",
             reached: Some(summary.p50 <= 250.0 && summary.p99 <= 600.0),
+            ..BenchmarkResultRow::default()
+        },
+        LeaderFault::Silence => BenchmarkResultRow {
+            what: "the leader goes silent (SIGSTOP) → next acknowledged write".into(),
+            goal: "p50 ≤ 2 s",
+            reached: Some(summary.p50 <= 2_000.0),
+            ..BenchmarkResultRow::default()
+        },
+    };
+    Ok(vec![
+        BenchmarkResultRow {
             against: format!("max {}", MeasurementUnit::Millis.format(summary.max)),
             figures: serde_json::json!({ "milliseconds": summary, "each": all }),
-            ..BenchmarkResultRow::default()
+            ..row
         }
         .with_summary(&summary, MeasurementUnit::Millis),
     ])
 }
 
-async fn kill_leader(cluster: &mut TestCluster) -> anyhow::Result<Duration> {
+async fn fail_leader(cluster: &mut TestCluster, fault: LeaderFault) -> anyhow::Result<Duration> {
     let leader = cluster.leader().await?;
     let mut others = outage::connect_to_others(cluster, leader).await?;
     let write = secret(vec![0xA5; 1_024])?;
     let start = Instant::now();
-    cluster.managers[leader].kill()?;
+    match fault {
+        LeaderFault::Kill => cluster.managers[leader].kill()?,
+        LeaderFault::Silence => send_signal(cluster.managers[leader].pid()?, Signal::SIGSTOP),
+    }
     let mut last = None;
     let took = 'acknowledged: loop {
         for control in &mut others {
@@ -68,6 +98,14 @@ async fn kill_leader(cluster: &mut TestCluster) -> anyhow::Result<Duration> {
             );
         }
     };
-    outage::restart_node(cluster, Role::Manager, leader).await?;
+    match fault {
+        LeaderFault::Kill => {
+            outage::restart_node(cluster, Role::Manager, leader).await?;
+        }
+        LeaderFault::Silence => {
+            send_signal(cluster.managers[leader].pid()?, Signal::SIGCONT);
+            cluster.ready().await?;
+        }
+    }
     Ok(took)
 }
