@@ -75,8 +75,8 @@ golden: setup
 	BULKHEAD_BIN="$(DEBUG)" bash tests/hosts/golden.sh create
 
 # Simulates Raft replicas with SEEDS seeds and whole daemons with 100. As root, it also injects all fault types into a real
-# cluster for MINUTES. It finishes within 15 minutes. It uses the debug build, because an optimized build takes longer than all
-# the rest. Reports are written to chaos-report/ and its subdirectories wire and live.
+# cluster for MINUTES, and tolerated faults for two. It finishes within 15 minutes. It uses the debug build, because an optimized
+# build takes longer than all the rest. Reports are written to chaos-report/ and its subdirectories wire, live and tolerated.
 SEEDS ?= 1000
 MINUTES ?= 3
 chaos: setup
@@ -85,6 +85,7 @@ chaos: setup
 	"$(DEBUG)/bulkhead-chaos" sim --seeds $(SEEDS)
 	"$(DEBUG)/bulkhead-chaos" sim --seeds 100 --level wire --report chaos-report/wire
 	if [ "$$(id -u)" = 0 ]; then "$(DEBUG)/bulkhead-chaos" live --minutes $(MINUTES) --report chaos-report/live; \
+	"$(DEBUG)/bulkhead-chaos" live --plan tolerated --minutes 2 --report chaos-report/tolerated; \
 	else echo "tests on real clusters need root: sudo make chaos" >&2; fi
 
 # Runs consecutive chaos campaigns on real clusters for HOURS, each with its own seed, and stops at the first failure.
