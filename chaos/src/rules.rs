@@ -53,8 +53,6 @@ pub(crate) enum InvariantRule {
     NodesRejoin,
     /// A task keeps running unless its worker crashes, is drained, or is silent for the node timeout.
     TasksKeepRunning,
-    /// The leader changes only if a fault takes away the leader or the quorum.
-    NoNeedlessElections,
     /// A request to a manager or to a service fails only if a fault requires it.
     NoNeedlessFailures,
     /// A secret's value is in no file, log or packet, and in no process that does not need it.
@@ -116,7 +114,7 @@ impl InvariantRule {
             Self::NoPanic => (ALL, "consensus does not panic"),
             Self::CrashRecovery => (ALL, "a daemon can restart from the state on its disk"),
             Self::NoNeedlessElection => (
-                CORE,
+                CORE | LIVE,
                 "no election or failed write that the fault does not require",
             ),
             Self::FastFailover => (
@@ -133,7 +131,6 @@ impl InvariantRule {
             ),
             Self::NodesRejoin => (DAEMON_LEVELS, "every disconnected node rejoins automatically"),
             Self::TasksKeepRunning => (LIVE, "no task stops unless a fault requires it"),
-            Self::NoNeedlessElections => (LIVE, "no election happens unless a fault requires it"),
             Self::NoNeedlessFailures => (LIVE, "no request fails unless a fault requires it"),
             Self::NoSecretLeaks => (LIVE, "a secret's value is exposed only to its tasks"),
             Self::NoResourceLeaks => (LIVE, "removing the cluster leaks no resources"),

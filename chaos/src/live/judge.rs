@@ -191,7 +191,7 @@ impl LiveRunResult {
         self.untested_if(
             is_shortened,
             &[
-                InvariantRule::NoNeedlessElections,
+                InvariantRule::NoNeedlessElection,
                 InvariantRule::NoNeedlessFailures,
             ],
         );
@@ -334,7 +334,7 @@ mod tests {
             run.check_disruptions(&ClientHistoryData::default(), timeouts, &[]);
             assert_eq!(run.violations.len(), usize::from(is_judged));
             assert_eq!(
-                run.untested.contains(&InvariantRule::NoNeedlessElections),
+                run.untested.contains(&InvariantRule::NoNeedlessElection),
                 !is_judged
             );
         }

@@ -130,7 +130,7 @@ impl<'a> RequiredDisruptions<'a> {
                 name(old),
                 new.term
             );
-            let rule = InvariantRule::NoNeedlessElections;
+            let rule = InvariantRule::NoNeedlessElection;
             Some(InvariantViolation::new(rule, new.since_us, evidence))
         };
         self.leaders.windows(2).filter_map(violation).collect()

@@ -88,7 +88,7 @@ fn tolerated_faults_cause_no_election_restart_or_failed_request() {
     let report: serde_json::Value = serde_json::from_str(&text).expect("JSON");
     let rules = report["rules"].as_array().expect("a list");
     for rule in [
-        "no-needless-elections",
+        "no-needless-election",
         "no-needless-failures",
         "tasks-keep-running",
     ] {
