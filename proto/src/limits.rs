@@ -38,9 +38,16 @@ pub const MAX_ARGUMENT_BYTES: usize = 32 << 10;
 pub const MANAGER_PORT: u16 = 7443;
 /// Default port on which a worker accepts traffic from tasks on other nodes.
 pub const MESH_PORT: u16 = 7444;
-/// Validity of a task's certificate. While no manager is reachable, traffic between nodes continues for at
-/// most this long.
-pub const WORKLOAD_CERTIFICATE_VALIDITY: Duration = Duration::from_secs(3_600);
+/// Default validity of the certificates with which proxies authenticate tasks and ingress traffic. While no
+/// manager is reachable, traffic between nodes continues for at least this long, minus the renewal interval.
+pub const TASK_CERTIFICATE_VALIDITY: Duration = Duration::from_secs(25 * 3_600);
+/// Allowed range for the validity of task certificates.
+pub const TASK_CERTIFICATE_VALIDITY_RANGE: RangeInclusive<Duration> =
+    Duration::from_secs(3_600)..=Duration::from_secs(30 * 86_400);
+/// Validity of a certificate from the Workload API. It is short because the application holds the key.
+pub const APPLICATION_CERTIFICATE_VALIDITY: Duration = Duration::from_secs(3_600);
+/// Age at which a proxy renews a task certificate or a certificate from the Workload API.
+pub const WORKLOAD_RENEWAL_INTERVAL: Duration = Duration::from_secs(1_800);
 /// Maximum number of task keys that a manager certifies per request. A worker with more sends several
 /// requests.
 pub const MAX_TASK_KEYS: usize = 256;
@@ -276,6 +283,13 @@ pub const MAX_RETAINED_SLOTS: usize = 16;
 pub const UNPLACEABLE_TIMEOUT: Duration = Duration::from_secs(10);
 /// An unreferenced blob is deleted after this time.
 pub const BLOB_GRACE: Duration = Duration::from_secs(3_600);
+/// Default time after which the managers delete a pulled image that no service refers to.
+pub const PULLED_IMAGE_RETENTION: Duration = Duration::from_secs(7 * 86_400);
+/// Allowed range for the retention of unused images.
+pub const IMAGE_RETENTION_RANGE: RangeInclusive<Duration> =
+    Duration::from_secs(3_600)..=Duration::from_secs(3_653 * 86_400);
+/// The image retention, in milliseconds, that stands for "never delete".
+pub const KEEP_IMAGES_FOREVER_MS: u64 = u64::MAX;
 /// Size of the log that a worker keeps per task, split over two files.
 pub const TASK_LOG_BYTES: u64 = 16 << 20;
 /// Maximum number of services in a network. Every node that runs one of these services receives the endpoints

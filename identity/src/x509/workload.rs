@@ -1,5 +1,4 @@
-//! Workload identity: the SPIFFE certificate (X.509-SVID) that a task presents to other tasks, valid for an
-//! hour.
+//! Workload identity: the SPIFFE certificate (X.509-SVID) that a task presents to other tasks.
 //!
 //! It names a service and one of its tasks. Its issuer is not a cluster root, so no manager RPC accepts it,
 //! and node certificates are not accepted here. The proxy on the task's node holds the key; the task never
@@ -269,7 +268,6 @@ pub use authority::WorkloadCertIssuer;
 /// The CA that issues workload certificates. Only managers use it.
 #[cfg(any(test, feature = "authority"))]
 mod authority {
-    use bulkhead_proto::limits::WORKLOAD_CERTIFICATE_VALIDITY;
     use rcgen::{DnType, ExtendedKeyUsagePurpose, KeyPair, PKCS_ED25519, SanType};
     use ring::hkdf::{HKDF_SHA256, Salt};
     use rustls_pki_types::PrivatePkcs8KeyDer;
@@ -332,7 +330,7 @@ mod authority {
             &self.der
         }
 
-        /// Issues a certificate for a workload's key, valid for [`WORKLOAD_CERTIFICATE_VALIDITY`] from now.
+        /// Issues a certificate for a workload's key, valid for `validity` from now.
         ///
         /// # Errors
         /// Fails if the time is out of range or the workload belongs to another cluster.
@@ -341,16 +339,13 @@ mod authority {
             workload: &Workload,
             key: &PublicKey,
             now_ms: i64,
+            validity: Duration,
         ) -> Result<Vec<u8>, IssueError> {
             if workload.cluster != self.cluster {
                 return Err(IssueError::Cluster(self.cluster));
             }
             let from = now_ms.saturating_sub(BACKDATE_MS).max(0);
-            let mut leaf = base_params(
-                generate_serial()?,
-                from,
-                now_ms.saturating_add(millis(WORKLOAD_CERTIFICATE_VALIDITY)),
-            )?;
+            let mut leaf = base_params(generate_serial()?, from, now_ms.saturating_add(millis(validity)))?;
             let name = &mut leaf.distinguished_name;
             name.push(DnType::OrganizationName, workload.cluster.to_string());
             let id = match &workload.path {
@@ -390,7 +385,9 @@ mod tests {
         let key = Key::generate().expect("a key");
         let public = PublicKey::from_spki(&key.public()).expect("P-256");
         Svid {
-            certificate: issuer.issue(&workload, &public, at_ms).expect("issued"),
+            certificate: issuer
+                .issue(&workload, &public, at_ms, Duration::from_secs(3_600))
+                .expect("issued"),
             workload,
             key,
         }

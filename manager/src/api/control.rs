@@ -454,7 +454,9 @@ impl Service for Control {
         request: Request<wire::CreateImageRequest>,
     ) -> ControlResult<ChangeResponse> {
         let (actor, request) = split(request)?;
-        self.add_image(&actor, &request).await.map(Response::new)
+        self.add_image(&actor, &request, images::ImageOrigin::Loaded)
+            .await
+            .map(Response::new)
     }
 
     type PullImageStream = BoxStream<'static, Result<wire::PullImageResponse, Status>>;

@@ -12,6 +12,7 @@ mod desired_slots;
 mod dirty_slots;
 mod drain;
 mod enforcer;
+mod image_retention;
 pub(crate) mod outage;
 pub(crate) mod removal;
 mod replicated;
@@ -26,5 +27,6 @@ pub(crate) mod tests;
 
 pub(crate) use cleanup::{delete_expired, delete_unused_networks};
 pub(crate) use dirty_slots::DirtySlots;
+pub(crate) use image_retention::plan as plan_image_retention;
 pub(crate) use replicated::{can_overlap_when_moved, plan};
 pub(crate) use secret_rotation::{is_replaced, plan as plan_secret_rotation};

@@ -4,11 +4,11 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bulkhead_identity::x509::csr::PublicKey;
-use bulkhead_identity::x509::workload::Workload;
+use bulkhead_identity::x509::workload::{Workload, WorkloadPath};
 use bulkhead_platform::environment::blocking;
 use bulkhead_platform::rate_limit::{KeyedRateLimiter, Rate};
 use bulkhead_platform::sync::lock;
-use bulkhead_proto::wire::{CertifyTasksRequest, CertifyTasksResponse, TaskKey};
+use bulkhead_proto::wire::{CertifyTasksRequest, CertifyTasksResponse, ClusterSettings, TaskKey};
 use bulkhead_proto::{ClusterId, Code, NodeId, limits};
 use tokio::sync::Semaphore;
 use tonic::Status;
@@ -99,7 +99,8 @@ fn sign(
             path: authorized_identity(&state, node, task_key)?,
         };
         let key = PublicKey::from_spki(&task_key.public_key).ok()?;
-        issuer.issue(&workload, &key, now).ok()
+        let validity = validity(&workload.path, &cluster.settings.unwrap_or_default());
+        issuer.issue(&workload, &key, now, validity).ok()
     };
     let certificates = request.tasks.iter().map(certificate);
     Ok(CertifyTasksResponse {
@@ -108,9 +109,56 @@ fn sign(
     })
 }
 
+/// Returns the validity of a new certificate for this identity.
+fn validity(identity: &WorkloadPath, settings: &ClusterSettings) -> Duration {
+    match (identity, settings.task_certificate_validity_ms) {
+        (WorkloadPath::Application { .. }, _) => limits::APPLICATION_CERTIFICATE_VALIDITY,
+        (WorkloadPath::Task { .. } | WorkloadPath::Ingress(_), 0) => limits::TASK_CERTIFICATE_VALIDITY,
+        (WorkloadPath::Task { .. } | WorkloadPath::Ingress(_), millis) => Duration::from_millis(millis),
+    }
+}
+
 #[cfg(test)]
 mod tests {
+    use bulkhead_proto::TaskId;
+
     use super::*;
+
+    const HOUR: Duration = Duration::from_secs(3_600);
+
+    fn mesh_identities() -> [WorkloadPath; 2] {
+        let task = WorkloadPath::Task {
+            service: "web".into(),
+            task: TaskId::from_bytes([1; 16]),
+        };
+        [task, WorkloadPath::Ingress(NodeId::from_bytes([2; 16]))]
+    }
+
+    #[test]
+    fn task_certificate_that_is_due_for_renewal_is_valid_for_another_day_by_default() {
+        for identity in mesh_identities() {
+            let validity = validity(&identity, &ClusterSettings::default());
+            assert!(
+                validity >= limits::WORKLOAD_RENEWAL_INTERVAL + 24 * HOUR,
+                "{identity:?}"
+            );
+        }
+    }
+
+    #[test]
+    fn validity_setting_does_not_apply_to_workload_api_certificates() {
+        let settings = ClusterSettings {
+            task_certificate_validity_ms: 7_200_000,
+            ..Default::default()
+        };
+        for identity in mesh_identities() {
+            assert_eq!(validity(&identity, &settings), 2 * HOUR);
+        }
+        let application = WorkloadPath::Application {
+            service: "web".into(),
+        };
+        assert_eq!(validity(&application, &settings), HOUR);
+    }
 
     #[test]
     fn worker_that_floods_certificate_requests_is_rate_limited_without_affecting_other_workers() {

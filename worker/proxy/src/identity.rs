@@ -7,7 +7,7 @@ use bulkhead_identity::x509::workload::{
 };
 use bulkhead_identity::{Key, KeyError};
 use bulkhead_platform::sync::lock;
-use bulkhead_proto::limits::{MAX_TASK_KEYS, WORKLOAD_CERTIFICATE_VALIDITY};
+use bulkhead_proto::limits::{MAX_TASK_KEYS, WORKLOAD_RENEWAL_INTERVAL};
 use bulkhead_proto::wire::from_proxy::Message as FromProxy;
 use bulkhead_proto::wire::to_proxy::Message as ToProxy;
 use bulkhead_proto::wire::{CertifyTasksRequest, TaskKey};
@@ -137,7 +137,7 @@ impl WorkloadIdentityStore {
         };
         for part in missing.chunks(MAX_TASK_KEYS) {
             let issued = self.certify(part, &self.proxy_requests).await?;
-            let renew_at = Instant::now() + WORKLOAD_CERTIFICATE_VALIDITY / 2;
+            let renew_at = Instant::now() + WORKLOAD_RENEWAL_INTERVAL;
             let callers = part.iter().map(|(caller, _)| *caller);
             let issued = callers.zip(issued).filter_map(|(caller, svid)| {
                 let svid = Arc::new(svid?);

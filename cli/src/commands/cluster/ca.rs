@@ -83,7 +83,8 @@ pub(crate) struct RotateCaArgs {
 /// Flags of `cluster update`.
 #[derive(Debug, Args)]
 #[command(group = clap::ArgGroup::new("settings").required(true).multiple(true)
-    .args(["cert_expiry", "autolock", "key_rotation", "election_timeout", "node_timeout", "lost_after"]))]
+    .args(["cert_expiry", "autolock", "key_rotation", "task_cert_expiry", "pulled_image_retention",
+        "loaded_image_retention", "election_timeout", "node_timeout", "lost_after"]))]
 pub(crate) struct ClusterUpdateArgs {
     /// Validity period of node certificates, from their next renewal: 5m to 365d
     #[arg(long, value_name = "DURATION", value_parser = duration_in(limits::CERTIFICATE_VALIDITY_RANGE))]
@@ -94,11 +95,30 @@ pub(crate) struct ClusterUpdateArgs {
     /// Rotation period of the key ring, which encrypts secrets and the root CA key: 1h to 3653d
     #[arg(long, value_name = "DURATION", value_parser = duration_in(limits::KEY_ROTATION_INTERVAL_RANGE))]
     key_rotation: Option<Duration>,
+    /// Validity period of task certificates, which limits how long traffic between nodes continues without a
+    /// manager: 1h to 30d [default: 25h]
+    #[arg(long, value_name = "DURATION", value_parser = duration_in(limits::TASK_CERTIFICATE_VALIDITY_RANGE))]
+    task_cert_expiry: Option<Duration>,
+    /// Delete an image that was pulled from a registry once no service has referred to it for this long: 1h to
+    /// 3653d [default: 7d]
+    #[arg(long, value_name = "DURATION|never", value_parser = parse_retention_ms)]
+    pulled_image_retention: Option<u64>,
+    /// Delete an image that was loaded or packed once no service has referred to it for this long: 1h to 3653d
+    /// [default: never]
+    #[arg(long, value_name = "DURATION|never", value_parser = parse_retention_ms)]
+    loaded_image_retention: Option<u64>,
     #[command(flatten)]
     timeouts: super::TimeoutFlags,
     /// Time for which a worker must be down before its tasks are replaced, unless their service sets its own [initially 0s]
     #[arg(long, value_name = "DURATION|never", value_parser = clap_parser(millis_or_never))]
     lost_after: Option<u64>,
+}
+
+fn parse_retention_ms(text: &str) -> Result<u64, String> {
+    match text {
+        "never" => Ok(limits::KEEP_IMAGES_FOREVER_MS),
+        _ => duration_in(limits::IMAGE_RETENTION_RANGE)(text).map(in_millis),
+    }
 }
 
 fn parse_on_off(text: &str) -> Result<bool, String> {
@@ -115,6 +135,9 @@ pub(super) async fn update(update: ClusterUpdateArgs, app: &mut CliInvocation<'_
         node_certificate_validity_ms: update.cert_expiry.map_or(0, in_millis),
         autolock: update.autolock,
         key_rotation_ms: update.key_rotation.map_or(0, in_millis),
+        task_certificate_validity_ms: update.task_cert_expiry.map_or(0, in_millis),
+        pulled_image_retention_ms: update.pulled_image_retention.unwrap_or(0),
+        loaded_image_retention_ms: update.loaded_image_retention.unwrap_or(0),
         election_timeout_ms: update.timeouts.election_timeout.map_or(0, in_millis),
         node_timeout_ms: update.timeouts.node_timeout.map_or(0, in_millis),
         lost_after_ms: update.lost_after,

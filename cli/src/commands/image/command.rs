@@ -304,6 +304,8 @@ impl PrintableObject for Image {
             "digest": digest(&self.manifest_digest),
             "config_digest": digest(&self.config_digest),
             "size": self.size,
+            "pulled": self.pulled,
+            "unused_since": (self.unused_since > 0).then(|| text::time(self.unused_since)),
             "layers": self.layers.iter().map(|layer| json!({
                 "digest": digest(&layer.digest), "size": layer.size, "media_type": layer.media_type,
             })).collect::<Vec<_>>(),

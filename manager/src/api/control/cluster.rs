@@ -63,6 +63,21 @@ pub(super) fn update(
         }
         new.settings.get_or_insert_default().key_rotation_ms = rotation;
     }
+    if let validity @ 1.. = request.task_certificate_validity_ms {
+        if !limits::TASK_CERTIFICATE_VALIDITY_RANGE.contains(&Duration::from_millis(validity)) {
+            let why = "the validity of task certificates must be 1 hour to 30 days";
+            return Err(check::invalid("task_certificate_validity_ms", why));
+        }
+        new.settings.get_or_insert_default().task_certificate_validity_ms = validity;
+    }
+    if let retention @ 1.. = request.pulled_image_retention_ms {
+        check_image_retention("pulled_image_retention_ms", retention)?;
+        new.settings.get_or_insert_default().pulled_image_retention_ms = retention;
+    }
+    if let retention @ 1.. = request.loaded_image_retention_ms {
+        check_image_retention("loaded_image_retention_ms", retention)?;
+        new.settings.get_or_insert_default().loaded_image_retention_ms = retention;
+    }
     let current = Timeouts::of(Some(cluster));
     let timeouts = current.updated(request.election_timeout_ms, request.node_timeout_ms);
     let timeouts = timeouts.map_err(|error| check::invalid("timeout", &error.to_string()))?;
@@ -80,6 +95,18 @@ pub(super) fn update(
         Some(true) | None => {}
     }
     Ok(new)
+}
+
+fn check_image_retention(field: &str, retention_ms: u64) -> Result<(), Status> {
+    let is_in_range = limits::IMAGE_RETENTION_RANGE.contains(&Duration::from_millis(retention_ms));
+    if is_in_range || retention_ms == limits::KEEP_IMAGES_FOREVER_MS {
+        Ok(())
+    } else {
+        Err(check::invalid(
+            field,
+            "the retention of unused images must be 1 hour to 10 years, or never",
+        ))
+    }
 }
 
 /// Rotates the autolock unlock key. The callback `renewed` returns the autolock state with a new key.

@@ -60,12 +60,22 @@ pub(super) fn image_error_status(image: impl std::fmt::Display, error: ImageErro
     error_status(code, tonic::Code::InvalidArgument, why, hint)
 }
 
+/// The source of a new image, which decides how long the managers keep it while it is unused.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum ImageOrigin {
+    /// The image's name refers to the registry that it was pulled from.
+    Pulled,
+    /// The cluster cannot obtain the image again by its name.
+    Loaded,
+}
+
 impl Control {
     /// Creates an image from blobs on this manager, after replicating them to a majority of the managers.
     pub(super) async fn add_image(
         &self,
         actor: &str,
         request: &CreateImageRequest,
+        origin: ImageOrigin,
     ) -> Result<ChangeResponse, Status> {
         let manifest = images::parse_digest(&request.manifest_digest)?;
         // Check for a name conflict before replicating anything.
@@ -78,6 +88,7 @@ impl Control {
                 self.registry.replicate(&blobs).await?;
                 image.id = new_id(&request.image_id)?.to_vec();
                 image.name = check::image_name(&request.name)?;
+                image.pulled = origin == ImageOrigin::Pulled;
                 Some(image)
             }
         };

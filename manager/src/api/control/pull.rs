@@ -12,6 +12,7 @@ use tokio::time::interval;
 use tonic::Status;
 
 use super::change::request_id;
+use super::images::ImageOrigin;
 use super::object::find;
 use super::{Control, check, cluster, images, registries};
 use crate::images::parse_digest;
@@ -31,10 +32,10 @@ pub(super) fn pull(
 ) -> Result<ProgressStream, Status> {
     request_id(&request.request_id)?;
     let exchange = exchange(&control, &request.reference)?;
-    let name = if request.name.is_empty() {
-        check::image_name(&request.reference)?
+    let (name, origin) = if request.name.is_empty() || request.name == request.reference {
+        (check::image_name(&request.reference)?, ImageOrigin::Pulled)
     } else {
-        check::image_name(&request.name)?
+        (check::image_name(&request.name)?, ImageOrigin::Loaded)
     };
     Ok(stream_progress(exchange.progress.clone(), async move {
         let taken = exchange.import().await;
@@ -46,7 +47,7 @@ pub(super) fn pull(
             manifest_digest: manifest.as_bytes().to_vec(),
             manifest_size: size,
         };
-        control.add_image(&actor, &create_request).await
+        control.add_image(&actor, &create_request, origin).await
     }))
 }
 

@@ -88,6 +88,7 @@ impl WorkQueue {
             (now_ms + 1..=now_ms + EXPIRY_SWEEP_INTERVAL_MS).contains(&self.next_sweep_ms);
         if std::mem::take(&mut self.changes.grants_changed) || !is_sweep_scheduled {
             plan = orchestrator::delete_expired(state, now_ms);
+            plan.append(orchestrator::plan_image_retention(state, now_ms));
             let latest = now_ms + EXPIRY_SWEEP_INTERVAL_MS;
             self.next_sweep_ms = plan.wake_at_ms.take().map_or(latest, |at| at.min(latest));
         }

@@ -6,7 +6,7 @@
 
 use crate::mesh::accept_loop;
 use crate::outbound::LocalTask;
-use bulkhead_proto::limits::WORKLOAD_CERTIFICATE_VALIDITY;
+use bulkhead_proto::limits::WORKLOAD_RENEWAL_INTERVAL;
 use bulkhead_proto::spiffe::spiffe_workload_api_server::{SpiffeWorkloadApi, SpiffeWorkloadApiServer};
 use bulkhead_proto::spiffe::{
     X509BundlesRequest, X509BundlesResponse, X509svid, X509svidRequest, X509svidResponse,
@@ -112,7 +112,7 @@ fn svid_stream(task: Arc<LocalTask>) -> impl Stream<Item = Result<X509svidRespon
         if !first {
             tokio::select! {
                 Ok(()) = issuer.changed() => {}
-                () = sleep(WORKLOAD_CERTIFICATE_VALIDITY / 2) => {}
+                () = sleep(WORKLOAD_RENEWAL_INTERVAL) => {}
             }
         }
         let response = issue_svid(&task).await;
@@ -207,7 +207,12 @@ mod tests {
                 };
                 let key = PublicKey::from_spki(&request.tasks[0].public_key).expect("a key");
                 let now = i64::try_from(SystemClock::start().wall_millis()).expect("a time");
-                let issued = issuer.issue(&workload, &key, now);
+                let issued = issuer.issue(
+                    &workload,
+                    &key,
+                    now,
+                    bulkhead_proto::limits::APPLICATION_CERTIFICATE_VALIDITY,
+                );
                 let _ = respond.send(ToProxy::Certified(CertifyTasksResponse {
                     certificates: vec![issued.expect("a certificate")],
                     issuers: vec![issuer.der().to_vec()],
