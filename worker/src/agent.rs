@@ -7,6 +7,7 @@ pub mod health;
 pub mod plan;
 pub mod records;
 pub mod reporter;
+mod restart;
 pub mod run;
 pub(crate) mod secrets;
 pub mod start;

@@ -7,8 +7,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bulkhead_proto::wire::{
-    AssignedSecret, AssignedTask, AssignedVolume, Assignments, DesiredState, Image, ServiceSpec, Task,
-    TaskStatus, UpstreamServices, Volume,
+    AssignedSecret, AssignedTask, AssignedVolume, Assignments, DesiredState, Image, RestartPolicy,
+    ServiceSpec, Task, TaskStatus, UpstreamServices, Volume,
 };
 use bulkhead_proto::{Digest, ImageId, NodeId, SecretId, TaskId, VolumeId};
 use bulkhead_raft::state::State;
@@ -26,7 +26,7 @@ const ID_BYTES: usize = 20;
 /// The tasks and related objects that a manager has already sent to a worker in the current session.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct SentAssignments {
-    tasks: BTreeMap<TaskId, TaskIntent>,
+    tasks: BTreeMap<TaskId, (TaskIntent, Option<RestartPolicy>)>,
     secrets: BTreeSet<SecretId>,
     images: BTreeSet<ImageId>,
     dropped_volumes: BTreeSet<VolumeId>,
@@ -156,12 +156,13 @@ pub fn plan(state: &State, node: NodeId, sent: &SentAssignments) -> AssignmentUp
             continue;
         };
         let wanted = task_intent(task);
-        update.sent.tasks.insert(id, wanted);
+        let entry = (wanted, restart_policy(state, task));
+        update.sent.tasks.insert(id, entry);
         if wanted.desired < i32::from(DesiredState::Shutdown) {
             images.extend(images_of(state, spec));
             update.sent.secrets.extend(secrets(state, task, spec));
         }
-        if sent.tasks.get(&id) != Some(&wanted) {
+        if sent.tasks.get(&id) != Some(&entry) {
             update.put.extend(to_assigned_task(state, task));
         }
     }
@@ -224,9 +225,18 @@ pub(crate) fn to_assigned_task(state: &State, task: &Task) -> Option<AssignedTas
     Some(AssignedTask {
         volumes: volumes(state, task).map(volume).collect(),
         task: Some(strip_manager_fields(task, task_intent(task))),
-        spec: Some(spec.clone()),
+        spec: Some(ServiceSpec {
+            restart: restart_policy(state, task),
+            ..spec.clone()
+        }),
         service_name: newest.map_or_else(String::new, |spec| spec.name.clone()),
     })
+}
+
+/// Returns the restart policy of a task, which its worker applies while no manager is reachable. A new policy
+/// also applies to the tasks of older spec versions.
+fn restart_policy(state: &State, task: &Task) -> Option<RestartPolicy> {
+    queries::newest_spec_of(state, task)?.restart
 }
 
 /// Returns what the worker should do with the task.

@@ -388,10 +388,11 @@ pub(crate) fn serving_changed<'a>(
     queries::newest_spec_of(state, old.or(new).filter(|_| changed)?)
 }
 
-/// Returns the names of the services whose workers need new routing data after a state change. If a service's
-/// endpoints or inbound rules change, the services that connect to it are included.
+/// Returns the names of the services whose workers need new routing data or a new restart policy after a state change.
+/// If a service's endpoints or inbound rules change, the services that connect to it are included.
 pub(crate) fn affected_services<'a>(state: &'a State, difference: &ObjectDifference<'a>) -> Vec<&'a str> {
     let mut upstreams = Vec::from_iter(serving_changed(state, difference));
+    let mut new_restart_policy = None;
     if let Some((old, new)) = difference.of::<Node>() {
         let route = |node: &Node| (mesh_address(node), node.is_silent());
         if old.is_some() && old.map(route) != new.map(route) {
@@ -402,6 +403,7 @@ pub(crate) fn affected_services<'a>(state: &'a State, difference: &ObjectDiffere
         }
     } else if let Some((old, new)) = difference.of::<Service>() {
         let [old, new] = [old, new].map(|service| service.and_then(current_spec));
+        new_restart_policy = new.filter(|new| old.is_some_and(|old| old.restart != new.restart));
         if old.map(InboundRules::from_spec) != new.map(InboundRules::from_spec) {
             upstreams.extend(old.into_iter().chain(new));
         }
@@ -411,7 +413,8 @@ pub(crate) fn affected_services<'a>(state: &'a State, difference: &ObjectDiffere
         let members = network_peers(state, spec).map(|(_, peer)| &*peer.name);
         policy::callers(spec).chain([&*spec.name]).chain(members)
     };
-    reachable.flat_map(affected).collect()
+    let restartable = new_restart_policy.map(|spec| &*spec.name);
+    reachable.flat_map(affected).chain(restartable).collect()
 }
 
 /// Returns the nodes that have tasks of these services.

@@ -33,6 +33,7 @@ mod interop_image;
 mod interop_registry;
 mod join_tokens;
 mod local_socket;
+mod manager_outage;
 mod mesh;
 mod mtls;
 mod openssl;

@@ -1,5 +1,6 @@
 //! The keys and certificates of this node's tasks, and the ingress certificate for published ports. The proxy
-//! generates the keys and a manager signs them. Each certificate is renewed after half of its lifetime.
+//! generates the keys and a manager signs them. Each certificate is renewed early in its lifetime, so that
+//! most of the lifetime is left when the managers become unreachable.
 
 use crate::ipc::WorkerClient;
 use bulkhead_identity::x509::workload::{
@@ -12,7 +13,7 @@ use bulkhead_proto::wire::from_proxy::Message as FromProxy;
 use bulkhead_proto::wire::to_proxy::Message as ToProxy;
 use bulkhead_proto::wire::{CertifyTasksRequest, TaskKey};
 use bulkhead_proto::{ClusterId, TaskId};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::time::Instant;
@@ -54,6 +55,8 @@ struct CachedSvid {
 #[derive(Debug, Default)]
 struct IdentityState {
     svids: BTreeMap<SourceTask, CachedSvid>,
+    /// The tasks that keep their certificates while they do not run.
+    restartable: BTreeSet<SourceTask>,
     /// The certificates (DER) of the trusted issuing CAs. A CA that the managers no longer list has a
     /// deadline, and stays trusted until then.
     issuers: Vec<(Vec<u8>, Option<Instant>)>,
@@ -98,6 +101,13 @@ impl WorkloadIdentityStore {
         lock(&self.inner).verifier.clone()
     }
 
+    /// Sets the tasks that the worker may restart without a manager. They keep their certificates after they
+    /// exit, because no manager could issue new ones.
+    pub(crate) fn set_restartable(&self, task_ids: &[Vec<u8>]) {
+        let tasks = task_ids.iter().filter_map(|id| TaskId::try_from(&id[..]).ok());
+        lock(&self.inner).restartable = tasks.map(Some).collect();
+    }
+
     /// Marks every certificate for renewal, because the managers have a new issuing CA.
     pub(crate) fn schedule_renewal(&self) {
         let now = Instant::now();
@@ -116,17 +126,21 @@ impl WorkloadIdentityStore {
             .min()
     }
 
-    /// Obtains or renews a certificate for each identity in `wanted`, and drops all other certificates.
-    /// Returns whether every identity in `wanted` now has a certificate.
+    /// Obtains or renews a certificate for each identity in `wanted`, and drops the certificates of all
+    /// other identities that cannot be restarted. Returns whether every identity in `wanted` now has a
+    /// certificate.
     pub(crate) async fn reconcile(
         &self,
         wanted: BTreeMap<SourceTask, WorkloadPath>,
     ) -> Result<bool, CertificateRequestError> {
         let now = Instant::now();
-        let wanted_count = wanted.len();
+        let callers: Vec<SourceTask> = wanted.keys().copied().collect();
         let missing: Vec<(SourceTask, WorkloadPath)> = {
-            let mut inner = lock(&self.inner);
-            inner.svids.retain(|caller, _| wanted.contains_key(caller));
+            let mut guard = lock(&self.inner);
+            let inner = &mut *guard;
+            inner
+                .svids
+                .retain(|caller, _| wanted.contains_key(caller) || inner.restartable.contains(caller));
             let fresh = |caller: &SourceTask| {
                 inner
                     .svids
@@ -147,7 +161,7 @@ impl WorkloadIdentityStore {
             self.tasks
                 .set(lock(&self.inner).svids.values().map(|cached| &*cached.svid));
         }
-        Ok(lock(&self.inner).svids.len() == wanted_count)
+        Ok(callers.into_iter().all(|caller| self.svid(caller).is_some()))
     }
 
     /// Generates keys and requests their certificates. The result is `None` for tasks that the managers have

@@ -83,6 +83,7 @@ impl Mesh {
 
     /// Applies a new configuration from the worker.
     pub(crate) fn update(&self, config: &ProxyConfig) {
+        self.identities.set_restartable(&config.restartable_task_ids);
         let before = self.table();
         let now = Arc::new(before.updated(config));
         send_if_changed(&self.table, now.clone());

@@ -338,6 +338,7 @@ impl RoutingTable {
             tasks,
             upstreams,
             published,
+            restartable_task_ids: _, // only the identity store uses these
         } = config;
         let mut services = upstreams.as_ref().map(parse_services).unwrap_or_default();
         if is_injected(Bug::KeepsStaleEndpoints) {

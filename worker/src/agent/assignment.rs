@@ -27,6 +27,8 @@ pub struct Assignment {
     pub desired: DesiredState,
     /// The earliest start time, in milliseconds since the Unix epoch.
     pub start_after_ms: i64,
+    /// The slot's restart count when the managers sent the assignment.
+    pub restarts: u32,
     /// The task's image.
     pub image: ImageId,
     /// An image with additional files that is layered on top of the task's image.
@@ -104,7 +106,7 @@ impl Assignment {
             networks: _,
             // The TLS certificates among these are sent separately.
             secrets: _,
-            // Only the managers use these, to schedule and update tasks.
+            // These are for scheduling, restarting and updating tasks.
             replicas: _,
             global: _,
             max_replicas_per_node: _,
@@ -303,6 +305,7 @@ impl TryFrom<wire::AssignedTask> for Assignment {
             fence: task.fence,
             desired: desired(task.desired)?,
             start_after_ms: task.start_after,
+            restarts: task.restarts,
             image: id(&spec.image_id)?,
             files: match &spec.files_id[..] {
                 [] => None,

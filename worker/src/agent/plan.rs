@@ -8,6 +8,7 @@
 use super::assignment::{Assignment, Layer};
 use super::assignments::Assignments;
 use super::health::{HealthCheckConfig, TaskHealthState};
+use super::restart;
 use crate::agent::task_state::{self, Event, Observed, State};
 use bulkhead_launcher_protocol::message::{TaskId as LaunchId, TaskState, TaskStatus};
 use bulkhead_proto::wire::DesiredState;
@@ -59,6 +60,8 @@ pub struct AgentState {
     /// Whether the host is shutting down. A task that is assigned during the shutdown starts only after the
     /// host has rebooted, or on another node.
     pub host_shutting_down: bool,
+    /// Whether the worker has no manager, and therefore restarts terminated tasks itself.
+    pub managers_unreachable: bool,
     /// Unix time in milliseconds.
     pub now_ms: i64,
 }
@@ -67,6 +70,23 @@ impl AgentState {
     /// Returns the last observed state of a task.
     pub(super) fn state_of(&self, task: TaskId) -> State {
         self.observed.get(&task).map_or(State::Assigned, Observed::state)
+    }
+
+    /// Returns the restart count of a task that this worker has restarted, and 0 for any other task.
+    fn restarts_of(&self, task: TaskId) -> u32 {
+        self.observed.get(&task).map_or(0, |status| status.restarts)
+    }
+
+    /// Returns whether an earlier task of the same slot is still stopping after this worker restarted it. The
+    /// managers may have replaced that task without knowing that it runs again.
+    fn has_restarted_predecessor(&self, assignment: &Assignment) -> bool {
+        let alive = self.launched.iter().filter(|status| status.is_alive());
+        let mut tasks = alive.filter_map(|status| find_assignment(&self.assignments, status));
+        tasks.any(|other| {
+            (other.service, other.slot) == (assignment.service, assignment.slot)
+                && other.desired >= DesiredState::Shutdown
+                && self.restarts_of(other.task) > 0
+        })
     }
 
     /// Returns the health check of a task, if it has one.
@@ -98,6 +118,13 @@ pub struct AgentPlan {
     pub wake_at_ms: Option<i64>,
 }
 
+impl AgentPlan {
+    /// Requests another planning pass no later than `at_ms`.
+    fn wake_at(&mut self, at_ms: i64) {
+        self.wake_at_ms = Some(self.wake_at_ms.map_or(at_ms, |known| known.min(at_ms)));
+    }
+}
+
 /// Compares the desired state with the observed state and returns the resulting actions and events.
 pub fn plan(agent_state: &AgentState) -> AgentPlan {
     let mut plan = AgentPlan::default();
@@ -118,7 +145,9 @@ pub fn plan(agent_state: &AgentState) -> AgentPlan {
         }
     }
     for assignment in agent_state.assignments.tasks() {
-        match assigned.get(&assignment.task) {
+        let launched = assigned.get(&assignment.task).copied();
+        plan_restart(agent_state, assignment, launched, &mut plan);
+        match launched {
             Some(status) => plan_launched_task(agent_state, assignment, status, &mut plan),
             None => plan_absent_task(agent_state, assignment, has_orphans, &mut plan),
         }
@@ -139,6 +168,27 @@ pub fn plan(agent_state: &AgentState) -> AgentPlan {
 fn find_assignment<'a>(assignments: &'a Assignments, status: &TaskStatus) -> Option<&'a Assignment> {
     let assignment = assignments.task_by_launcher_id(&status.task);
     assignment.filter(|assignment| assignment.fence == status.epoch)
+}
+
+/// Plans the restart of a terminated task if no manager is reachable.
+fn plan_restart(
+    agent_state: &AgentState,
+    assignment: &Assignment,
+    launched: Option<&TaskStatus>,
+    plan: &mut AgentPlan,
+) {
+    if !agent_state.managers_unreachable || agent_state.host_shutting_down {
+        return;
+    }
+    let started_at_ms = launched.map(|status| status.started_at_ms);
+    let observed = agent_state.observed.get(&assignment.task);
+    match observed.and_then(|observed| restart::decide(assignment, observed, started_at_ms)) {
+        Some(restart) if restart.at_ms > agent_state.now_ms => plan.wake_at(restart.at_ms),
+        Some(restart::Restart { restarts, .. }) => plan
+            .events
+            .push((assignment.task, Event::Restarting { restarts })),
+        None => {}
+    }
 }
 
 /// Plans the actions for a task that is in the launcher's task list: monitoring the task, and stopping it if
@@ -173,6 +223,13 @@ fn plan_launched_task(
                 (Some(_), None) if !stop => plan.actions.push(AgentAction::Check(task)),
                 _ => {}
             }
+        }
+        // The task is being restarted, and the launcher must remove its previous run first.
+        TaskState::Exited(_)
+            if agent_state.restarts_of(task) > 0 && agent_state.state_of(task) == State::Preparing =>
+        {
+            plan.actions.push(AgentAction::Remove(status.task.clone()));
+            return;
         }
         TaskState::Exited(exit) => {
             let event = match given_up {
@@ -210,6 +267,7 @@ fn plan_absent_task(
         State::Unspecified | State::Pending | State::Assigned | State::Preparing | State::Ready => {
             if prepare_layers(agent_state, assignment, plan)
                 && !has_orphans
+                && !agent_state.has_restarted_predecessor(assignment)
                 && can_start(agent_state, assignment, plan)
             {
                 plan.actions.push(AgentAction::Start(task));
@@ -251,8 +309,7 @@ fn can_start(agent_state: &AgentState, assignment: &Assignment, plan: &mut Agent
         return false;
     }
     if assignment.start_after_ms > agent_state.now_ms {
-        let earlier = plan.wake_at_ms.unwrap_or(i64::MAX);
-        plan.wake_at_ms = Some(earlier.min(assignment.start_after_ms));
+        plan.wake_at(assignment.start_after_ms);
         return false;
     }
     let secrets = &agent_state.assignments.secrets;

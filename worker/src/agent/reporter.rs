@@ -34,6 +34,14 @@ impl TaskStatusReporter {
         }
     }
 
+    /// Discards the unacknowledged statuses of a task, so that a new session does not resend them.
+    pub(super) fn discard(&mut self, task: TaskId) {
+        self.pending.remove(&task);
+        for reports in self.sent.values_mut() {
+            reports.retain(|(reported, _)| *reported != task);
+        }
+    }
+
     /// Returns the next batch to send, or `None` if nothing is pending or too many batches are
     /// unacknowledged.
     pub fn next_batch(&mut self) -> Option<wire::StatusBatch> {

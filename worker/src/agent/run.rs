@@ -30,12 +30,14 @@ use bulkhead_proxy::PortErrors;
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use operations::{AgentActionError, AgentActionOutcome, fetch_blob, send_request, start_task, unpack};
+use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use tokio::time::sleep;
+use tokio_util::sync::CancellationToken;
 use zeroize::Zeroizing;
 
 /// Delay before an action is retried after a transient failure.
@@ -61,6 +63,8 @@ pub enum AgentInput {
     Published(wire::Published),
     /// The managers have committed all task status batches up to this sequence number.
     Acknowledged(u64),
+    /// The worker has had no session for longer than a failover to another manager takes.
+    ManagersUnreachable,
 }
 
 /// The agent's output: a message for the worker's session to send to its manager, or an error. An error means
@@ -127,6 +131,8 @@ pub struct Agent<F, N> {
     /// again.
     removed_volumes: Vec<VolumeId>,
     announcement: ShutdownAnnouncement,
+    /// The tokens that cancel the health checks of a task's current run.
+    health_checks: BTreeMap<TaskId, CancellationToken>,
 }
 
 impl<F: BlobFetcher, N: Fn() -> i64> Agent<F, N> {
@@ -165,6 +171,7 @@ impl<F: BlobFetcher, N: Fn() -> i64> Agent<F, N> {
             published_ports: None,
             removed_volumes: Vec::new(),
             announcement: ShutdownAnnouncement::Unsent,
+            health_checks: BTreeMap::new(),
         };
         agent.requeue_all_reports();
         agent.publish_summary();
@@ -248,6 +255,10 @@ impl<F: BlobFetcher, N: Fn() -> i64> Agent<F, N> {
                 self.reporter.acknowledge(sequence);
                 return Ok(None);
             }
+            AgentInput::ManagersUnreachable => {
+                self.world.managers_unreachable = true;
+                return Ok(None);
+            }
             AgentInput::Published(published) => {
                 self.published_ports = Some(published);
                 return Ok(None);
@@ -277,6 +288,7 @@ impl<F: BlobFetcher, N: Fn() -> i64> Agent<F, N> {
         if let Err(error) = result {
             return Ok(Some(Err(error)));
         }
+        self.world.managers_unreachable = false;
         self.records.set_seen(self.world.assignments.seen)?;
         self.publish_summary();
         Ok(response)
@@ -372,10 +384,15 @@ impl<F: BlobFetcher, N: Fn() -> i64> Agent<F, N> {
             .filter(|assignment| has_network(assignment, services))
             .map(local_task)
             .collect();
+        let restartable = self.world.assignments.tasks().filter(|assignment| {
+            assignment.desired == DesiredState::Running && has_network(assignment, services)
+        });
+        let restartable_task_ids: Vec<_> = restartable.map(|assignment| assignment.task.to_wire()).collect();
         let upstream_services = &self.world.assignments.wire_services;
         // The lists are long in a large cluster and rarely change, so copy them only after a change.
         let is_unchanged = self.proxy_config.borrow().as_deref().is_some_and(|current| {
             current.tasks == tasks
+                && current.restartable_task_ids == restartable_task_ids
                 && current.upstreams.as_ref() == Some(upstream_services)
                 && current.published.as_ref() == Some(published)
         });
@@ -384,6 +401,7 @@ impl<F: BlobFetcher, N: Fn() -> i64> Agent<F, N> {
                 tasks,
                 upstreams: Some(upstream_services.clone()),
                 published: Some(published.clone()),
+                restartable_task_ids,
             })));
         }
     }
@@ -402,11 +420,19 @@ impl<F: BlobFetcher, N: Fn() -> i64> Agent<F, N> {
         if self.log_sources.is_closed() || !self.world.assignments.has_full_set {
             return;
         }
-        let started = self.launched_assignments(|state| *state != TaskState::Starting);
-        let sources = started.map(|assignment| LogSource {
-            task: assignment.task,
-            service: assignment.service_name.clone(),
-            slot: assignment.slot,
+        let started = self
+            .world
+            .launched
+            .iter()
+            .filter(|status| status.state != TaskState::Starting);
+        let sources = started.filter_map(|status| {
+            let assignment = self.world.assignments.task_by_launcher_id(&status.task)?;
+            Some(LogSource {
+                task: assignment.task,
+                service: assignment.service_name.clone(),
+                slot: assignment.slot,
+                started_at_ms: status.started_at_ms,
+            })
         });
         send_if_changed(&self.log_sources, Arc::new(sources.collect()));
     }
@@ -425,6 +451,7 @@ impl<F: BlobFetcher, N: Fn() -> i64> Agent<F, N> {
         }
         let is_gone = |task: &TaskId| world.assignments.task(*task).is_none();
         world.health.retain(|task, _| !is_gone(task));
+        self.health_checks.retain(|task, _| !is_gone(task));
         let mut gone = world.observed.extract_if(.., |task, _| is_gone(task));
         gone.try_for_each(|(task, _)| self.records.remove(task))
     }
@@ -433,10 +460,25 @@ impl<F: BlobFetcher, N: Fn() -> i64> Agent<F, N> {
         let now_ms = (self.now_ms)();
         let before = self.world.observed.get(&task).cloned();
         let before = before.unwrap_or_else(|| task_state::assigned(now_ms));
-        match task_state::apply_event(&before, event, now_ms) {
-            Some(status) => self.record_status(task, status),
-            None => Ok(()),
+        let Some(status) = task_state::apply_event(&before, event, now_ms) else {
+            return Ok(());
+        };
+        if let Event::Restarting { restarts } = event {
+            tracing::warn!(task.id = %task, restarts, reason = before.message, "restarting a task while no manager is reachable");
+            self.forget_previous_run(task)?;
         }
+        self.record_status(task, status)
+    }
+
+    /// Discards the status and the health of a task that is restarted, so that they do not apply to its next
+    /// run.
+    fn forget_previous_run(&mut self, task: TaskId) -> io::Result<()> {
+        self.reporter.discard(task);
+        self.world.health.remove(&task);
+        if let Some(checks) = self.health_checks.remove(&task) {
+            checks.cancel();
+        }
+        self.records.remove(task)
     }
 
     /// Persists a task's status and queues it for reporting.
@@ -542,7 +584,7 @@ impl<F: BlobFetcher, N: Fn() -> i64> Agent<F, N> {
 
     /// Returns a future that waits until the task's next health check is due and then runs it.
     fn next_health_check(
-        &self,
+        &mut self,
         task: TaskId,
     ) -> Option<BoxFuture<'static, Result<AgentActionOutcome, AgentActionError>>> {
         let runtime = self.runtime.clone();
@@ -553,12 +595,17 @@ impl<F: BlobFetcher, N: Fn() -> i64> Agent<F, N> {
         let id = bulkhead_launcher_client::launcher_task_id(task);
         let status = self.world.launched.iter().find(|status| status.task == id);
         let paused_ms = status.map_or(0, |status| status.paused_ms);
-        Some(Box::pin(async move {
+        let checked = async move {
             sleep(wait).await;
-            Ok(AgentActionOutcome::Checked(
-                run_probe(&runtime, check, &assignment, &image, paused_ms).await,
-            ))
-        }))
+            AgentActionOutcome::Checked(run_probe(&runtime, check, &assignment, &image, paused_ms).await)
+        };
+        let canceled = self.health_checks.entry(task).or_default().clone();
+        let outcome = canceled.run_until_cancelled_owned(checked);
+        Some(
+            outcome
+                .map(|outcome| Ok(outcome.unwrap_or(AgentActionOutcome::Done)))
+                .boxed(),
+        )
     }
 
     /// Schedules a retry of an action after a transient failure, and reports the reason in the status of the

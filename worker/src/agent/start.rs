@@ -62,7 +62,7 @@ pub fn task_spec(assignment: &Assignment, image: &Image, services: &Services) ->
         health: _,
         allow_from: _,
         policy: _,
-        // Only the managers use these, to schedule and update tasks.
+        // These are for scheduling, restarting and updating tasks.
         replicas: _,
         global: _,
         max_replicas_per_node: _,

@@ -1,4 +1,5 @@
-//! The observed state of one task, which is monotonic, and the events that advance it.
+//! The observed state of one task, and the events that advance it. The state is monotonic, unless the worker
+//! restarts the task while no manager is reachable.
 //!
 //! Only the worker that owns a task writes its observed state, and only managers write its desired state.
 //! [`crate::agent::plan`] compares the two. The status is persisted in the same form in which it is reported.
@@ -14,7 +15,7 @@ pub enum Event {
     /// The image is unpacked, and the task waits for the managers to let it start.
     Ready,
     /// The worker is about to ask the launcher to start the task. From this state on, the task may already
-    /// have run, so the worker never starts the same task ID again.
+    /// have run, so only [`Event::Restarting`] lets the worker start the same task ID again.
     Starting,
     /// The launcher reports that the task is running.
     Running {
@@ -42,6 +43,11 @@ pub enum Event {
     Canceled,
     /// The task was running, but the launcher no longer lists it.
     Vanished,
+    /// The task has terminated, and the worker starts it again because no manager is reachable.
+    Restarting {
+        /// The slot's restart count, including this restart.
+        restarts: u32,
+    },
 }
 
 /// Returns the initial status of a newly assigned task.
@@ -53,8 +59,8 @@ pub(crate) fn assigned(now_ms: i64) -> Observed {
     }
 }
 
-/// Returns the state after `event`, or `None` if the event does not advance it. A terminal state never
-/// changes.
+/// Returns the state after `event`, or `None` if the event does not advance it. Only a restart
+/// changes a terminal state.
 pub(crate) fn next_state(state: State, event: &Event) -> Option<State> {
     let after = match event {
         Event::Preparing => State::Preparing,
@@ -66,6 +72,7 @@ pub(crate) fn next_state(state: State, event: &Event) -> Option<State> {
         // A task vanishes with its host, which is not a failure of the application.
         Event::Canceled | Event::Vanished => State::Shutdown,
         Event::Unhealthy { .. } => State::Failed,
+        Event::Restarting { .. } => return (state >= State::Complete).then_some(State::Preparing),
     };
     (state < State::Complete && after > state).then_some(after)
 }
@@ -96,6 +103,14 @@ pub(crate) fn apply_event(before: &Observed, event: &Event, now_ms: i64) -> Opti
         Event::Running { pid } => status.pid = *pid,
         Event::Exited { exit, .. } => record_exit(&mut status, exit),
         Event::Rejected { reason } | Event::Unhealthy { reason } => status.message.clone_from(reason),
+        Event::Restarting { restarts } => {
+            // Drop the details of the previous run.
+            status = Observed {
+                state: status.state,
+                restarts: *restarts,
+                ..assigned(status.at)
+            };
+        }
         Event::Canceled => status.message = "stopped before it started".into(),
         Event::Vanished => {
             status.message =

@@ -2,8 +2,8 @@
 //! until one of them exits or the node leaves the cluster.
 
 use crate::agent::Agent;
-use crate::agent::AgentError;
 use crate::agent::records::TaskRecords;
+use crate::agent::{AgentError, AgentInput};
 use crate::daemon::cert_renewal;
 use crate::daemon::health_endpoint::{self, NodeHealth};
 use crate::daemon::key_store::KeyStore;
@@ -36,6 +36,9 @@ const LEAVE_TIMEOUT: Duration = Duration::from_secs(15);
 /// Maximum time an exiting worker waits for a manager to commit the notice that the worker is restarting. The
 /// wait must be short, because the launcher kills the worker after 10 s.
 const ANNOUNCE_TIMEOUT: Duration = Duration::from_secs(5);
+/// Time without a session after which the worker restarts terminated tasks itself. A failover to another
+/// manager takes less time.
+const UNREACHABLE_AFTER: Duration = Duration::from_secs(2);
 /// Capacity of the channels between the session and the agent.
 const CHANNEL_CAPACITY: usize = 16;
 
@@ -147,7 +150,7 @@ async fn spawn_components(
         runtime: node.runtime.clone(),
         stats_requests: count,
         agent_summary: agent.summary.subscribe(),
-        inputs,
+        inputs: inputs.clone(),
         outputs,
         clock: node.clock.clone(),
     };
@@ -185,9 +188,25 @@ async fn spawn_components(
         components.spawn(health_endpoint::serve(listener, health).map(Ok));
     }
     components.spawn(session.run(seed).map(Ok));
+    components.spawn(report_outages(member.clone(), inputs).map(Ok));
     components.spawn(cert_renewal::run(member.clone()).map(Ok));
     components.spawn(agent.run(from_session, to_session, events));
     Ok(components)
+}
+
+/// Tells the agent each time that the worker has had no session for [`UNREACHABLE_AFTER`].
+async fn report_outages(member: Arc<Member>, agent: mpsc::Sender<AgentInput>) {
+    let mut connected = member.connected.subscribe();
+    // `member` keeps the sender alive.
+    while connected.wait_for(Option::is_none).await.is_ok() {
+        if timeout(UNREACHABLE_AFTER, connected.wait_for(Option::is_some))
+            .await
+            .is_err()
+        {
+            drop(agent.send(AgentInput::ManagersUnreachable).await); // fails only if the worker is shutting down
+            ManagerConnection::wait(connected.clone()).await;
+        }
+    }
 }
 
 /// Reports the last step of a join, which is establishing the first session.

@@ -45,6 +45,9 @@ pub struct LogSource {
     pub service: String,
     /// The task's slot.
     pub slot: u32,
+    /// The task's start time, in milliseconds since the Unix epoch. A task that the worker restarts gets a new
+    /// start time and a new log.
+    pub started_at_ms: u64,
 }
 
 /// Forwards logs for as long as the agent publishes the list of tasks.
@@ -64,13 +67,13 @@ pub(crate) async fn run(
     }
     loop {
         let tasks = sources.borrow_and_update().clone();
-        logs.set_sources(&tasks, &checkpoints);
+        logs.set_sources(&tasks, &mut checkpoints);
         let (batch, has_more) = logs.read(runtime).await;
         for part in split_batch(&batch) {
             let mut delivered = std::pin::pin!(deliver(&mut sender, node, part));
             // Keep tracking tasks while the sink is unavailable.
             while timeout(POLL_INTERVAL, &mut delivered).await.is_err() {
-                logs.set_sources(&sources.borrow().clone(), &checkpoints);
+                logs.set_sources(&sources.borrow().clone(), &mut checkpoints);
                 logs.open_files(runtime).await;
             }
             { part.iter() }.for_each(|entry| checkpoints.advance(entry.source.task, entry.line.at));
@@ -129,6 +132,7 @@ mod tests {
             task: TaskId::from_bytes([1; 16]),
             service: "web".into(),
             slot: 1,
+            started_at_ms: 0,
         });
         let entry = |bytes: usize| LogEntry {
             source: source.clone(),

@@ -63,7 +63,7 @@ pub(super) fn decide(terminated: &wire::Task, spec: &wire::ServiceSpec) -> Resta
     };
     RestartDecision::Restart {
         delay_ms: delay.max(MIN_DELAY_MS),
-        restarts: restarts + 1,
+        restarts: restarts.saturating_add(1),
     }
 }
 

@@ -357,3 +357,42 @@ fn task_is_running_only_after_its_health_check_passes_and_is_stopped_when_unheal
         "{ended:?}"
     );
 }
+
+#[test]
+fn exited_task_is_restarted_after_its_delay_only_while_no_manager_is_reachable() {
+    let agent_state = AgentState::with(&[(1, Wanted::Running)]).ready();
+    let mut agent_state = agent_state
+        .with_observed(1, State::Failed)
+        .launched(1, 1, exited());
+    assert_eq!(agent_state.plan(), AgentPlan::default());
+
+    agent_state.managers_unreachable = true;
+    let waiting = agent_state.plan();
+    assert_eq!((waiting.events, waiting.wake_at_ms), (vec![], Some(5_000)));
+
+    agent_state.now_ms = 5_000;
+    let event = Event::Restarting { restarts: 1 };
+    assert_eq!(agent_state.plan().events, [(id(1), event.clone())]);
+    let status = task_state::apply_event(&agent_state.observed[&id(1)], &event, 5_000);
+    agent_state.observed.insert(id(1), status.expect("a new status"));
+    let removal = agent_state.plan();
+    assert_eq!(
+        (removal.actions, removal.events),
+        (vec![AgentAction::Remove(launch(1))], vec![])
+    );
+
+    agent_state.launched.clear();
+    assert_eq!(agent_state.plan().actions, [AgentAction::Start(id(1))]);
+}
+
+#[test]
+fn replacement_starts_only_after_the_task_that_the_worker_restarted_has_stopped() {
+    let agent_state = AgentState::with(&[(1, Wanted::Shutdown), (2, Wanted::Running)]).ready();
+    let mut agent_state = agent_state
+        .with_observed(1, State::Running)
+        .launched(1, 1, TaskState::Running);
+    agent_state.observed.get_mut(&id(1)).expect("observed").restarts = 1;
+    assert_eq!(agent_state.plan().actions, [AgentAction::Stop(launch(1))]);
+    agent_state.launched[0].state = exited();
+    assert_eq!(agent_state.plan().actions, [AgentAction::Start(id(2))]);
+}

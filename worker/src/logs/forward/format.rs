@@ -119,6 +119,7 @@ mod tests {
             task: TaskId::from_bytes([task; 16]),
             service: "shop_web".into(),
             slot: 2,
+            started_at_ms: 0,
         };
         LogEntry {
             source: Arc::new(source),

@@ -24,6 +24,8 @@ const RETRY_DELAY: Duration = Duration::from_secs(30);
 #[derive(Debug, Default)]
 pub(super) struct LogTailer {
     all: BTreeMap<TaskId, TailedLog>,
+    /// The start time of each task's latest run.
+    runs: BTreeMap<TaskId, u64>,
     /// The task that was read last, for round-robin.
     last: Option<TaskId>,
 }
@@ -44,7 +46,8 @@ struct TailedLog {
 
 impl LogTailer {
     /// Updates the set of tasks that have a log. The log of a removed task is still read to its end.
-    pub(super) fn set_sources(&mut self, sources: &[LogSource], checkpoints: &LogForwardCheckpoints) {
+    pub(super) fn set_sources(&mut self, sources: &[LogSource], checkpoints: &mut LogForwardCheckpoints) {
+        self.reset_restarted(sources, checkpoints);
         self.all.values_mut().for_each(|log| log.is_removed = true);
         for source in sources
             .iter()
@@ -66,6 +69,19 @@ impl LogTailer {
         for task in &removed[..removed.len().saturating_sub(MAX_REMOVED_LOGS)] {
             tracing::warn!(task.id = %task, "dropping the rest of a removed task's log: too many logs are waiting to be forwarded");
             self.all.remove(task);
+        }
+    }
+
+    /// Discards the reader and the checkpoint of each task that was restarted, so that its new log is read.
+    fn reset_restarted(&mut self, sources: &[LogSource], checkpoints: &mut LogForwardCheckpoints) {
+        self.runs
+            .retain(|task, _| self.all.contains_key(task) || checkpoints.is_complete(*task));
+        for source in sources {
+            let previous = self.runs.insert(source.task, source.started_at_ms);
+            if previous.is_some_and(|previous| previous != source.started_at_ms) {
+                self.all.remove(&source.task);
+                checkpoints.advance(source.task, 0);
+            }
         }
     }
 
@@ -164,6 +180,7 @@ mod tests {
             task: TaskId::from_bytes([number; 16]),
             service: "web".into(),
             slot: number.into(),
+            started_at_ms: 0,
         }
     }
 
@@ -207,7 +224,7 @@ mod tests {
     #[tokio::test]
     async fn noisy_task_does_not_starve_log_forwarding_of_other_tasks() {
         let directory = tempfile::tempdir().expect("a directory");
-        let sent = LogForwardCheckpoints::open(directory.path().join("sent"));
+        let mut sent = LogForwardCheckpoints::open(directory.path().join("sent"));
         let (mut loud, mut quiet) = (write(directory.path(), 1), write(directory.path(), 2));
         for _ in 0..4_000 {
             loud.append(
@@ -218,7 +235,7 @@ mod tests {
         }
         quiet.append(LogRecordKind::Output, 1_000_000, b"here\n");
         let mut logs = LogTailer::default();
-        logs.set_sources(&[source(1), source(2)], &sent);
+        logs.set_sources(&[source(1), source(2)], &mut sent);
         let (batch, has_more) = read(&mut logs, directory.path()).await;
         assert!(has_more && batch.contains(&(2, "here".into())));
         let mut lines = batch.len();
@@ -235,14 +252,31 @@ mod tests {
         let mut log = write(directory.path(), 1);
         log.append(LogRecordKind::Output, 1_000_000, b"one\ntwo");
         let mut logs = LogTailer::default();
-        logs.set_sources(&[source(1)], &sent);
+        logs.set_sources(&[source(1)], &mut sent);
         read(&mut logs, directory.path()).await;
         std::fs::remove_dir_all(directory.path().join(source(1).task.to_string())).expect("removed");
-        logs.set_sources(&[], &sent);
+        logs.set_sources(&[], &mut sent);
         let (batch, _) = read(&mut logs, directory.path()).await;
         assert_eq!(batch, [(1, "two".to_owned())]);
         logs.remove_finished(&mut sent);
         assert!(logs.all.is_empty() && sent.is_complete(source(1).task));
+    }
+
+    #[tokio::test]
+    async fn new_log_of_a_restarted_task_is_forwarded() {
+        let directory = tempfile::tempdir().expect("a directory");
+        let mut sent = LogForwardCheckpoints::open(directory.path().join("sent"));
+        sent.mark_complete(source(1).task);
+        let mut logs = LogTailer::default();
+        logs.set_sources(&[source(1)], &mut sent);
+        write(directory.path(), 1).append(LogRecordKind::Output, 1_000_000, b"again\n");
+        let restarted = LogSource {
+            started_at_ms: 1,
+            ..source(1)
+        };
+        logs.set_sources(&[restarted], &mut sent);
+        let (batch, _) = read(&mut logs, directory.path()).await;
+        assert_eq!(batch, [(1, "again".to_owned())]);
     }
 
     #[tokio::test(start_paused = true)]
@@ -250,7 +284,7 @@ mod tests {
         let directory = tempfile::tempdir().expect("a directory");
         let mut sent = LogForwardCheckpoints::open(directory.path().join("sent"));
         let mut logs = LogTailer::default();
-        logs.set_sources(&[source(1)], &sent);
+        logs.set_sources(&[source(1)], &mut sent);
         assert_eq!(read(&mut logs, directory.path()).await, (vec![], false));
         logs.remove_finished(&mut sent);
         write(directory.path(), 1).append(LogRecordKind::Output, 1_000_000, b"late\n");
