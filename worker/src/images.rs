@@ -4,6 +4,7 @@
 //! A blob appears under its digest only after its size and hash are verified and its data is synced, so every
 //! stored blob is complete. All functions block on disk I/O; the agent runs them outside its loop.
 
+pub(crate) mod eviction;
 mod index;
 
 use bulkhead_launcher_protocol::message::{DISK_FULL, is_disk_full};
@@ -68,6 +69,15 @@ impl BlobStore {
             }
         }
         Ok(found)
+    }
+
+    /// Returns the size and the free space of the file system that holds the store.
+    pub(crate) fn disk_space(&self) -> io::Result<eviction::DiskSpace> {
+        let disk = rustix::fs::statvfs(&self.blobs)?;
+        Ok(eviction::DiskSpace {
+            total_bytes: disk.f_blocks.saturating_mul(disk.f_frsize),
+            free_bytes: disk.f_bavail.saturating_mul(disk.f_frsize),
+        })
     }
 
     /// Opens a blob for reading.

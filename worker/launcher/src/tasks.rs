@@ -27,7 +27,7 @@ pub(crate) struct TaskRecord {
     /// The fencing epoch of the task's assignment, which distinguishes this run of the task from a stale
     /// copy.
     pub epoch: u64,
-    /// The task's layers, base first. They must not be removed while the task exists.
+    /// The task's layers, base first. They must not be removed until the task has exited.
     pub layers: Vec<DiffId>,
     /// The directory names of the task's volumes.
     pub volumes: Vec<String>,

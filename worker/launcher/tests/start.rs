@@ -85,9 +85,10 @@ fn task_is_listed_stopped_and_removed() {
     node.signal(&spec.task, TaskSignal::Term).unwrap();
     assert_eq!(node.wait_exit(&spec.task).cause, ExitCause::Signal(9));
     assert!(matches!(node.tasks()[0].state, TaskState::Exited(_)));
+    // An exited task keeps its log, but not its layers.
+    assert_eq!(node.request(layer).unwrap().0, Reply::Done);
     node.remove(&spec.task).unwrap();
     assert!(node.tasks().is_empty());
-    assert_eq!(node.request(layer).unwrap().0, Reply::Done);
     assert_eq!(
         node.start_task(&spec).unwrap_err().code,
         LauncherErrorCode::UnknownLayer

@@ -1,7 +1,7 @@
 //! This node's assignments. A session sends the full set first and then incremental updates. An update that
 //! is older than the last one seen is rejected.
 
-use super::assignment::{Assignment, Image, Layer, MalformedAssignmentError, id};
+use super::assignment::{Assignment, Image, MalformedAssignmentError, id};
 use crate::agent::secrets::TaskSecretStore;
 use bulkhead_launcher_protocol::message::TaskId as LaunchId;
 use bulkhead_proto::{ImageId, SecretId, TaskId, VolumeId, limits, wire};
@@ -191,11 +191,6 @@ impl Assignments {
             image.layers.extend(&self.image(files)?.layers);
         }
         Some(image)
-    }
-
-    /// Returns the layers that the assigned tasks need.
-    pub fn layers(&self) -> impl Iterator<Item = &Layer> {
-        self.images.values().flat_map(|image| &image.layers)
     }
 
     fn advance(&mut self, got: ClusterPosition) -> Result<(), AssignmentError> {

@@ -8,6 +8,7 @@
 use crate::agent::ClusterPosition;
 use crate::agent::task_state::{Observed, State};
 use bulkhead_identity::key_file::replace;
+use bulkhead_launcher_protocol::message::is_disk_full;
 use bulkhead_proto::TaskId;
 use prost::Message as _;
 use std::collections::BTreeMap;
@@ -114,8 +115,11 @@ impl TaskRecords {
             return replace(&path, &content);
         }
         let temporary = self.directory.join("new");
-        fs::write(&temporary, content)?;
-        fs::rename(temporary, path)
+        match fs::write(&temporary, content).and_then(|()| fs::rename(temporary, path)) {
+            // A power cut can lose the index too. The worker must keep running to evict images.
+            Err(error) if is_disk_full(&error) => Ok(()),
+            stored => stored,
+        }
     }
 }
 

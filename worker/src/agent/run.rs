@@ -3,6 +3,7 @@
 //! Each pass lists the current state, plans, records events and spawns actions. Wake-ups carry no decisions,
 //! so a restart, new assignments and a task's exit all take the same path.
 
+mod image_gc;
 mod operations;
 
 use super::assignment::{diff_id, volume};
@@ -14,12 +15,13 @@ use super::start::{expand_template, has_network, task_spec};
 use super::{Assignment, Layer};
 use crate::agent::records::TaskRecords;
 use crate::agent::task_state::{self, Event, Observed, State};
-use crate::images::{BlobStore, BlobWriter, ImageIndex};
+use crate::images::{BlobStore, BlobWriter};
 use crate::logs::forward::LogSource;
 use bulkhead_identity::tls::ingress_cert::IngressCertificate;
 use bulkhead_launcher_client::LauncherClient;
 use bulkhead_launcher_protocol::message::{
-    Event as LauncherEvent, Request, TaskId as LaunchId, TaskSignal, TaskSpec, TaskState, TaskStatus,
+    DISK_FULL, Event as LauncherEvent, Request, TaskId as LaunchId, TaskSignal, TaskSpec, TaskState,
+    TaskStatus,
 };
 use bulkhead_platform::error::error_chain;
 use bulkhead_platform::sync::send_if_changed;
@@ -29,6 +31,7 @@ use bulkhead_proto::{SecretId, TaskId, VolumeId, limits, wire};
 use bulkhead_proxy::PortErrors;
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
+use image_gc::ImageCollector;
 use operations::{AgentActionError, AgentActionOutcome, fetch_blob, send_request, start_task, unpack};
 use std::collections::BTreeMap;
 use std::io;
@@ -117,8 +120,7 @@ pub struct Agent<F, N> {
     world: AgentState,
     reporter: TaskStatusReporter,
     operations: JoinSet<(AgentAction, Result<AgentActionOutcome, AgentActionError>)>,
-    unused_blobs: ImageIndex,
-    unused_layers: ImageIndex,
+    images: ImageCollector,
     /// State for the first message of a session.
     pub(crate) summary: watch::Sender<AgentSummary>,
     /// The proxy's configuration. `None` until assignments have been received.
@@ -146,9 +148,7 @@ impl<F: BlobFetcher, N: Fn() -> i64> Agent<F, N> {
         port_errors: watch::Receiver<PortErrors>,
         now_ms: N,
     ) -> io::Result<Self> {
-        let started_ms = now_ms();
-        let unused_blobs = ImageIndex::open(records.database(), "unused-blobs", started_ms);
-        let unused_layers = ImageIndex::open(records.database(), "unused-layers", started_ms);
+        let images = ImageCollector::open(records.database(), now_ms());
         let mut agent = Agent {
             world: AgentState {
                 assignments: Assignments::new(records.seen),
@@ -163,8 +163,7 @@ impl<F: BlobFetcher, N: Fn() -> i64> Agent<F, N> {
             now_ms,
             reporter: TaskStatusReporter::default(),
             operations: JoinSet::new(),
-            unused_blobs,
-            unused_layers,
+            images,
             summary: watch::Sender::default(),
             proxy_config: watch::Sender::default(),
             log_sources: watch::Sender::default(),
@@ -188,10 +187,8 @@ impl<F: BlobFetcher, N: Fn() -> i64> Agent<F, N> {
     ) -> Result<(), AgentError> {
         loop {
             self.world.launched = self.runtime.tasks().await?;
-            let layers = self.runtime.layers().await?.into_iter();
-            self.world.layers = layers
-                .filter_map(|layer| layer.diff_id.as_str().parse().ok())
-                .collect();
+            let layers = self.runtime.layers().await?;
+            self.world.layers = self.images.update_layers(&layers, &self.world);
             let wait = self.reconcile().map_err(AgentError::Disk)?;
             // If the channel is full, reports stay in the reporter until the session accepts them again.
             if let Ok(permit) = outputs.try_reserve()
@@ -311,10 +308,11 @@ impl<F: BlobFetcher, N: Fn() -> i64> Agent<F, N> {
         self.world.now_ms = now_ms;
         let mut plan = plan(&self.world);
         let again = !plan.events.is_empty(); // recording an exit may allow a removal
+        // Collect garbage first, because recording an event needs disk space.
+        self.images.collect(&self.world, &self.blobs, &mut plan.actions)?;
         for (task, event) in &plan.events {
             self.observe(*task, event)?;
         }
-        self.collect_garbage(&mut plan.actions)?;
         for action in plan.actions {
             self.spawn_action(action)?;
         }
@@ -324,26 +322,6 @@ impl<F: BlobFetcher, N: Fn() -> i64> Agent<F, N> {
         }
         let due = plan.wake_at_ms.map_or(i64::MAX, |at| at.saturating_sub(now_ms));
         Ok(Duration::from_millis(u64::try_from(due).unwrap_or(0)).min(RESYNC_INTERVAL))
-    }
-
-    /// Deletes the image blobs that have been unused for the grace period. For unpacked layers that have been
-    /// unused as long, adds a removal to `actions`.
-    fn collect_garbage(&mut self, actions: &mut Vec<AgentAction>) -> io::Result<()> {
-        let blobs = &self.world.blobs;
-        let layers = &self.world.layers;
-        let now_ms = self.world.now_ms;
-        if !self.world.assignments.has_full_set {
-            return Ok(());
-        }
-        let (needed_blobs, needed_layers) = self.world.assignments.layers().map(|l| (l.blob, l.diff)).unzip();
-        for blob in self.unused_blobs.expired(blobs, &needed_blobs, now_ms) {
-            tracing::info!(%blob, "deleting unused blob");
-            self.blobs.remove(blob)?;
-        }
-        let expired = self.unused_layers.expired(layers, &needed_layers, now_ms);
-        let removals = expired.into_iter().map(AgentAction::RemoveLayer);
-        actions.extend(removals.filter(|action| !self.world.in_flight.contains(action)));
-        Ok(())
     }
 
     fn publish_summary(&self) {
@@ -617,6 +595,7 @@ impl<F: BlobFetcher, N: Fn() -> i64> Agent<F, N> {
             reason,
             "an operation on a task, image or volume failed; will retry"
         );
+        self.images.ran_out_of_space |= reason.contains(DISK_FULL);
         for task in self.waiting_for(action) {
             let seen = self.world.observed.get(&task);
             let prepared =

@@ -52,6 +52,11 @@ impl ImageIndex {
         }
         expired
     }
+
+    /// Returns the time at which a blob became unused, as of the last call to [`ImageIndex::expired`].
+    pub(crate) fn unused_since(&self, digest: Digest) -> Option<i64> {
+        self.unused.0.get(&digest).copied()
+    }
 }
 
 fn load(tree: &sled::Tree, now_ms: i64) -> sled::Result<BTreeMap<Digest, i64>> {

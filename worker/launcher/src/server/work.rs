@@ -50,7 +50,11 @@ impl Server {
     }
 
     pub(super) fn remove_layer(&mut self, requester: RequestOrigin, diff_id: DiffId) -> HandlerResult {
-        let mut tasks = self.tasks.values().map(|task| &task.record.layers);
+        let mut tasks = self
+            .tasks
+            .values()
+            .filter(|task| task.is_alive())
+            .map(|task| &task.record.layers);
         let mut waiting = self.pending_starts.iter().map(|start| &start.spec.layers);
         if tasks.any(|layers| layers.contains(&diff_id)) || waiting.any(|layers| layers.contains(&diff_id)) {
             return Err(LauncherError::busy(

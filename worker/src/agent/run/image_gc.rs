@@ -1,0 +1,156 @@
+//! Deletes the blobs and unpacked layers that no task needs: after a grace period, or earlier if the disk is
+//! short of space.
+
+use crate::agent::Layer;
+use crate::agent::plan::{AgentAction, AgentState};
+use crate::agent::task_state::State;
+use crate::images::eviction::{self, DiskPressure, ImageContent, UnusedContent};
+use crate::images::{BlobStore, ImageIndex};
+use bulkhead_launcher_protocol::message::LayerRecord;
+use bulkhead_proto::Digest;
+use bulkhead_proto::wire::DesiredState;
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+
+/// The assumed ratio of a layer's unpacked size to the size of its blob. A manifest has only the latter.
+const UNPACKED_SIZE_FACTOR: u64 = 2;
+
+/// The garbage collector for the images on this node.
+#[derive(Debug)]
+pub(super) struct ImageCollector {
+    unused_blobs: ImageIndex,
+    unused_layers: ImageIndex,
+    layer_sizes: BTreeMap<Digest, u64>,
+    /// Whether an action has failed on a full disk since the last eviction.
+    pub(super) ran_out_of_space: bool,
+}
+
+impl ImageCollector {
+    pub(super) fn open(database: &sled::Db, now_ms: i64) -> Self {
+        ImageCollector {
+            unused_blobs: ImageIndex::open(database, "unused-blobs", now_ms),
+            unused_layers: ImageIndex::open(database, "unused-layers", now_ms),
+            layer_sizes: BTreeMap::new(),
+            ran_out_of_space: false,
+        }
+    }
+
+    /// Records the launcher's unpacked layers, and returns those that tasks can use. A layer that is being
+    /// removed is left out.
+    pub(super) fn update_layers(&mut self, layers: &[LayerRecord], world: &AgentState) -> BTreeSet<Digest> {
+        let sizes = layers
+            .iter()
+            .filter_map(|layer| Some((layer.diff_id.as_str().parse().ok()?, layer.bytes)));
+        self.layer_sizes = sizes
+            .filter(|(diff, _)| !world.in_flight.contains(&AgentAction::RemoveLayer(*diff)))
+            .collect();
+        self.layer_sizes.keys().copied().collect()
+    }
+
+    /// Deletes expired and evicted blobs, and adds the removals of such layers to `actions`. While a layer is
+    /// being removed, takes the downloads and unpack operations out of `actions`, because they may need its
+    /// space.
+    pub(super) fn collect(
+        &mut self,
+        world: &AgentState,
+        blobs: &BlobStore,
+        actions: &mut Vec<AgentAction>,
+    ) -> io::Result<()> {
+        if !world.assignments.has_full_set {
+            return Ok(());
+        }
+        let needed = needed_layers(world);
+        let needed_diffs = needed.iter().map(|layer| layer.diff).collect();
+        // A blob is needed only until it is unpacked.
+        let packed = needed.iter().filter(|layer| !world.layers.contains(&layer.diff));
+        let needed_blobs = packed.map(|layer| layer.blob).collect();
+        let expired_blobs = self
+            .unused_blobs
+            .expired(&world.blobs, &needed_blobs, world.now_ms);
+        let expired_layers = self
+            .unused_layers
+            .expired(&world.layers, &needed_diffs, world.now_ms);
+        let mut garbage: BTreeSet<_> = expired_blobs.into_iter().map(ImageContent::Blob).collect();
+        garbage.extend(expired_layers.into_iter().map(ImageContent::Layer));
+        // The free space is not known until the running removals have finished.
+        if !world.in_flight.iter().any(is_layer_removal) {
+            garbage.extend(self.choose_evictions(world, blobs, actions)?);
+        }
+        for content in garbage {
+            tracing::info!(?content, "deleting unused image content");
+            match content {
+                ImageContent::Blob(blob) => blobs.remove(blob)?,
+                ImageContent::Layer(diff) => actions.push(AgentAction::RemoveLayer(diff)),
+            }
+        }
+        if actions.iter().chain(&world.in_flight).any(is_layer_removal) {
+            actions.retain(|action| space_needed(action).is_none());
+        }
+        Ok(())
+    }
+
+    /// Returns the unused content that must make room for the planned `actions` and those in flight.
+    fn choose_evictions(
+        &mut self,
+        world: &AgentState,
+        blobs: &BlobStore,
+        actions: &[AgentAction],
+    ) -> io::Result<Vec<ImageContent>> {
+        let pressure = DiskPressure {
+            disk: blobs.disk_space()?,
+            incoming_bytes: actions
+                .iter()
+                .chain(&world.in_flight)
+                .filter_map(space_needed)
+                .sum(),
+            ran_out_of_space: std::mem::take(&mut self.ran_out_of_space),
+        };
+        let unused_blobs = blobs.list()?.into_iter().filter_map(|(blob, bytes)| {
+            let since_ms = self.unused_blobs.unused_since(blob)?;
+            Some(UnusedContent {
+                since_ms,
+                content: ImageContent::Blob(blob),
+                bytes,
+            })
+        });
+        let unused_layers = self.layer_sizes.iter().filter_map(|(&diff, &bytes)| {
+            let since_ms = self.unused_layers.unused_since(diff)?;
+            Some(UnusedContent {
+                since_ms,
+                content: ImageContent::Layer(diff),
+                bytes,
+            })
+        });
+        Ok(eviction::choose(
+            unused_blobs.chain(unused_layers).collect(),
+            pressure,
+            world.now_ms,
+        ))
+    }
+}
+
+/// Returns the layers of the tasks that run or may start. A task that is kept only for its log needs none.
+fn needed_layers(world: &AgentState) -> BTreeSet<Layer> {
+    let tasks = world.assignments.tasks().filter(|assignment| {
+        assignment.desired < DesiredState::Shutdown || world.state_of(assignment.task) < State::Complete
+    });
+    let images: BTreeSet<_> = tasks
+        .flat_map(|task| [Some(task.image), task.files])
+        .flatten()
+        .collect();
+    let images = images.into_iter().filter_map(|id| world.assignments.image(id));
+    images.flat_map(|image| &image.layers).copied().collect()
+}
+
+/// Returns the estimated disk space that a download or an unpack operation needs, and `None` for other actions.
+fn space_needed(action: &AgentAction) -> Option<u64> {
+    match action {
+        AgentAction::Fetch(layer) => Some(layer.size * (1 + UNPACKED_SIZE_FACTOR)),
+        AgentAction::Unpack(layer) => Some(layer.size * UNPACKED_SIZE_FACTOR),
+        _ => None,
+    }
+}
+
+fn is_layer_removal(action: &AgentAction) -> bool {
+    matches!(action, AgentAction::RemoveLayer(_))
+}

@@ -1,0 +1,139 @@
+//! Chooses the unused blobs and layers to delete when the disk is short of space. Does no I/O.
+
+use bulkhead_proto::Digest;
+
+/// The worker keeps one part in this many of its disk free, for volumes, logs and its own records.
+const RESERVE_DIVISOR: u64 = 10;
+/// Upper limit of the space that the worker keeps free.
+const MAX_RESERVE_BYTES: u64 = 2 << 30;
+/// Time for which unused content is kept unless an image needs its space. The replacement of a crashed task
+/// would otherwise download the same image again.
+const MIN_UNUSED_MS: i64 = 60_000;
+
+/// The size and the free space of a file system.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct DiskSpace {
+    pub(crate) total_bytes: u64,
+    pub(crate) free_bytes: u64,
+}
+
+/// The demand for disk space.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct DiskPressure {
+    pub(crate) disk: DiskSpace,
+    /// The estimated space that pending downloads and unpack operations need.
+    pub(crate) incoming_bytes: u64,
+    /// Whether an operation has just failed because the disk was full.
+    pub(crate) ran_out_of_space: bool,
+}
+
+/// A part of an image on this node's disk.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum ImageContent {
+    /// A downloaded blob.
+    Blob(Digest),
+    /// An unpacked layer.
+    Layer(Digest),
+}
+
+/// A blob or layer that no task needs. The derived order is least recently used first.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct UnusedContent {
+    pub(crate) since_ms: i64,
+    pub(crate) content: ImageContent,
+    pub(crate) bytes: u64,
+}
+
+/// Returns the content to delete, least recently used first, so that the incoming images fit and the reserve
+/// stays free.
+pub(crate) fn choose(
+    mut unused: Vec<UnusedContent>,
+    pressure: DiskPressure,
+    now_ms: i64,
+) -> Vec<ImageContent> {
+    let reserve = (pressure.disk.total_bytes / RESERVE_DIVISOR).min(MAX_RESERVE_BYTES);
+    let wanted = reserve.saturating_add(pressure.incoming_bytes);
+    let mut missing = wanted.saturating_sub(pressure.disk.free_bytes);
+    if pressure.ran_out_of_space {
+        // The estimate was too low, or a quota or the inodes ran out. Each further failure halves the rest.
+        let unused_bytes: u64 = unused.iter().map(|entry| entry.bytes).sum();
+        missing = missing.max(unused_bytes / 2 + 1);
+    } else if pressure.incoming_bytes == 0 {
+        unused.retain(|entry| now_ms.saturating_sub(entry.since_ms) >= MIN_UNUSED_MS);
+    }
+    unused.sort();
+    let mut evicted = Vec::new();
+    for entry in unused {
+        if missing == 0 {
+            break;
+        }
+        missing = missing.saturating_sub(entry.bytes);
+        evicted.push(entry.content);
+    }
+    evicted
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn layer(n: u8) -> ImageContent {
+        ImageContent::Layer(Digest::from_bytes([n; 32]))
+    }
+
+    #[test]
+    fn least_recently_used_layers_are_evicted_until_the_incoming_image_and_the_reserve_fit() {
+        // The reserve is 100 bytes. Layer 1 became unused a moment ago, and layer 3 is the oldest.
+        let unused = [(1, 100_000), (2, 2), (3, 1)].map(|(n, since_ms)| UnusedContent {
+            since_ms,
+            content: layer(n),
+            bytes: 50,
+        });
+        let cases: [(u64, u64, bool, &[u8]); 7] = [
+            (100, 0, false, &[]),
+            (99, 0, false, &[3]),
+            (0, 0, false, &[3, 2]),
+            (300, 200, false, &[]),
+            (300, 251, false, &[3, 2]),
+            (300, 900, false, &[3, 2, 1]),
+            (900, 0, true, &[3, 2]),
+        ];
+        for (free_bytes, incoming_bytes, ran_out_of_space, expected) in cases {
+            let disk = DiskSpace {
+                total_bytes: 1_000,
+                free_bytes,
+            };
+            let pressure = DiskPressure {
+                disk,
+                incoming_bytes,
+                ran_out_of_space,
+            };
+            let expected: Vec<_> = expected.iter().copied().map(layer).collect();
+            assert_eq!(
+                choose(unused.to_vec(), pressure, 100_000),
+                expected,
+                "{pressure:?}"
+            );
+        }
+    }
+
+    #[test]
+    fn recently_used_layer_is_not_evicted_only_to_restore_the_reserve() {
+        let unused = vec![UnusedContent {
+            since_ms: 0,
+            content: layer(1),
+            bytes: 50,
+        }];
+        let disk = DiskSpace {
+            total_bytes: 1_000,
+            free_bytes: 0,
+        };
+        let pressure = DiskPressure {
+            disk,
+            incoming_bytes: 0,
+            ran_out_of_space: false,
+        };
+        assert_eq!(choose(unused.clone(), pressure, MIN_UNUSED_MS - 1), []);
+        assert_eq!(choose(unused, pressure, MIN_UNUSED_MS), [layer(1)]);
+    }
+}
