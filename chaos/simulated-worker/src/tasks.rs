@@ -83,6 +83,6 @@ mod tests {
             assert_eq!((batch.sequence, status.state()), (sequence, state));
         }
         assert_eq!(respond(Assignments::default(), &mut sequence, 7), []);
-        assert_eq!(sequence, 3);
+        assert_eq!(sequence, 4);
     }
 }
