@@ -1,5 +1,6 @@
 //! Connections to a cluster or to a local daemon, and the contexts and credentials that they use.
 
+pub(crate) mod addresses;
 pub(crate) mod connection;
 pub(crate) mod context;
 pub(crate) mod daemon;

@@ -2,3 +2,4 @@
 
 pub mod manager_directory;
 pub mod manager_discovery;
+pub mod manager_search;

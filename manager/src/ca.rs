@@ -14,6 +14,7 @@ pub(crate) mod proof;
 pub mod renewal;
 pub mod restore;
 pub mod rotation;
+pub(crate) mod takeover;
 pub mod trust;
 
 use std::time::Duration;

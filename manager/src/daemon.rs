@@ -1,6 +1,7 @@
 //! The manager daemon. It waits on its local socket until it is asked to create or join a cluster. From then
 //! on it is a member or a standby of that cluster, also after a restart; its key file records which.
 
+mod addresses;
 mod bootstrap;
 mod client;
 mod consensus_runtime;
@@ -22,6 +23,7 @@ mod trusted_peers;
 mod voting;
 pub(crate) mod wiring;
 
+use std::collections::BTreeSet;
 use std::io::{self, Read as _};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
@@ -35,6 +37,7 @@ use bulkhead_platform::error::error_chain;
 use bulkhead_platform::grpc::SingleMessageLayer;
 use bulkhead_platform::hardening;
 use bulkhead_proto::Role;
+use bulkhead_proto::wire::SetAddressesRequest;
 use bulkhead_raft::transport::RolledBackError;
 use futures::future::BoxFuture;
 use futures::{FutureExt as _, Stream, StreamExt as _};
@@ -65,6 +68,8 @@ pub struct Config {
     pub socket: PathBuf,
     /// Options for joining automatically if the manager is not in a cluster yet.
     pub join: Option<UnattendedJoin>,
+    /// The addresses to apply at startup if the manager is already in a cluster.
+    pub addresses: SetAddressesRequest,
     /// Path of the unlock key, for an unattended start with autolock.
     pub unlock_key_file: Option<PathBuf>,
     /// The role to join as. Once in a cluster, the key file determines the role.
@@ -86,6 +91,10 @@ pub(crate) struct ManagerDaemon {
     environment: ManagerEnvironment,
     /// The role to join as: manager or standby.
     role: Role,
+    /// The addresses from the command line.
+    address_flags: SetAddressesRequest,
+    /// More addresses at which the other managers may be, from `--join` or from the host's administrator.
+    candidate_addresses: Mutex<BTreeSet<String>>,
     stage: Mutex<DaemonStage>,
     attempts: JoinAttempts,
     /// Tasks that the daemon owns and awaits at shutdown.
@@ -128,6 +137,8 @@ pub async fn run_on(
     let daemon = Arc::new(ManagerDaemon {
         environment,
         role: config.role,
+        candidate_addresses: Mutex::new(config.addresses.managers.iter().cloned().collect()),
+        address_flags: config.addresses,
         stage: Mutex::new(DaemonStage::Empty(String::new())),
         attempts,
         work: TaskTracker::new(),
@@ -136,6 +147,11 @@ pub async fn run_on(
     });
     resume(&daemon, config.unlock_key_file.as_deref()).await?;
     if matches!(daemon.stage(), DaemonStage::Empty(_)) {
+        if config.join.is_none() && daemon.address_flags != SetAddressesRequest::default() {
+            tracing::warn!(
+                "--join, --listen and --advertise have no effect without --token-file, because this manager is not in a cluster"
+            );
+        }
         daemon
             .work
             .spawn(join::join_unattended(daemon.clone(), config.join));
@@ -179,7 +195,10 @@ async fn resume(daemon: &Arc<ManagerDaemon>, unlock_key_file: Option<&Path>) -> 
         opened => opened,
     };
     match keys {
-        Ok(keys) => daemon.clone().resume_role(keys).await,
+        Ok(mut keys) => {
+            addresses::apply_flags(daemon, &mut keys).await?;
+            daemon.clone().resume_role(keys).await
+        }
         Err(StoreError::Missing(_)) => Ok(()),
         Err(StoreError::Locked(locked)) => {
             tracing::warn!(
@@ -219,7 +238,7 @@ enum ManagerStopReason {
     Stop,
     Left,
     Demoted,
-    /// The Raft replica has to restart with a new election timeout.
+    /// The Raft replica has to restart with a new election timeout or listen address.
     Restart,
     Recover(recover::RecoveryOptions),
     /// The Raft store was rolled back: it is behind the log position that other managers recorded for it.
@@ -282,6 +301,7 @@ impl ManagerDaemon {
         tasks.spawn("renewal", maintenance::renew_when_due(own()));
         tasks.spawn("trust", maintenance::follow_trust(own()));
         tasks.spawn("store re-encryption", maintenance::reseal_on_request(own()));
+        tasks.spawn("manager addresses", addresses::follow(self.clone(), own()));
         tasks.spawn("demotion", demotion::follow(own()));
         tasks.spawn("election timeout", election_timeout::follow(self.clone(), own()));
         self.work
@@ -312,7 +332,7 @@ impl ManagerDaemon {
             *self.stage_mut() = DaemonStage::Entering(detail);
         }
         if let ManagerStopReason::Restart = end {
-            *self.stage_mut() = DaemonStage::Entering("applying a new election timeout".to_owned());
+            *self.stage_mut() = DaemonStage::Entering("restarting with new settings".to_owned());
         }
         if !matches!(end, ManagerStopReason::Left | ManagerStopReason::Demoted) && member.leading().is_some()
         {

@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use bulkhead_identity::KeyError;
 use bulkhead_identity::enrollment::reenroll::{ChallengeIssuer, SignaturePurpose};
+use bulkhead_identity::peers::manager_search::check_addresses;
 use bulkhead_identity::x509::csr::{self, PublicKey};
 use bulkhead_platform::environment::SystemEntropy;
 use bulkhead_platform::rate_limit::{KeyedRateLimiter, Rate};
@@ -33,6 +34,7 @@ use crate::context::{Context, MAX_CONFLICT_ATTEMPTS};
 use crate::keys::autolock;
 use crate::plan::Step;
 use crate::queries;
+use crate::replication::address_book::AddressBook;
 use crate::replication::proposer::propose_error_status;
 use crate::status_error::{contention_error, denied, error_status, failed_precondition, internal, invalid};
 
@@ -53,6 +55,7 @@ const NOT_LISTED: &str = "the cluster does not list this node with this key";
 pub(crate) struct EnrollmentService {
     context: Arc<Context>,
     ca: Ca,
+    addresses: AddressBook,
     challenges: Arc<ChallengeIssuer>,
     renewals: Arc<Mutex<KeyedRateLimiter<NodeId>>>,
     issue_permits: Arc<Semaphore>,
@@ -74,10 +77,11 @@ struct SignRequest<'a> {
 impl EnrollmentService {
     /// Creates the enrollment service, which issues node certificates. The service handles requests only
     /// while this manager's Raft replica is up to date.
-    pub(crate) fn new(context: Arc<Context>, ca: Ca) -> Result<Self, KeyError> {
+    pub(crate) fn new(context: Arc<Context>, ca: Ca, addresses: AddressBook) -> Result<Self, KeyError> {
         Ok(Self {
             context,
             ca,
+            addresses,
             challenges: Arc::new(ChallengeIssuer::new()?),
             renewals: Arc::new(Mutex::new(KeyedRateLimiter::new(
                 RENEWAL_RATE_LIMIT,
@@ -158,7 +162,7 @@ impl EnrollmentService {
                         .ca
                         .issue(cluster, node, role, join_request.key(), validity)
                         .await;
-                    step.changes = new.changes(signed.map_err(not_signed)?, context.now_ms());
+                    step = new.step(signed.map_err(not_signed)?, context.now_ms());
                     // Ensures that no certificate is committed after its root was retired.
                     step.unless_changed(cluster);
                     if let Some(index) = propose(&actor, step).await? {
@@ -465,6 +469,12 @@ impl Enrollment for EnrollmentService {
         };
         let error = match claim.check(&state, context.now_ms()) {
             Ok(proved) if proved.record.quarantined_at == 0 => {
+                if proved.record.role().is_raft_member()
+                    && check_addresses(std::slice::from_ref(&request.advertise)).is_ok()
+                    && let Ok(node) = NodeId::try_from(proved.record.id.as_slice())
+                {
+                    self.addresses.record_announcement(node, &request.advertise);
+                }
                 let managers = manager_addresses(&state);
                 let fresh = context.fresh.is_fresh();
                 return Ok(Response::new(wire::GetManagersResponse { managers, fresh }));

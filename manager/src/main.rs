@@ -11,7 +11,7 @@ use bulkhead_platform::hardening::{self, DaemonKind};
 use bulkhead_platform::logging;
 use bulkhead_proto::Role;
 use bulkhead_proto::text::printable;
-use bulkhead_proto::wire::JoinRequest;
+use bulkhead_proto::wire::{JoinRequest, SetAddressesRequest};
 use clap::Parser;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
@@ -39,17 +39,19 @@ struct ManagerArgs {
     #[arg(long)]
     standby: bool,
     /// Join a cluster at startup through the manager at HOST:PORT, instead of with `bulkhead cluster join`;
-    /// may be repeated
-    #[arg(long, value_name = "ADDR", requires = "token_file")]
+    /// may be repeated. A manager that has already joined looks for the other managers at these addresses too
+    #[arg(long, value_name = "ADDR")]
     join: Vec<String>,
     /// With --join: file that contains the join token; the manager waits until it exists
     #[arg(long, value_name = "FILE", requires = "join")]
     token_file: Option<PathBuf>,
-    /// With --join: the address to listen on, IP:PORT
-    #[arg(long, value_name = "ADDR", requires = "join", default_value = "")]
+    /// The address to listen on, IP:PORT. Applies to --join, and changes the address of a manager that is
+    /// already in a cluster
+    #[arg(long, value_name = "ADDR", default_value = "")]
     listen: String,
-    /// With --join: the address at which other nodes reach this manager, HOST:PORT
-    #[arg(long, value_name = "ADDR", requires = "join", default_value = "")]
+    /// The address at which other nodes reach this manager, HOST:PORT. Applies to --join, and changes the address
+    /// of a manager that is already in a cluster
+    #[arg(long, value_name = "ADDR", default_value = "")]
     advertise: String,
     /// With --join: the node name to request [default: the hostname]
     #[arg(long, requires = "join", default_value = "")]
@@ -116,6 +118,11 @@ async fn stop_at_signal(stop: CancellationToken) -> std::io::Result<()> {
 
 fn config(arguments: ManagerArgs) -> Config {
     let socket = arguments.data.join("manager.sock");
+    let addresses = SetAddressesRequest {
+        listen: arguments.listen.clone(),
+        advertise: arguments.advertise.clone(),
+        managers: arguments.join.clone(),
+    };
     let join = arguments.token_file.map(|token_file| UnattendedJoin {
         token_file,
         request: JoinRequest {
@@ -130,6 +137,7 @@ fn config(arguments: ManagerArgs) -> Config {
         data: arguments.data,
         socket: arguments.socket.unwrap_or(socket),
         join,
+        addresses,
         unlock_key_file: arguments.unlock_key_file.or_else(credential),
         role: if arguments.standby {
             Role::Standby

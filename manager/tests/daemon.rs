@@ -38,6 +38,7 @@ fn start(data: &Path) -> RunningManager {
         data: data.to_owned(),
         socket: socket.clone(),
         join: None,
+        addresses: bulkhead_proto::wire::SetAddressesRequest::default(),
         unlock_key_file: None,
         role: bulkhead_proto::Role::Manager,
     };

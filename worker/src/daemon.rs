@@ -8,6 +8,7 @@ mod error;
 mod health_endpoint;
 pub(crate) mod key_store;
 pub(crate) mod local_api;
+mod manager_addresses;
 pub(crate) mod member;
 pub(crate) mod node_description;
 mod proxy_client;
@@ -202,6 +203,11 @@ async fn wait_for_join(
 ) -> Result<(KeyStore, Option<ProgressSender>), WorkerError> {
     let config = &node.config;
     tracing::info!(socket = %config.socket().display(), "not in a cluster; waiting for `bulkhead cluster join` on the local socket");
+    if config.token_file.is_none() && !config.join.is_empty() {
+        tracing::warn!(
+            "this worker cannot join automatically, because --join was given without --token-file"
+        );
+    }
     let joiner = ClusterJoiner {
         node,
         attempts: JoinAttempts::persistent(&config.joining_file(), Role::Worker),
@@ -217,7 +223,7 @@ async fn wait_for_join(
         };
         let LocalApiCommand::Join { request, steps } = command else {
             let message = "this worker is not in a cluster";
-            let hint = "no action is needed; only a node in a cluster can leave it";
+            let hint = "join a cluster first, with `bulkhead cluster join`";
             command.reject(Code::NotMember, message, hint).await;
             continue;
         };

@@ -205,7 +205,8 @@ impl Session {
             tracing::warn!(
                 %error,
                 "this node was offline, and too few managers have confirmed the current list of managers. \
-                 Start the other managers. If they are lost permanently, join this node again"
+                 Start the other managers. If they have moved or the cluster was restored, run `bulkhead node update \
+                 NAME --manager ADDRESS` on this host"
             );
             TrustedManagers::empty()
         }))

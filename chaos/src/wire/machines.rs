@@ -126,6 +126,7 @@ impl SimDaemonMachine {
                     ..Default::default()
                 },
             }),
+            addresses: bulkhead_proto::wire::SetAddressesRequest::default(),
             unlock_key_file: None,
             role: bulkhead_proto::Role::Manager,
         };

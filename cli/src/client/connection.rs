@@ -470,7 +470,8 @@ impl ApiConnection {
                  rotated as compromised or more than once, or they belong to another cluster; join again \
                  as an operator with a new join token"
         } else {
-            "check that the managers are running and that their ports are reachable from this machine"
+            "check that the managers are running and that their ports are reachable from this machine; if their \
+             addresses have changed, run 'bulkhead context update NAME --manager ADDRESS'"
         };
         Err(CliError::new(Code::Unreachable, "managers", reason, help))
     }

@@ -30,6 +30,15 @@ pub(crate) enum ContextCommand {
         /// File created by 'bulkhead operator issue -o'
         file: PathBuf,
     },
+    /// Set the managers' addresses of a context, after they have all changed
+    Update {
+        /// Name of the context
+        #[arg(value_parser = context::name)]
+        name: String,
+        /// Address of a manager, HOST or HOST:PORT; may be repeated
+        #[arg(long, required = true, value_name = "ADDRESS", value_parser = super::cluster::parse_advertise_address)]
+        manager: Vec<String>,
+    },
     /// Remove contexts and their keys
     #[command(visible_alias = "remove")]
     Rm {
@@ -65,6 +74,10 @@ pub(crate) fn run(command: ContextCommand, app: &mut CliInvocation<'_>) -> Resul
             context
                 .import(&file)
                 .inspect_err(|_| contexts.discard(&context))?;
+            app.print(&format!("{name}\n"))?;
+        }
+        ContextCommand::Update { name, manager } => {
+            contexts.find(Some(&name))?.save_managers(&manager)?;
             app.print(&format!("{name}\n"))?;
         }
         ContextCommand::Rm { names } => {

@@ -1,5 +1,6 @@
 //! `node`: the machines of the cluster, managers and workers.
 
+mod addresses;
 mod drain;
 mod machine;
 mod role;
@@ -25,7 +26,7 @@ use crate::client::wait::WaitOptions;
 use crate::commands::host::ssh;
 use crate::commands::secret;
 use crate::commands::task;
-use crate::error::CliError;
+use crate::error::{CliError, Code};
 use crate::output::{FilterArgs, ListingRow, ObjectListing, OutputFormat, text};
 use crate::resource::{self, SelectorArgs};
 
@@ -72,7 +73,7 @@ pub(crate) enum NodeCommand {
         #[arg(long)]
         exposure: bool,
     },
-    /// Update a node's labels or availability, or clear a manager's clone alarm
+    /// Update a node's labels, availability or addresses, or clear a manager's clone alarm
     Update(UpdateNodeArgs),
     /// Move all tasks off nodes, schedule no new ones there, and wait until the replicas run elsewhere
     ///
@@ -169,6 +170,8 @@ pub(crate) struct UpdateNodeArgs {
     /// old backup
     #[arg(long)]
     clear_alarm: bool,
+    #[command(flatten)]
+    addresses: addresses::NodeAddressArgs,
 }
 
 fn availability(text: &str) -> Result<Availability, String> {
@@ -200,6 +203,9 @@ pub(crate) async fn run(command: NodeCommand, app: &mut CliInvocation<'_>) -> Re
             app.inspect(&found)
         }
         NodeCommand::Update(update) => {
+            if let Some(request) = update.addresses.into_request() {
+                return Box::pin(addresses::update(&update.node, request, app)).await;
+            }
             let request = UpdateNodeRequest {
                 availability: update.availability.unwrap_or_default().into(),
                 label_add: update.label_add,
@@ -248,10 +254,7 @@ async fn held_secrets(connection: &mut ApiConnection, node: &str) -> Result<Vec<
 
 /// Prints a security notice after a manager is removed: which secrets the manager could decrypt, which keys
 /// the cluster rotates automatically, and which secrets the user must change.
-async fn report_manager_exposure(
-    connection: &mut ApiConnection,
-    app: &mut CliInvocation<'_>,
-) -> Result<(), CliError> {
+fn report_manager_exposure(secrets: Vec<Secret>, app: &mut CliInvocation<'_>) {
     app.info(
         "the other managers no longer accept the former manager; its host keeps a copy of the \
         cluster state until the host is wiped",
@@ -261,14 +264,12 @@ async fn report_manager_exposure(
          CA are rotated automatically",
     );
     app.info("('bulkhead cluster status' and 'bulkhead cluster ca status' show the progress)");
-    let secrets: Vec<Secret> = connection.all().await?;
     if !secrets.is_empty() {
         let names = Vec::from_iter(secrets.into_iter().map(|secret| secret.name)).join(", ");
         app.info(&format!(
             "if the host cannot be trusted, change these secrets at their source: {names}"
         ));
     }
-    Ok(())
 }
 
 /// Changes a node's role or membership, and returns its ID.
@@ -331,7 +332,14 @@ async fn remove(
             clean,
             ..removal(Kind::Node, &current.manager().id)
         };
-        connection.remove(&subject, request).await?;
+        // The connected manager may be the one to remove, and then answers no further requests.
+        let secrets = connection.all().await?;
+        match connection.remove(&subject, request).await {
+            // The node existed a moment ago, so an attempt whose response was lost has removed it.
+            Err(error) if error.code() == Code::NotFound => {}
+            removed => removed?,
+        }
+        connection.reset_endpoint();
         app.print_id(&node.id)?;
         match (is_demoted || machine.manager().role().is_raft_member(), clean) {
             (false, _) => {}
@@ -339,7 +347,7 @@ async fn remove(
                 "no keys are rotated: anyone with the manager's disk and key file can still decrypt every \
                  secret and the root key",
             ),
-            (true, false) => report_manager_exposure(&mut connection, app).await?,
+            (true, false) => report_manager_exposure(secrets, app),
         }
     }
     Ok(())
@@ -373,7 +381,7 @@ async fn quarantine(
             ),
         });
         if machine.companion.is_some() && machine.manager().role().is_raft_member() {
-            report_manager_exposure(&mut connection, app).await?;
+            report_manager_exposure(connection.all().await?, app);
         }
     }
     Ok(())

@@ -55,6 +55,8 @@ pub struct ManagerDirectory(Mutex<ManagerContactState>);
 struct ManagerContactState {
     last_contact: Option<Instant>,
     discovered: Option<(Instant, Vec<ManagerAddress>)>,
+    /// The managers that were queried for `discovered`. The result is discarded when their addresses change.
+    queried: Vec<ManagerAddress>,
 }
 
 impl ManagerDirectory {
@@ -64,6 +66,7 @@ impl ManagerDirectory {
             last_contact: Some(Instant::now()),
             // An earlier discovery result is now outdated.
             discovered: None,
+            queried: Vec::new(),
         };
     }
 
@@ -99,6 +102,7 @@ impl ManagerDirectory {
             }
             if let Some((at, introduced)) = &memory.discovered
                 && at.elapsed() < DISCOVERED_LIST_TTL
+                && memory.queried == managers
             {
                 return Ok(TrustedManagers::of(introduced.clone()));
             }
@@ -110,7 +114,9 @@ impl ManagerDirectory {
         let own = current.certificate.subject().node;
         match manager_discovery::select_trusted(own, managers, &responses, DiscoveryQuorum::Majority) {
             Ok(introduced) => {
-                self.state().discovered = Some((Instant::now(), introduced.clone()));
+                let mut memory = self.state();
+                memory.discovered = Some((Instant::now(), introduced.clone()));
+                memory.queried = managers.to_vec();
                 Ok(TrustedManagers::of(introduced))
             }
             Err(DiscoveryError::TooFewResponses { .. }) if had_contact => Ok(any_manager()),

@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bulkhead_proto::NodeId;
-use bulkhead_proto::wire::{GetManagersRequest, ManagerAddress};
+use bulkhead_proto::wire::{GetManagersRequest, GetManagersResponse, ManagerAddress};
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use tokio::time::timeout;
@@ -18,7 +18,7 @@ use crate::enrollment::reenroll::{RenewError, SignaturePurpose, fetch_challenge}
 use crate::{Credentials, PinnedKeys, tls};
 
 /// Timeout of the query to one manager.
-const QUERY_TIMEOUT: Duration = Duration::from_secs(3);
+pub(super) const QUERY_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long manager discovery waits for slow managers once a quorum has responded. It waits because a late
 /// response can contradict the earlier ones.
 const STRAGGLER_TIMEOUT: Duration = Duration::from_millis(300);
@@ -257,6 +257,22 @@ async fn query_manager(
     known: &PinnedKeys,
 ) -> Result<ManagerList, RenewError> {
     let expect = tls::ExpectedServer::Manager(node, known.clone());
+    let GetManagersResponse { managers, fresh } = request_managers(current, address, expect, "").await?;
+    Ok(ManagerList {
+        responder: node,
+        managers,
+        fresh,
+    })
+}
+
+/// Requests the list of managers from the manager at `address`. A manager that has moved passes its new address
+/// as `advertise`.
+pub(super) async fn request_managers(
+    current: &Credentials,
+    address: &str,
+    expect: tls::ExpectedServer,
+    advertise: &str,
+) -> Result<GetManagersResponse, RenewError> {
     let (mut client, challenge) = fetch_challenge(current, address, expect).await?;
     let message = SignaturePurpose::Discovery.message(&current.certificate, &challenge);
     let request = GetManagersRequest {
@@ -265,14 +281,12 @@ async fn query_manager(
         signature: current.key.sign(&message)?,
         certificate: current.certificate.der().to_vec(),
         chain: current.chain.clone(),
+        advertise: advertise.to_owned(),
         challenge,
     };
-    let response = client.get_managers(request).await.map_err(Box::new)?.into_inner();
-    Ok(ManagerList {
-        responder: node,
-        managers: response.managers.into_iter().take(MAX_MANAGERS).collect(),
-        fresh: response.fresh,
-    })
+    let mut response = client.get_managers(request).await.map_err(Box::new)?.into_inner();
+    response.managers.truncate(MAX_MANAGERS);
+    Ok(response)
 }
 
 #[cfg(test)]

@@ -53,6 +53,7 @@ use bulkhead_platform::environment::blocking;
 use bulkhead_proto::limits;
 use bulkhead_proto::wire::control_server::{Control as Service, ControlServer};
 use bulkhead_proto::wire::{self, AuditAction, ChangeResponse, Cluster, Kind, WatchResponse};
+use bulkhead_raft::Members;
 use bulkhead_raft::state::State;
 use futures::FutureExt as _;
 use futures::stream::BoxStream;
@@ -63,7 +64,7 @@ use self::change::{MAX_PLAN_ATTEMPTS, cluster, conflict_error, plan_if_retry, re
 use crate::auth::authz::Principal;
 use crate::ca::{self, Ca};
 use crate::context::Context;
-use crate::controllers::key_ring_renewal;
+use crate::controllers::{key_ring_renewal, raft_membership};
 use crate::images::Registry;
 use crate::keys::autolock::{self, AutolockError};
 use crate::replication::peers::Peers;
@@ -85,6 +86,18 @@ pub(crate) struct Control {
 }
 
 impl Control {
+    /// Returns the Raft membership for a request about the node `selector`. For the forced removal of a manager,
+    /// the result also says which members are alive.
+    async fn raft_members(&self, selector: &str, is_forced_removal: bool) -> Result<Members, Status> {
+        match is_forced_removal
+            .then(|| nodes::affected_member(&self.state(), selector))
+            .flatten()
+        {
+            Some(member) => raft_membership::members_for_removal(&self.context, &self.peers, member).await,
+            None => Ok(self.context.replica.members()),
+        }
+    }
+
     /// Returns the gRPC server.
     pub(crate) fn into_server(self) -> ControlServer<Self> {
         ControlServer::new(self)
@@ -144,7 +157,8 @@ impl Service for Control {
 
     async fn remove_object(&self, request: Request<wire::RemoveRequest>) -> ControlResult<ChangeResponse> {
         let kind = request.get_ref().kind();
-        let members = self.context.replica.members();
+        let wire::RemoveRequest { selector, force, .. } = request.get_ref();
+        let members = self.raft_members(selector, *force && kind == Kind::Node).await?;
         let remove = |state: &_, request: &_| remove::remove(state, request, &members, self.now());
         self.change(request, kind, remove).await
     }
@@ -269,7 +283,7 @@ impl Service for Control {
 
     async fn change_node(&self, request: Request<wire::NodeRequest>) -> ControlResult<ChangeResponse> {
         let (actor, request) = split(request)?;
-        let raft = self.context.replica.members();
+        let raft = self.raft_members(&request.selector, request.force).await?;
         let decide = |state| nodes::change(state, &request, &raft, &self.ca, self.now()).boxed();
         let changed = self.plan_and_commit(&actor, &request.request_id, Kind::Node, decide);
         changed.await.map(Response::new)

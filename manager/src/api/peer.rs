@@ -194,6 +194,15 @@ impl Peer for PeerService {
         Ok(Response::new(wire::LeaveRaftResponse {}))
     }
 
+    async fn prepare_removal(
+        &self,
+        request: Request<wire::PrepareRemovalRequest>,
+    ) -> RpcResult<wire::PrepareRemovalResponse> {
+        let alive = raft_membership::prepare_removal(&self.context, request.get_ref().member_id).await?;
+        let alive = alive.into_iter().collect();
+        Ok(Response::new(wire::PrepareRemovalResponse { alive }))
+    }
+
     /// Adds the calling manager to Raft again, with a new member id and an empty store. A manager calls this
     /// after losing log entries that it had acknowledged. Committing this change proves that the cluster has
     /// a quorum without the old member.

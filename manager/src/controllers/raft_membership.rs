@@ -5,13 +5,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bulkhead_proto::Code;
-use bulkhead_raft::{MembershipError, ReconcileProgress, Replica};
+use bulkhead_proto::wire::PrepareRemovalRequest;
+use bulkhead_raft::{Members, MembershipError, ReconcileProgress, Replica};
+use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
 use crate::context::Context;
 use crate::replication::membership::monitor::ManagerMonitor;
 use crate::replication::membership::{self, LeaveError, MembershipAction, plan};
+use crate::replication::peers::Peers;
 use crate::replication::proposer::propose_error_status;
 use crate::status_error::{contention_error, failed_precondition, no_quorum};
 use crate::ticker::Ticker;
@@ -19,6 +22,69 @@ use crate::ticker::Ticker;
 /// Interval at which the leader rechecks the Raft membership, to detect changes that write no log entry, such
 /// as a member becoming reachable again.
 const RESYNC_INTERVAL: Duration = Duration::from_millis(500);
+
+/// Time limit for the leader's response before a forced removal, and for the leadership transfer that may follow.
+const PREPARE_REMOVAL_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Returns the Raft membership from which any manager can decide about the forced removal of `member`. Asks the leader
+/// which members are alive. If `member` is the leader, waits until it has transferred leadership.
+pub(crate) async fn members_for_removal(
+    context: &Context,
+    peers: &Peers,
+    member: u64,
+) -> Result<Members, Status> {
+    let replica = &context.replica;
+    let no_leader = || no_quorum("the leader did not respond", "try again in a moment");
+    let leader = replica.leadership().borrow().leader.ok_or_else(no_leader)?;
+    let alive = if leader == replica.member() {
+        prepare_removal(context, member).await?
+    } else {
+        let mut client = peers.client(leader).ok_or_else(no_leader)?;
+        let request = client.prepare_removal(PrepareRemovalRequest { member_id: member });
+        let response = timeout(PREPARE_REMOVAL_TIMEOUT, request)
+            .await
+            .ok()
+            .and_then(Result::ok);
+        response
+            .ok_or_else(no_leader)?
+            .into_inner()
+            .alive
+            .into_iter()
+            .collect()
+    };
+    let mut members = Members {
+        alive,
+        ..replica.members()
+    };
+    if leader == member && membership::can_be_spared(member, &members) {
+        let mut leadership = replica.leadership();
+        let transferred = leadership.wait_for(|now| now.leader.is_some_and(|leader| leader != member));
+        if timeout(PREPARE_REMOVAL_TIMEOUT, transferred).await.is_err() {
+            return Err(no_quorum(
+                "the manager to remove is the leader, and has not transferred leadership",
+                "try again; if that fails, stop the manager's host first",
+            ));
+        }
+        members.leader = replica.members().leader;
+    }
+    Ok(members)
+}
+
+/// Returns the members that are alive. If this manager is the `member` to remove, and the others have a quorum
+/// without it, starts a leadership transfer. Fails unless this manager is the leader.
+pub(crate) async fn prepare_removal(context: &Context, member: u64) -> Result<BTreeSet<u64>, Status> {
+    leading(context)?;
+    let members = context.replica.members();
+    if member == context.replica.member() && membership::can_be_spared(member, &members) {
+        let others = members
+            .voters
+            .intersection(&members.alive)
+            .filter(|id| **id != member);
+        let successor = others.max_by_key(|id| members.matched.get(*id)).copied();
+        context.replica.transfer_leadership(successor).await;
+    }
+    Ok(members.alive)
+}
 
 /// Handles a manager's request to leave by removing the manager from the desired voters in the cluster state.
 /// The leader's membership loop then changes the Raft configuration to match.

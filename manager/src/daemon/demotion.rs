@@ -107,7 +107,7 @@ async fn prepare(member: &Member, pending: &mut Option<CertificateRenewal>) -> R
         managers,
         manager: None,
         lock: None,
-        standby: Some(member.addresses.clone()),
+        standby: Some(member.key_store.addresses()),
     };
     keys.save(&member.environment.standby_key_file_path())?;
     *pending = None;

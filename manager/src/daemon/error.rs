@@ -38,8 +38,13 @@ pub enum DaemonError {
     #[error("cannot listen on the local socket {0}")]
     LocalSocket(PathBuf, #[source] io::Error),
     /// The listen address cannot be bound.
-    #[error("cannot listen on {0}; check that it is a local address and not in use")]
+    #[error(
+        "cannot listen on {0}; check that it is a local address and not in use, or pass this host's new address to --listen and --advertise"
+    )]
     Listen(String, #[source] io::Error),
+    /// The value of `--listen` or `--advertise` is invalid.
+    #[error("cannot change this manager's addresses: {0}")]
+    Address(String),
     /// The data directory belongs to a node with another role.
     #[error("the key file in {0} does not belong to a manager; pass a different directory to --data")]
     WrongRole(PathBuf),
@@ -113,6 +118,7 @@ impl DaemonError {
             | Self::Entropy(_) => SOFTWARE,
             Self::LocalSocket(..)
             | Self::Listen(..)
+            | Self::Address(_)
             | Self::WrongRole(_)
             | Self::Keys(_)
             | Self::Credentials(_) => CONFIGURATION,

@@ -4,11 +4,12 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use bulkhead_identity::enrollment::renewal;
-use bulkhead_identity::key_file::KeyFile;
+use bulkhead_identity::key_file::{KeyFile, StandbyRecord};
 use bulkhead_identity::{Bundle, Credentials, CredentialsError, Identity};
 use bulkhead_platform::sync::lock;
 use bulkhead_proto::wire::ManagerAddress;
 
+use super::environment::addresses_of;
 use super::error::DaemonError;
 
 /// This node's persistent identity.
@@ -42,6 +43,11 @@ impl KeyStore {
     /// Returns this node's name in the cluster.
     pub(super) fn name(&self) -> String {
         self.file().name.clone()
+    }
+
+    /// Returns this node's listen and advertise addresses.
+    pub(super) fn addresses(&self) -> StandbyRecord {
+        stored_addresses(&self.file())
     }
 
     /// Updates the key file on disk, then applies it to new TLS handshakes. Changes nothing if the write
@@ -90,5 +96,19 @@ impl KeyStore {
 
     fn lock(&self) -> MutexGuard<'_, Arc<KeyFile>> {
         lock(&self.file)
+    }
+}
+
+/// Returns the listen and advertise addresses in the key file of a manager or a standby.
+pub(super) fn stored_addresses(keys: &KeyFile) -> StandbyRecord {
+    let of_manager = keys.manager.as_ref().map(addresses_of);
+    of_manager.or_else(|| keys.standby.clone()).unwrap_or_default()
+}
+
+/// Sets the listen and advertise addresses in the key file of a manager or a standby.
+pub(super) fn store_addresses(keys: &mut KeyFile, addresses: StandbyRecord) {
+    match &mut keys.manager {
+        Some(part) => (part.listen, part.advertise) = (addresses.listen, addresses.advertise),
+        None => keys.standby = Some(addresses),
     }
 }

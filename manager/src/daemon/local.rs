@@ -1,4 +1,4 @@
-//! The local socket's gRPC service: status, init, join, leave, restore, recover and unlock.
+//! The local socket's gRPC service: status, init, join, leave, address changes, restore, recover and unlock.
 
 use std::sync::Arc;
 
@@ -23,7 +23,7 @@ use super::error::StartClusterError;
 use super::join::{self, PROGRESS_CAPACITY};
 use super::key_store::KeyStore;
 use super::stage::DaemonStage;
-use super::{ManagerDaemon, ManagerStopReason, recover, voting};
+use super::{ManagerDaemon, ManagerStopReason, addresses, recover, voting};
 use crate::ca::bootstrap::{FirstOperator, InitOptions};
 use crate::status_error::{denied, error_status, failed_precondition, internal, invalid, malformed};
 
@@ -165,6 +165,20 @@ impl local_server::Local for LocalService {
         Ok(Response::new(wire::LeaveResponse { deregistered, name }))
     }
 
+    async fn set_addresses(
+        &self,
+        request: Request<wire::SetAddressesRequest>,
+    ) -> RpcResult<wire::SetAddressesResponse> {
+        let (actor, request, daemon) = (actor(&request), request.into_inner(), self.0.clone());
+        self.run_to_completion(async move {
+            let managers = request.managers.clone();
+            let StandbyRecord { listen, advertise } = addresses::set(&daemon, request).await?;
+            tracing::info!(target: "audit", actor, listen, advertise, ?managers, "the host's administrator changed this node's addresses");
+            Ok(wire::SetAddressesResponse { listen, advertise })
+        })
+        .await
+    }
+
     async fn restore(
         &self,
         request: Request<Streaming<wire::RestoreRequest>>,
@@ -242,7 +256,7 @@ impl local_server::Local for LocalService {
             let why = "this manager is not locked";
             return Err(failed_precondition(Code::Invalid, why, "no action is needed"));
         };
-        let keys = KeyFile::open(&self.0.environment.key_file_path(), Some(&key)).map_err(|error| {
+        let mut keys = KeyFile::open(&self.0.environment.key_file_path(), Some(&key)).map_err(|error| {
             tracing::warn!(target: "audit", actor, reason = error_chain(&error), "denied a request to unlock this manager");
             unlock_error(&error, key.generation())
         })?;
@@ -250,7 +264,11 @@ impl local_server::Local for LocalService {
         tracing::info!(target: "audit", actor, generation = key.generation(), "unlocked");
         let daemon = self.0.clone();
         self.run_to_completion(async move {
-            let member = daemon.resume_member(keys).await.map_err(|error| {
+            let started = async {
+                addresses::apply_flags(&daemon, &mut keys).await?;
+                daemon.resume_member(keys).await
+            };
+            let member = Box::pin(started).await.map_err(|error| {
                 // As with an unlocked start, the daemon exits, and its exit code gives the reason.
                 let why = format!(
                     "the manager was unlocked but failed to start: {}",

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bulkhead_identity::LocalConnection;
-use bulkhead_identity::key_file::{KeyFile, ManagerKeyFileState, StandbyRecord};
+use bulkhead_identity::key_file::{KeyFile, ManagerKeyFileState};
 use bulkhead_identity::tls::{self, ExpectedServer, Incoming};
 use bulkhead_identity::{Certificate, Peer, PinnedKeys};
 use bulkhead_platform::error::error_chain;
@@ -30,7 +30,7 @@ use tonic::transport::server::Connected;
 use tonic::transport::{Channel, Server};
 
 use super::client::{self, ManagerTarget};
-use super::environment::{ManagerEnvironment, ReplicaObserver, addresses_of, disk_error};
+use super::environment::{ManagerEnvironment, ReplicaObserver, disk_error};
 use super::error::DaemonError;
 use super::key_store::KeyStore;
 use super::task_group::TaskGroup;
@@ -40,6 +40,7 @@ use super::{BACKLOG, ManagerDaemon, ManagerStopReason, election_timeout, local};
 use crate::auth::authz::{AuthzLayer, CallerKeyStatus};
 use crate::images::Registry;
 use crate::plan::Step;
+use crate::replication::address_book::AddressBook;
 use crate::replication::peers::{ManagerDialer, Peers};
 
 /// Time to wait for the lock on the Raft log. A manager that is stopping holds the lock briefly, because
@@ -56,7 +57,6 @@ pub(super) struct Member {
     pub(super) environment: ManagerEnvironment,
     pub(super) key_store: KeyStore,
     components: ManagerComponents,
-    pub(super) addresses: StandbyRecord,
     pub(super) data_keys: Arc<DataKeys>,
     /// The highest known Raft log position of each manager's store, including this manager's. It is used to
     /// detect a store that was rolled back.
@@ -110,14 +110,24 @@ impl Member {
     /// Returns the other managers, each with the identity that it must prove.
     pub(super) fn others(&self) -> Vec<ManagerTarget> {
         let kept = &self.key_store.file().managers;
-        client::other_managers(&self.replica.members(), self.node, kept, &self.known)
+        let addresses = self.peers.addresses();
+        let mut members = self.replica.members();
+        for member in members.nodes.values_mut() {
+            *member = addresses.resolve(member);
+        }
+        client::other_managers(
+            &members,
+            self.node,
+            &addresses.resolve_all(kept.clone()),
+            &self.known,
+        )
     }
 
     /// Returns channels to all managers that can issue this manager's certificate. This manager comes first,
     /// because that does not depend on the network.
     pub(super) fn signers(&self) -> Vec<Channel> {
         let itself = ExpectedServer::Manager(self.node, self.known.clone());
-        let own = vec![(self.addresses.advertise.clone(), itself)];
+        let own = vec![(self.key_store.addresses().advertise, itself)];
         client::channels(&self.key_store.identity, [own, self.others()].concat())
     }
 
@@ -152,8 +162,10 @@ impl Member {
         let trusted_peers =
             TrustedPeers::new(identity.clone(), clock.clone(), key_store.file().managers.clone());
         let known = trusted_peers.known();
+        let addresses = AddressBook::default();
+        addresses.set_listed(&key_store.file().managers, clock.monotonic());
         // Each dialer has its own connections, so log entries, heartbeats and other RPCs never queue behind each other.
-        let dialer = || ManagerDialer::new(identity.clone(), known.clone());
+        let dialer = || ManagerDialer::new(identity.clone(), known.clone()).with_addresses(addresses.clone());
         let marks = WatermarkKey::new(&part.envelope_key, &part.store, part.epoch, part.member.0);
         let rollback_detector =
             RollbackDetector::open(&*environment.fs, &environment.watermarks_path(), marks);
@@ -212,12 +224,14 @@ impl Member {
         let served = serve(services.authz, routes, incoming, stop.clone());
         tasks.spawn("the server of the local socket", served);
         common.spawn_controllers(&mut tasks);
-        tasks.spawn("peer discovery", trusted_peers.follow(stop.clone()));
+        tasks.spawn(
+            "peer discovery",
+            trusted_peers.follow(common.peers.addresses().clone(), stop.clone()),
+        );
         let member = Arc::new(Member {
             environment,
             key_store,
             components: common,
-            addresses: addresses_of(&part),
             data_keys: store.sealing.keys,
             rollback_detector,
             known,

@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bulkhead_identity::enrollment::renewal::CertificateRenewal;
-use bulkhead_identity::key_file::{KeyFile, StandbyRecord};
+use bulkhead_identity::key_file::KeyFile;
 use bulkhead_identity::peers::manager_directory::ManagerDirectory;
 use bulkhead_identity::root_rotation::{AnnouncedRoots, RotationAction, next_action};
 use bulkhead_identity::{Bundle, UnlockKey};
@@ -37,7 +37,6 @@ const RETRY_DELAY: Duration = Duration::from_secs(2);
 pub(super) struct StandbyManager {
     environment: ManagerEnvironment,
     pub(super) key_store: KeyStore,
-    addresses: StandbyRecord,
     connected: AtomicBool,
     manager_directory: ManagerDirectory,
     /// Canceled when the standby has left the cluster. It then stops and its data is removed.
@@ -47,13 +46,14 @@ pub(super) struct StandbyManager {
 impl StandbyManager {
     /// Creates a standby from its key file, after removing any data left from a time as manager.
     pub(super) fn new(environment: ManagerEnvironment, keys: KeyFile) -> Result<Self, DaemonError> {
-        let addresses = keys.standby.clone().ok_or_else(|| environment.not_a_manager())?;
+        if keys.standby.is_none() {
+            return Err(environment.not_a_manager());
+        }
         environment
             .remove_manager_data()
             .map_err(|error| disk_error(&environment.data, error))?;
         Ok(StandbyManager {
             key_store: KeyStore::new(environment.key_file_path(), keys)?,
-            addresses,
             connected: AtomicBool::new(false),
             manager_directory: ManagerDirectory::default(),
             left: CancellationToken::new(),
@@ -196,7 +196,7 @@ impl StandbyManager {
             tracing::info!(target: "audit", %node, "certificate renewed");
             return Ok(None);
         }
-        let (member, addresses) = (MemberId(response.member_id), self.addresses.clone());
+        let (member, addresses) = (MemberId(response.member_id), key_store.addresses());
         let keys = KeyFile {
             credentials: credentials.into(),
             name: key_store.name(),

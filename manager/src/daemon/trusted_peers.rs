@@ -28,6 +28,7 @@ use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 use crate::ca::{self, clone_detection};
+use crate::replication::address_book::AddressBook;
 use crate::replication::freshness::FreshnessMonitor;
 
 /// How long this manager keeps trusting its list of managers after it loses contact with the Raft quorum. A
@@ -92,12 +93,12 @@ impl TrustedPeers {
     }
 
     /// Discovers the current managers whenever contact with the quorum is lost, until `stop` is canceled.
-    pub(super) async fn follow(self: Arc<Self>, stop: CancellationToken) {
+    pub(super) async fn follow(self: Arc<Self>, addresses: AddressBook, stop: CancellationToken) {
         let (mut last_error, mut backoff) = (None, RETRY_BACKOFF.start());
         loop {
             let wait = match self.running.get().map(|(_, fresh)| fresh.time_since_fresh()) {
                 Some(Duration::ZERO) | None => CHECK_INTERVAL,
-                Some(_) => match self.discover().await {
+                Some(_) => match self.discover(&addresses).await {
                     Ok(()) => {
                         last_error = None;
                         backoff.reset();
@@ -109,7 +110,8 @@ impl TrustedPeers {
                                 %error,
                                 "this manager lost contact with the quorum and rejects other managers until \
                                  it has confirmed the current list of managers. Start the managers that are \
-                                 down. If they are lost permanently, run `bulkhead cluster recover` on the \
+                                 down. If their addresses have changed, run `bulkhead node update NAME --manager ADDRESS` \
+                                 on this host. If they are lost permanently, run `bulkhead cluster recover` on the \
                                  manager with the newest state, then join the others again"
                             );
                         }
@@ -131,8 +133,8 @@ impl TrustedPeers {
         }
     }
 
-    async fn discover(&self) -> Result<(), DiscoveryError> {
-        let listed = self.listed();
+    async fn discover(&self, addresses: &AddressBook) -> Result<(), DiscoveryError> {
+        let listed = addresses.resolve_all(self.listed());
         let current = self.identity.current();
         let responses = query_managers(
             &current,

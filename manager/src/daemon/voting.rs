@@ -80,7 +80,7 @@ async fn request_join(member: &Member) -> Result<(), MaintenanceError> {
     };
     let join = &wire::JoinRaftRequest {
         member_id: member.replica.member(),
-        address: member.addresses.advertise.clone(),
+        address: member.key_store.addresses().advertise,
     };
     let send = |manager| async move {
         let mut client = peers::client(manager);

@@ -142,7 +142,8 @@ impl ManagerComponents {
             ca: self.ca.clone(),
             peers: self.peers.clone(),
         };
-        let enrollment = EnrollmentService::new(context.clone(), self.ca.clone())?;
+        let enrollment =
+            EnrollmentService::new(context.clone(), self.ca.clone(), self.peers.addresses().clone())?;
         let dispatcher = DispatcherService::server(context.clone(), registry.clone(), enrollment.clone());
         let network = Routes::new(enrollment.into_server())
             .add_service(dispatcher)

@@ -234,6 +234,12 @@ impl Peer for BlobOnlyPeer {
     async fn readmit(&self, _: Request<wire::ReadmitRequest>) -> RpcResult<wire::ReadmitResponse> {
         unsupported()
     }
+    async fn prepare_removal(
+        &self,
+        _: Request<wire::PrepareRemovalRequest>,
+    ) -> RpcResult<wire::PrepareRemovalResponse> {
+        unsupported()
+    }
     async fn leave_raft(&self, _: Request<wire::LeaveRaftRequest>) -> RpcResult<wire::LeaveRaftResponse> {
         unsupported()
     }

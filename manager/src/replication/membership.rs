@@ -198,6 +198,13 @@ pub(crate) fn may_leave(state: &State, member: u64) -> Result<(), LeaveError> {
     leave(state, member, &alive.map(|node| node.member_id).collect()).map(drop)
 }
 
+/// Returns whether the other Raft voters have a quorum without this member. `raft.alive` must come from the
+/// leader, because only the leader knows which members are alive.
+pub(crate) fn can_be_spared(member: u64, raft: &Members) -> bool {
+    let others = || raft.voters.iter().filter(|id| **id != member);
+    others().filter(|id| raft.alive.contains(id)).count() > others().count() / 2
+}
+
 /// Returns whether a manager is leaving the quorum. This is recorded as the availability `drain`, which has
 /// no other meaning for a manager, because managers run no tasks.
 fn is_leaving(node: &Node) -> bool {

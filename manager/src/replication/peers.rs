@@ -12,6 +12,8 @@ use bulkhead_raft::transport::{DialError, MemberDialer};
 use bulkhead_raft::{Member, Replica};
 use tonic::transport::Channel;
 
+use super::address_book::AddressBook;
+
 /// Connection cache by member id. A connection is replaced when the member's address or this node's
 /// credentials change. The node id is verified on connect, so another machine that takes over an address is
 /// rejected.
@@ -19,6 +21,7 @@ use tonic::transport::Channel;
 pub(crate) struct ManagerDialer {
     identity: Identity,
     known: PinnedKeys,
+    addresses: AddressBook,
     channels: Arc<Mutex<HashMap<u64, CachedChannel>>>,
 }
 
@@ -32,14 +35,21 @@ impl ManagerDialer {
         ManagerDialer {
             identity,
             known,
+            addresses: AddressBook::default(),
             channels: Arc::default(),
         }
+    }
+
+    /// Makes the dialer prefer these addresses to those in the Raft configuration.
+    pub(crate) fn with_addresses(self, addresses: AddressBook) -> Self {
+        Self { addresses, ..self }
     }
 }
 
 impl MemberDialer for ManagerDialer {
     /// Returns the channel to a member, creating it on first use.
     fn channel(&self, id: u64, member: &Member) -> Result<Channel, DialError> {
+        let member = &self.addresses.resolve(member);
         let mut channels = lock(&self.channels);
         let credentials = *self.identity.changed().borrow();
         if let Some((known, of, channel)) = channels.get(&id)
@@ -66,6 +76,11 @@ impl Peers {
     /// Creates the peer set for the members of `replica`.
     pub(crate) fn new(replica: Replica, dialer: ManagerDialer) -> Self {
         Peers { replica, dialer }
+    }
+
+    /// Returns the addresses at which the other managers are dialed.
+    pub(crate) fn addresses(&self) -> &AddressBook {
+        &self.dialer.addresses
     }
 
     /// Returns a client for `member`, or `None` if it is not a member or cannot be dialed.

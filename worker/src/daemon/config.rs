@@ -26,8 +26,9 @@ pub struct Config {
     /// Port for mesh connections from tasks on other nodes
     #[arg(long, value_name = "PORT", default_value_t = bulkhead_proto::limits::MESH_PORT)]
     pub mesh_port: u16,
-    /// Manager to join automatically, as HOST:PORT; may be repeated
-    #[arg(long, value_name = "ADDRESS", requires = "token_file")]
+    /// Manager to join automatically, as HOST:PORT; may be repeated. A worker that has already joined looks for its
+    /// managers at these addresses too
+    #[arg(long, value_name = "ADDRESS")]
     pub join: Vec<String>,
     /// File that contains the join token for --join; the worker waits until it exists
     #[arg(long, value_name = "FILE", requires = "join")]

@@ -40,6 +40,20 @@ pub(crate) enum LocalApiCommand {
         /// Receives progress updates. Dropping it closes the response stream.
         steps: ProgressSender,
     },
+    /// Look for the managers at new addresses.
+    SetManagers {
+        /// The managers' addresses.
+        addresses: Vec<String>,
+        /// Receives the result.
+        reply: oneshot::Sender<Result<(), Status>>,
+    },
+    /// Store a new advertise address, and restart to apply it.
+    SetAdvertise {
+        /// The IP address.
+        address: String,
+        /// Receives the result.
+        reply: oneshot::Sender<Result<(), Status>>,
+    },
     /// Leave the cluster and notify the managers.
     Leave {
         /// Whether to leave even if tasks are running.
@@ -55,6 +69,9 @@ impl LocalApiCommand {
         let status = error_status(code, tonic::Code::FailedPrecondition, message, hint);
         match self {
             LocalApiCommand::Join { steps, .. } => drop(steps.send(Err(status)).await),
+            LocalApiCommand::SetManagers { reply, .. } | LocalApiCommand::SetAdvertise { reply, .. } => {
+                drop(reply.send(Err(status)))
+            }
             LocalApiCommand::Leave {
                 reply: reply_sender, ..
             } => drop(reply_sender.send(Err(status))),
@@ -154,6 +171,32 @@ impl local_server::Local for LocalApi {
         })
         .await?;
         Ok(Response::new(response.await.map_err(|_| shutting_down())??))
+    }
+
+    async fn set_addresses(
+        &self,
+        request: Request<wire::SetAddressesRequest>,
+    ) -> RpcResult<wire::SetAddressesResponse> {
+        let request = request.into_inner();
+        if !request.listen.is_empty() {
+            return Err(unsupported(
+                "a worker has no listen address",
+                "set --publish-address in the worker's options, and restart it",
+            ));
+        }
+        let (reply, response) = oneshot::channel();
+        let command = match (request.advertise, request.managers) {
+            (address, addresses) if address.is_empty() => LocalApiCommand::SetManagers { addresses, reply },
+            (address, addresses) if addresses.is_empty() => LocalApiCommand::SetAdvertise { address, reply },
+            _ => {
+                let message =
+                    "a worker cannot change its own address and those of its managers in one request";
+                return Err(unsupported(message, "send two requests"));
+            }
+        };
+        self.send_command(command).await?;
+        response.await.map_err(|_| shutting_down())??;
+        Ok(Response::new(wire::SetAddressesResponse::default()))
     }
 
     async fn restore(&self, _: Request<Streaming<wire::RestoreRequest>>) -> RpcResult<wire::RestoreResponse> {

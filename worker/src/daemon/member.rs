@@ -4,10 +4,12 @@
 use crate::agent::Agent;
 use crate::agent::records::TaskRecords;
 use crate::agent::{AgentError, AgentInput};
+use crate::daemon::advertise;
 use crate::daemon::cert_renewal;
 use crate::daemon::health_endpoint::{self, NodeHealth};
 use crate::daemon::key_store::KeyStore;
 use crate::daemon::local_api::{LocalApiCommand, NodePhase, ProgressSender};
+use crate::daemon::manager_addresses;
 use crate::daemon::proxy_client;
 use crate::daemon::{NodeContext, WorkerError, remove_all_tasks};
 use crate::images::BlobStore;
@@ -19,6 +21,7 @@ use bulkhead_proto::status_error::error_status;
 use bulkhead_proto::wire::dispatcher_client::DispatcherClient;
 use bulkhead_proto::{Code, wire};
 use futures::FutureExt as _;
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{mpsc, watch};
@@ -53,6 +56,8 @@ pub(crate) struct Member {
     /// The latest information from the managers: their addresses, the trusted root CAs and the generation
     /// number of the cluster's keys.
     pub(crate) managers: watch::Sender<wire::Managers>,
+    /// More addresses at which the managers may be, from `--join` or from the host's administrator.
+    pub(crate) candidate_addresses: watch::Sender<BTreeSet<String>>,
 }
 
 /// Runs until the node has left the cluster or a component fails. If the node has just joined, `joined`
@@ -71,6 +76,7 @@ pub(crate) async fn run(
             ..Default::default()
         }),
         connected: watch::Sender::default(),
+        candidate_addresses: watch::Sender::new(node.config.join.iter().cloned().collect()),
         node,
         key_store,
     });
@@ -88,11 +94,35 @@ pub(crate) async fn run(
             command = commands.recv() => command.ok_or(WorkerError::ComponentExited(None))?,
         };
         let name = member.key_store.name.clone();
-        let LocalApiCommand::Leave { force, reply } = command else {
-            let message = format!("this worker is already in a cluster, as node '{name}'");
-            let hint = "to join another cluster, run `bulkhead cluster leave` on it first";
-            command.reject(Code::AlreadyMember, &message, hint).await;
-            continue;
+        let (force, reply) = match command {
+            LocalApiCommand::Leave { force, reply } => (force, reply),
+            LocalApiCommand::SetManagers { addresses, reply } => {
+                let result = manager_addresses::set(&member, addresses).await;
+                drop(reply.send(result.map_err(Status::from)));
+                continue;
+            }
+            LocalApiCommand::SetAdvertise { address, reply } => {
+                let result = store_advertise_address(&member.node, &address);
+                let must_restart = result.is_ok() && address != member.node.description.advertise;
+                if must_restart {
+                    phase.send_replace(NodePhase::Joining(
+                        "restarting with a new advertise address".into(),
+                    ));
+                }
+                drop(reply.send(result));
+                if !must_restart {
+                    continue;
+                }
+                // The launcher starts the worker again. Tasks keep running.
+                announce_restart(&member).await;
+                return Ok(());
+            }
+            command @ LocalApiCommand::Join { .. } => {
+                let message = format!("this worker is already in a cluster, as node '{name}'");
+                let hint = "to join another cluster, run `bulkhead cluster leave` on it first";
+                command.reject(Code::AlreadyMember, &message, hint).await;
+                continue;
+            }
         };
         let leave = async {
             if !force {
@@ -120,6 +150,25 @@ pub(crate) async fn run(
         drop(reply.send(response.map(|()| wire::LeaveResponse { deregistered, name })));
         return Ok(());
     }
+}
+
+/// Replaces the advertise address that was given when the worker joined.
+fn store_advertise_address(node: &NodeContext, address: &str) -> Result<(), Status> {
+    let parsed = advertise::parse_requested(&node.config, address).map_err(|reason| {
+        let hint = "pass one IP address, and remove --advertise from the worker's options";
+        error_status(Code::BadField, tonic::Code::InvalidArgument, reason, hint)
+    })?;
+    advertise::save(&node.config, parsed).map_err(|error| {
+        let message = format!("could not store the advertise address: {error}");
+        error_status(
+            Code::Internal,
+            tonic::Code::Internal,
+            message,
+            "check the worker's data directory",
+        )
+    })?;
+    tracing::info!(target: "audit", address, "the host's administrator changed this worker's advertise address");
+    Ok(())
 }
 
 /// Starts all components. If any of them exits, the worker exits.
@@ -189,6 +238,7 @@ async fn spawn_components(
     }
     components.spawn(session.run(seed).map(Ok));
     components.spawn(report_outages(member.clone(), inputs).map(Ok));
+    components.spawn(manager_addresses::search_while_disconnected(member.clone()).map(Ok));
     components.spawn(cert_renewal::run(member.clone()).map(Ok));
     components.spawn(agent.run(from_session, to_session, events));
     Ok(components)

@@ -11,8 +11,8 @@ use zeroize::Zeroizing;
 
 use crate::app::CliInvocation;
 use crate::args::input;
-use crate::client::daemon;
 use crate::client::join::join_with_progress;
+use crate::client::{addresses, daemon};
 use crate::error::{CHECK_PATH_HINT, CliError, CliResultExt as _, Code};
 
 /// The arguments that every node or operator needs to join.
@@ -43,6 +43,16 @@ pub(super) async fn run(options: ClusterJoinArgs, app: &mut CliInvocation<'_>) -
     let join_token = read_join_token(&options.admission.token_file)?;
     let daemon = app.connect_daemon()?;
     let before = daemon::local_status(&daemon).await?;
+    let token = JoinToken::from_str(&join_token).ok();
+    if let Some(hints) = token.as_ref().and_then(JoinToken::hints) {
+        let given = &options.admission.addresses;
+        let managers = if given.is_empty() { &hints.managers } else { given };
+        if addresses::needs_addresses(&before, &hints.cluster.to_wire(), managers) {
+            addresses::reconnect_worker(&daemon, managers.clone()).await?;
+            app.info("this worker has already joined the cluster and now has the managers' addresses; the token was not used");
+            return app.print_id(&before.node_id);
+        }
+    }
     let (listen, advertise) = match before.role() {
         Role::Manager | Role::Standby => options.manager.resolve()?,
         Role::Worker | Role::Operator | Role::Unspecified => (

@@ -63,7 +63,8 @@ pub(crate) struct CreateJoinTokenArgs {
     /// Label for the nodes that join with the token, as key=value
     #[arg(short, long, value_name = "KEY=VALUE", value_parser = field::label_value)]
     label: Vec<Label>,
-    /// Name for the joining node; no other node can use the token
+    /// Name for the joining node. If a node has this name and role, the joining machine replaces it, and takes over
+    /// its labels and volumes
     #[arg(long, value_name = "NAME")]
     for_node: Option<String>,
     /// Add the role to this existing node, which runs only a worker or only a manager
@@ -85,6 +86,14 @@ impl CreateJoinTokenArgs {
             for_node: None,
             add_to_node: None,
             approve: false,
+        }
+    }
+
+    /// Returns the options for a single-use join token that replaces the manager or worker of an existing node.
+    pub(crate) fn replacing(role: Role, name: &str) -> Self {
+        Self {
+            for_node: Some(name.to_owned()),
+            ..Self::for_uses(role, 1)
         }
     }
 
@@ -196,16 +205,6 @@ pub(crate) async fn issue_for(
     Ok(Zeroizing::new(std::mem::take(&mut response.join_token)))
 }
 
-/// Creates a single-use join token that adds a manager or worker to an existing node's machine.
-pub(crate) async fn issue_for_node(
-    connection: &mut ApiConnection,
-    role: Role,
-    node_id: &[u8],
-) -> Result<JoinToken, CliError> {
-    let options = CreateJoinTokenArgs::for_node_id(role, node_id);
-    Ok(Zeroizing::new(issue(connection, &options).await?.join_token))
-}
-
 pub(crate) async fn create(
     options: CreateJoinTokenArgs,
     app: &mut CliInvocation<'_>,
@@ -221,6 +220,16 @@ pub(crate) async fn create(
         })
     };
     app.show(|| format!("{}\n", join_token.as_str()), json)?;
+    if let Some(name) = options
+        .for_node
+        .as_ref()
+        .filter(|_| !response.replaces_id.is_empty())
+    {
+        app.info(&format!(
+            "the machine that joins with this token replaces the existing node {name} once that node is down. It takes over the \
+             node's labels and volumes, and the old keys are revoked. A volume whose data is not on that machine starts empty"
+        ));
+    }
     if !app.global.quiet {
         for line in next_steps(&options, response.expires_at) {
             app.info(&line);

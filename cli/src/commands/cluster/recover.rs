@@ -129,8 +129,8 @@ pub(super) async fn restore(options: RestoreArgs, app: &mut CliInvocation<'_>) -
         app.info("volumes are unchanged; 'bulkhead volume restore' restores those whose nodes were lost");
     }
     app.info(&format!(
-        "workers reconnect at the previous managers' addresses; a worker that does not know {advertise} \
-         must join again with a join token"
+        "workers reconnect at the previous managers' addresses; if {advertise} is not one of them, run \
+         'bulkhead node update NAME --manager {advertise}' on each worker's machine"
     ));
     app.info(
         "next: a root CA rotation starts automatically ('bulkhead cluster ca status'); create a backup when \

@@ -14,7 +14,8 @@ use super::{address, doctor, ssh};
 use crate::app::CliInvocation;
 use crate::client::connection::{READ_LOG_HINT, call_once};
 use crate::client::daemon::{DaemonKind, READY_TIMEOUT};
-use crate::client::join;
+use crate::client::{addresses, join};
+use crate::commands::cluster::join_token::CreateJoinTokenArgs;
 use crate::commands::cluster::{self, join_token, read_join_token};
 use crate::error::{CliError, CliResultExt as _, Code};
 use crate::output::text;
@@ -177,6 +178,17 @@ pub(crate) async fn join(options: HostJoinArgs, app: &mut CliInvocation<'_>) -> 
     first.start().await?;
     // A daemon that was stopped reports its cluster only now.
     check_no_other_cluster(Some(&hints.cluster.to_wire())).await?;
+    // A worker that has lost its managers finds them at the addresses in the token.
+    if first == DaemonKind::Worker
+        && let Some(status) = first.membership().await
+        && addresses::needs_addresses(&status, &hints.cluster.to_wire(), &hints.managers)
+        && let Err(error) = addresses::reconnect_worker(&first.connect(), hints.managers.clone()).await
+    {
+        app.info(&format!(
+            "The addresses in the token were not used: {}",
+            error.reason()
+        ));
+    }
     if first.settle().await?.phase() == Phase::Uninitialized {
         let mut request = JoinRequest {
             join_token: token.to_string(),
@@ -260,19 +272,27 @@ async fn finish_manager(node: &NodeSetupArgs, app: &mut CliInvocation<'_>) -> Re
         .as_ref()
         .is_some_and(|address| *address != record.address)
     {
-        return Err(already_member(&format!(
-            "the node already advertises {}",
-            record.address
-        )));
+        let reason = format!("the node already advertises {}", record.address);
+        let help = format!(
+            "to change the address, run 'sudo bulkhead node update {} --advertise ADDRESS'",
+            manager.name
+        );
+        return Err(CliError::new(Code::AlreadyMember, "this host", reason, help));
     }
     if node.no_worker {
         return Ok(manager.name);
     }
     if DaemonKind::Worker.start().await?.phase() == Phase::Uninitialized {
         // The worker gets its own single-use token, so that it never sees one that admits a manager.
-        let token = join_token::issue_for_node(&mut connection, wire::Role::Worker, &manager.node_id).await?;
+        let options = if record.companion_id.is_empty() {
+            CreateJoinTokenArgs::for_node_id(wire::Role::Worker, &manager.node_id)
+        } else {
+            // The machine was reinstalled, and the cluster still lists its old worker.
+            CreateJoinTokenArgs::replacing(wire::Role::Worker, &manager.name)
+        };
+        let response = join_token::issue(&mut connection, &options).await?;
         let request = JoinRequest {
-            join_token: token.to_string(),
+            join_token: response.join_token,
             advertise: node.advertised_ip().unwrap_or_default(),
             ..Default::default()
         };

@@ -114,7 +114,7 @@ pub(super) async fn demote(
             secrets and keys",
         )
     } else {
-        report_manager_exposure(&mut connection, app).await?
+        report_manager_exposure(connection.all().await?, app);
     }
     Ok(())
 }

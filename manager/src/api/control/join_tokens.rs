@@ -89,7 +89,9 @@ pub(super) fn create(
                    token must have exactly one use and must not be combined with --for-node";
         return Err(check::invalid("add_to_node", why));
     }
+    let replaced = ca::takeover::node_to_replace(state, &request.for_node, role);
     Ok(Plan::about(&id).create(JoinToken {
+        replaces_id: replaced.map(|node| node.id.clone()).unwrap_or_default(),
         companion_id: machine.map(|node| node.id.clone()).unwrap_or_default(),
         id: id.to_vec(),
         role: role.into(),
@@ -158,6 +160,7 @@ impl Control {
                     id: request.join_token_id,
                     join_token: join_token.to_text().to_string(),
                     expires_at: created.expires_at,
+                    replaces_id: created.replaces_id.clone(),
                     managers: ca::manager_addresses(&state),
                 });
             }

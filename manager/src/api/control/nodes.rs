@@ -153,7 +153,7 @@ pub(super) fn demote(state: &State, request: &NodeRequest) -> Result<Plan, Statu
                 label(node)
             ),
             format!(
-                "start it first; if it is permanently lost, run `bulkhead node rm --force {}` on the leader",
+                "start it first; if it is permanently lost, run `bulkhead node rm --force {}`",
                 node.name
             ),
         ));
@@ -229,8 +229,7 @@ fn each_record(
     plan: impl Fn(&Node) -> Result<Plan, Status>,
 ) -> Result<Plan, Status> {
     let mut combined = plan(node)?;
-    let is_worker_only = node.role().runs_tasks() && selector != node.name;
-    let other = companion(state, node).filter(|_| !is_worker_only);
+    let other = companion(state, node).filter(|_| !selects_worker_only(node, selector));
     if let Some(other) = other.map(&plan).transpose()? {
         combined.preconditions.extend(other.preconditions);
         combined.changes.extend(other.changes);
@@ -316,21 +315,27 @@ pub(super) fn quarantine(
 /// have no quorum.
 fn check_not_needed_for_quorum(node: &Node, force: bool, raft: &Members) -> Result<(), Status> {
     let is_member = node.role().is_raft_member() && raft.nodes.contains_key(&node.member_id);
-    if is_member && force && raft.leader == Some(node.member_id) {
+    if is_member
+        && force
+        && raft.leader == Some(node.member_id)
+        && membership::can_be_spared(node.member_id, raft)
+    {
         return Err(Code::Unsafe.to_status(
-            format!("manager {} is the leader", label(node)),
             format!(
-                "`bulkhead node demote {}` makes it transfer leadership first; if that fails, stop its \
-                 host and try again",
+                "manager {} is the leader, and did not transfer leadership",
+                label(node)
+            ),
+            format!(
+                "try again, or run `bulkhead node demote {}`; if that fails too, stop its host and try again",
                 node.name
             ),
         ));
     }
-    if is_member && !(force && can_be_spared(node.member_id, raft)) {
+    if is_member && !(force && membership::can_be_spared(node.member_id, raft)) {
         return Err(Code::Unsafe.to_status(
             format!("manager {} is a member of the cluster's quorum", label(node)),
             "run `bulkhead cluster leave` on its host; if the host is permanently lost or untrusted, \
-             repeat with --force on the leader",
+             repeat with --force while a majority of the other managers is running",
         ));
     }
     Ok(())
@@ -342,11 +347,15 @@ fn id(node: &Node) -> Result<NodeId, Status> {
     })
 }
 
-/// Returns whether the other Raft voters have a quorum without this member. Always returns `false` on a
-/// follower, because only the leader knows which members are alive.
-fn can_be_spared(member: u64, raft: &Members) -> bool {
-    let others = || raft.voters.iter().filter(|id| **id != member);
-    others().filter(|id| raft.alive.contains(id)).count() > others().count() / 2
+/// Returns the Raft member id of the manager that a removal or quarantine of `selector` affects, if any.
+pub(super) fn affected_member(state: &State, selector: &str) -> Option<u64> {
+    let node = find::<Node>(state, selector).ok()?;
+    let manager = manager_record(state, node);
+    (manager.role().is_raft_member() && !selects_worker_only(node, selector)).then_some(manager.member_id)
+}
+
+fn selects_worker_only(node: &Node, selector: &str) -> bool {
+    node.role().runs_tasks() && selector != node.name
 }
 
 /// Plans the removal of a node and of everything that belongs to it. Operators are stored as nodes, and

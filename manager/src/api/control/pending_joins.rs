@@ -40,7 +40,9 @@ pub(super) async fn approve(
     let mut plan = Plan::about(&pending.node_id)
         .unless_changed(join_token)
         .unless_changed(cluster);
-    plan.changes = new.changes(signed, now_ms);
+    let step = new.step(signed, now_ms);
+    plan.preconditions.extend(step.preconditions);
+    plan.changes = step.changes;
     Ok(plan)
 }
 

@@ -34,7 +34,11 @@ pub(super) fn status(context: &Context, state: &State, signers: Option<&SignerCl
             member_id: *id,
             node_id: at.node.to_wire(),
             name: node.name,
-            address: at.address.clone(),
+            address: if node.address.is_empty() {
+                at.address.clone()
+            } else {
+                node.address
+            },
             voter: raft.voters.contains(id),
             matched: raft.last_indexes.get(id).copied().unwrap_or(0),
             leader: raft.leader == Some(*id),

@@ -111,10 +111,11 @@ where
 
 /// Returns whether a method's response stream must be closed when the caller loses its authorization. Returns
 /// `false` if the method does not require a registered key, or if its service authorizes each message itself.
-/// Also returns `false` if the call can remove the caller's own key, because a leaving node must still
-/// receive the response.
+/// Also returns `false` if the call can remove the caller's own key, because a leaving node, or a manager
+/// that forwards its own removal, must still receive the response.
 fn needs_stream_guard(method: Method) -> bool {
-    method != Method::DispatcherDeregister && method.key_check() == CallerKeyCheck::Listed
+    !matches!(method, Method::DispatcherDeregister | Method::PeerForward)
+        && method.key_check() == CallerKeyCheck::Listed
 }
 
 impl RpcAuthorizer {

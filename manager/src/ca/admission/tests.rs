@@ -3,7 +3,8 @@ use crate::testing;
 use bulkhead_identity::Key as IdentityKey;
 use bulkhead_proto::wire::Role as WireRole;
 use bulkhead_proto::wire::object::Object as Any;
-use bulkhead_raft::state::{delete, replace};
+use bulkhead_proto::wire::{Availability, NodeStatus, Volume};
+use bulkhead_raft::state::{create, delete, replace};
 
 const NOW: i64 = 1_000_000;
 
@@ -93,7 +94,7 @@ fn admit(state: &mut State, request: EnrollRequest) -> NodeId {
         key_id: join_request.key().key_id().to_wire(),
         ..Default::default()
     };
-    commit(state, new.changes(key, NOW));
+    commit(state, new.step(key, NOW).changes);
     node
 }
 
@@ -262,7 +263,7 @@ fn join_is_pending_until_approved() {
         key_id: pending_join.key_id.clone(),
         ..Default::default()
     };
-    commit(&mut state, new.changes(key, NOW));
+    commit(&mut state, new.step(key, NOW).changes);
     assert_eq!(
         decide(&state, join_request(&csr)),
         Ok(AdmissionDecision::Known(node))
@@ -437,4 +438,80 @@ fn ordinary_worker_cannot_join_under_the_name_of_an_existing_manager() {
         (&*record.name, record.machine_role()),
         ("web-2", WireRole::Worker)
     );
+}
+
+/// Commits a join token with the id `n` that replaces the daemon with this role on the machine "web".
+fn commit_replacing_token(state: &mut State, n: u8, role: WireRole) {
+    let old = takeover::node_to_replace(state, "web", role).expect("the machine has this role");
+    let token = join_token_with(n, |token| {
+        token.set_role(role);
+        token.labels.clear();
+        (token.for_node, token.replaces_id) = ("web".into(), old.id.clone());
+    });
+    commit(state, vec![token]);
+}
+
+fn edit_node(state: &mut State, id: NodeId, edit: impl FnOnce(&mut Node)) {
+    let mut node = state.node(id).expect("listed").clone();
+    edit(&mut node);
+    commit(state, vec![replace(node)]);
+}
+
+#[test]
+fn reinstalled_machine_takes_over_name_labels_availability_and_volumes_of_its_old_nodes() {
+    let (mut state, old_manager, old_worker) = machine_with_two_roles();
+    edit_node(&mut state, old_worker, |node| {
+        node.set_availability(Availability::Drain)
+    });
+    let volume = Volume {
+        id: vec![5; 16],
+        name: "data".into(),
+        node_id: old_worker.to_wire(),
+        ..Default::default()
+    };
+    commit(&mut state, vec![create(volume)]);
+    commit_replacing_token(&mut state, 11, WireRole::Manager);
+    commit_replacing_token(&mut state, 12, WireRole::Worker);
+
+    let manager = admit(&mut state, request(11, WireRole::Manager, csr()));
+    assert!(state.node(old_manager).is_none() && state.node(old_worker).is_some());
+    let worker = admit(&mut state, request(12, WireRole::Worker, csr()));
+    assert!(state.node(old_worker).is_none());
+    let machine = state.named::<Node>("web").expect("the machine");
+    assert_eq!(
+        (&machine.id, &machine.companion_id),
+        (&worker.to_wire(), &manager.to_wire())
+    );
+    assert_eq!(
+        (machine.labels.len(), machine.availability()),
+        (1, Availability::Drain)
+    );
+    assert_eq!(
+        state.named::<Volume>("data").expect("the volume").node_id,
+        worker.to_wire()
+    );
+    // The token was bound to the old worker, so it cannot replace the new one.
+    let again = decide(&state, request(12, WireRole::Worker, csr()));
+    assert_eq!(again, Err(AdmissionError::NameTaken("web".into())));
+}
+
+#[test]
+fn connected_or_quarantined_node_cannot_be_taken_over() {
+    for edit in [
+        (|node| node.set_status(NodeStatus::Ready)) as fn(&mut Node),
+        |node| node.quarantined_at = 1,
+    ] {
+        let (mut state, _, worker) = machine_with_two_roles();
+        commit_replacing_token(&mut state, 12, WireRole::Worker);
+        edit_node(&mut state, worker, edit);
+        let decision = decide(&state, request(12, WireRole::Worker, csr()));
+        assert_eq!(decision, Err(AdmissionError::NotReplaceable("web".into())));
+    }
+}
+
+#[test]
+fn worker_join_token_never_replaces_a_manager() {
+    let mut state = state();
+    admit(&mut state, request(2, WireRole::Manager, csr()));
+    assert_eq!(takeover::node_to_replace(&state, "web", WireRole::Worker), None);
 }

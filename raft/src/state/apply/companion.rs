@@ -16,7 +16,11 @@ impl TransactionApplier<'_> {
         // A recovery creates the record of the surviving manager again, in the transaction that raises the epoch.
         let epoch = |state: &State| state.cluster().map(|cluster| cluster.epoch);
         let is_recovery = epoch(&self.state) > epoch(self.before);
-        let is_granted = token.is_some_and(|token| token.companion_id == node.companion_id);
+        let is_granted = token.is_some_and(|token| {
+            // A node that replaces another one inherits its link.
+            let replaced = self.before.by_id::<Node>(&token.replaces_id);
+            node.companion_id == *replaced.map_or(&token.companion_id, |old| &old.companion_id)
+        });
         let first = self.state.by_id::<Node>(&node.companion_id);
         let first = first.filter(|first| {
             is_recovery || (is_granted && first.name == node.name && first.accepts_companion(node.role()))

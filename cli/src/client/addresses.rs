@@ -1,0 +1,94 @@
+//! Sends new addresses to a daemon on this host.
+
+use std::time::Duration;
+
+use bulkhead_proto::wire::{LocalStatus, Phase, SetAddressesRequest, SetAddressesResponse};
+use tokio::time::{Instant, sleep};
+
+use crate::client::connection::{ApiConnection, READ_LOG_HINT, call_once};
+use crate::client::daemon::local_status;
+use crate::error::{CliError, Code};
+
+/// Timeout for the request, and for the restart or the reconnection that follows it.
+const TIMEOUT: Duration = Duration::from_secs(60);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Sends the addresses, and waits until the daemon runs with them. A manager restarts its server if its listen address
+/// changes. The wait does not need a quorum, because the other managers may not have their new addresses yet.
+pub(crate) async fn set(
+    daemon: &ApiConnection,
+    request: SetAddressesRequest,
+) -> Result<SetAddressesResponse, CliError> {
+    let mut client = daemon.local();
+    let response = call_once("addresses", TIMEOUT, READ_LOG_HINT, client.set_addresses(request)).await?;
+    wait_until(daemon, |status| status.phase() == Phase::Member).await?;
+    Ok(response)
+}
+
+/// Returns whether a repeated join should give `addresses` to the daemon instead of failing. That is the case for a
+/// worker of the same cluster that has no session, or does not know one of the addresses.
+pub(crate) fn needs_addresses(status: &LocalStatus, cluster_id: &[u8], addresses: &[String]) -> bool {
+    let is_new = |address: &String| !status.managers.contains(address);
+    status.role().runs_tasks()
+        && status.cluster_id == cluster_id
+        && (!status.ready || addresses.iter().any(is_new))
+}
+
+/// Gives a worker new manager addresses, and waits until it has a session.
+pub(crate) async fn reconnect_worker(worker: &ApiConnection, managers: Vec<String>) -> Result<(), CliError> {
+    let request = SetAddressesRequest {
+        managers,
+        ..Default::default()
+    };
+    set(worker, request).await?;
+    wait_until(worker, |status| status.ready).await
+}
+
+async fn wait_until(daemon: &ApiConnection, is_done: impl Fn(&LocalStatus) -> bool) -> Result<(), CliError> {
+    let deadline = Instant::now() + TIMEOUT;
+    loop {
+        let reason = match local_status(daemon).await {
+            Ok(status) if is_done(&status) => return Ok(()),
+            Ok(status) => status.detail,
+            Err(error) => error.reason().to_owned(),
+        };
+        if Instant::now() >= deadline {
+            let reason = format!("the daemon has the new addresses, but is not ready: {reason}");
+            return Err(CliError::new(
+                Code::NotReady,
+                "addresses",
+                reason,
+                "see the daemon's log",
+            ));
+        }
+        sleep(POLL_INTERVAL).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use bulkhead_proto::wire::Role;
+
+    use super::*;
+
+    #[test]
+    fn repeated_join_updates_addresses_only_for_a_worker_of_the_same_cluster_that_needs_them() {
+        for (role, cluster, ready, address, expected) in [
+            (Role::Worker, 1, true, "new:1", true),
+            (Role::Worker, 1, false, "old:1", true),
+            (Role::Worker, 1, true, "old:1", false),
+            (Role::Worker, 2, false, "new:1", false),
+            (Role::Manager, 1, false, "new:1", false),
+        ] {
+            let status = LocalStatus {
+                role: role.into(),
+                cluster_id: vec![1; 16],
+                ready,
+                managers: vec!["old:1".into()],
+                ..Default::default()
+            };
+            let got = needs_addresses(&status, &[cluster; 16], &[address.to_owned()]);
+            assert_eq!(got, expected, "{role:?} {cluster} {ready} {address}");
+        }
+    }
+}

@@ -1,0 +1,249 @@
+//! Finds the managers after their addresses have changed.
+//!
+//! An address only says where to connect. [`locate`] accepts an address after a manager has proved a pinned key
+//! there, so its candidates may come from any source. [`request_current_list`] also accepts managers whose keys
+//! are not pinned, because a restored cluster has only such managers. Its addresses must come from the host's
+//! administrator.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, OnceLock};
+
+use bulkhead_platform::error::error_chain;
+use bulkhead_platform::net::dial;
+use bulkhead_proto::status_error::error_status;
+use bulkhead_proto::wire::{GetManagersResponse, ManagerAddress};
+use bulkhead_proto::{Code, NodeId};
+use futures::future::join_all;
+use tokio::time::timeout;
+use tonic::Status;
+
+use super::manager_discovery::{ManagerList, QUERY_TIMEOUT, request_managers};
+use crate::enrollment::reenroll::RenewError;
+use crate::tls::ExpectedServer;
+use crate::{Credentials, PinnedKeys};
+
+/// Maximum number of addresses that a node tries at once.
+const MAX_ADDRESSES: usize = 32;
+
+/// The reason why a node did not find the managers at the addresses that it was given.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub enum ManagerSearchError {
+    /// There are too many addresses, or one is malformed.
+    #[error("expected at most {MAX_ADDRESSES} manager addresses, each of the form HOST:PORT")]
+    InvalidAddresses,
+    /// No manager of this cluster responded. The text has the error for each address.
+    #[error("no manager of this cluster responded: {0}")]
+    Unreachable(String),
+    /// A manager responded, but the cluster does not list this node.
+    #[error("the managers denied this node: {0}")]
+    Denied(String),
+    /// The managers that responded have no quorum.
+    #[error("the managers at these addresses have no quorum")]
+    NoQuorum,
+}
+
+impl From<ManagerSearchError> for Status {
+    fn from(error: ManagerSearchError) -> Self {
+        let (code, hint) = match error {
+            ManagerSearchError::InvalidAddresses => (Code::Invalid, "correct the addresses"),
+            ManagerSearchError::Unreachable(_) => (
+                Code::Unreachable,
+                "check the addresses, and that the managers are running and reachable from this host",
+            ),
+            ManagerSearchError::Denied(_) => (
+                Code::UnknownCaller,
+                "run `bulkhead cluster leave --force` on this host, and join again with a new join token",
+            ),
+            ManagerSearchError::NoQuorum => (
+                Code::NoQuorum,
+                "update the addresses of a majority of the managers first, and try again",
+            ),
+        };
+        error_status(code, tonic::Code::FailedPrecondition, error.to_string(), hint)
+    }
+}
+
+/// Checks the number and the format of manager addresses from outside this process.
+///
+/// # Errors
+/// [`ManagerSearchError::InvalidAddresses`].
+pub fn check_addresses(addresses: &[String]) -> Result<(), ManagerSearchError> {
+    let is_valid = |address: &String| dial::split(address).is_ok();
+    if addresses.len() <= MAX_ADDRESSES && addresses.iter().all(is_valid) {
+        Ok(())
+    } else {
+        Err(ManagerSearchError::InvalidAddresses)
+    }
+}
+
+/// Returns the addresses at which managers in `known` proved a pinned key. Tries the `candidates`, and then the
+/// addresses that the responding managers report for the others.
+///
+/// A manager passes its own address as `advertise`, so that the others can find it in turn.
+pub async fn locate(
+    current: &Credentials,
+    known: &[ManagerAddress],
+    candidates: &BTreeSet<String>,
+    advertise: &str,
+) -> BTreeMap<NodeId, String> {
+    let pinned = PinnedKeys::from_list(known.to_vec());
+    let mut found = BTreeMap::new();
+    let mut reported = BTreeSet::new();
+    for (address, response) in query_all(current, candidates, &pinned, advertise).await {
+        if let Ok(list) = response {
+            found.insert(list.responder, address);
+            reported.extend(list.managers.into_iter().map(|manager| manager.address));
+        }
+    }
+    reported.retain(|address| !candidates.contains(address) && address != advertise);
+    for (address, response) in query_all(current, &reported, &pinned, advertise).await {
+        if let Ok(list) = response {
+            found.entry(list.responder).or_insert(address);
+        }
+    }
+    found
+}
+
+/// Replaces the addresses of the managers that [`locate`] has found.
+pub fn apply_addresses(managers: &mut [ManagerAddress], found: &BTreeMap<NodeId, String>) {
+    for manager in managers {
+        let node = NodeId::try_from(manager.node_id.as_slice()).ok();
+        if let Some(address) = node.and_then(|node| found.get(&node)) {
+            manager.address.clone_from(address);
+        }
+    }
+}
+
+/// Returns the list of managers from a manager at one of `addresses` that has a quorum. The manager needs a
+/// certificate from a root CA that this node trusts, but no pinned key.
+///
+/// # Errors
+/// See [`ManagerSearchError`].
+pub async fn request_current_list(
+    current: &Credentials,
+    addresses: &[String],
+) -> Result<Vec<ManagerAddress>, ManagerSearchError> {
+    check_addresses(addresses)?;
+    let any_key = PinnedKeys::from_fn(|_, _| true);
+    let addresses = addresses.iter().cloned().collect();
+    select_current_list(query_all(current, &addresses, &any_key, "").await)
+}
+
+/// An address, and the response of the manager there.
+type QueryResult = (String, Result<ManagerList, RenewError>);
+
+fn select_current_list(results: Vec<QueryResult>) -> Result<Vec<ManagerAddress>, ManagerSearchError> {
+    let (mut has_stale_response, mut denial, mut errors) = (false, None, Vec::new());
+    // An entry without keys, such as that of a quarantined manager, would match any key.
+    let has_keys = |manager: &ManagerAddress| !manager.keys.is_empty();
+    for (address, response) in results {
+        match response {
+            Ok(mut list) if list.fresh && list.managers.iter().any(has_keys) => {
+                list.managers.retain(has_keys);
+                return Ok(list.managers);
+            }
+            Ok(_) => has_stale_response = true,
+            Err(RenewError::Rpc(status)) if status.code() == tonic::Code::PermissionDenied => {
+                denial = Some(status.message().to_owned());
+            }
+            Err(RenewError::Rpc(status)) => errors.push(format!("{address}: {}", status.message())),
+            Err(error) => errors.push(format!("{address}: {}", error_chain(&error))),
+        }
+    }
+    Err(match denial {
+        Some(reason) => ManagerSearchError::Denied(reason),
+        None if has_stale_response => ManagerSearchError::NoQuorum,
+        None => ManagerSearchError::Unreachable(errors.join("; ")),
+    })
+}
+
+async fn query_all(
+    current: &Credentials,
+    addresses: &BTreeSet<String>,
+    pinned: &PinnedKeys,
+    advertise: &str,
+) -> Vec<QueryResult> {
+    let mut queries = Vec::new();
+    for address in addresses.iter().take(MAX_ADDRESSES) {
+        queries.push(async move {
+            let response = timeout(QUERY_TIMEOUT, query(current, address, pinned, advertise)).await;
+            (address.clone(), response.unwrap_or(Err(RenewError::Timeout)))
+        });
+    }
+    join_all(queries).await
+}
+
+/// Requests the list of managers from whichever manager is at `address`. The TLS handshake identifies that manager.
+async fn query(
+    current: &Credentials,
+    address: &str,
+    pinned: &PinnedKeys,
+    advertise: &str,
+) -> Result<ManagerList, RenewError> {
+    let responder = Arc::new(OnceLock::new());
+    let (seen, pinned) = (responder.clone(), pinned.clone());
+    // If the channel reconnects, it must reach the same manager.
+    let identify = PinnedKeys::from_fn(move |node, keys| {
+        pinned.is_pinned(node, keys) && *seen.get_or_init(|| node) == node
+    });
+    let GetManagersResponse { managers, fresh } =
+        request_managers(current, address, ExpectedServer::Pinned(identify), advertise).await?;
+    Ok(ManagerList {
+        responder: *responder.get().expect("a response follows a verified handshake"),
+        managers,
+        fresh,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn response(fresh: bool, keys: Vec<Vec<u8>>) -> QueryResult {
+        let list = ManagerList {
+            responder: NodeId::from_bytes([1; 16]),
+            managers: vec![ManagerAddress {
+                address: format!("fresh-{fresh}:7443"),
+                keys,
+                ..Default::default()
+            }],
+            fresh,
+        };
+        ("10.0.0.1:7443".into(), Ok(list))
+    }
+
+    #[test]
+    fn list_of_managers_is_accepted_only_with_keys_and_from_a_manager_with_a_quorum() {
+        let key = || vec![vec![1; 32]];
+        let silent = || ("10.0.0.2:7443".to_owned(), Err(RenewError::Timeout));
+        let list = select_current_list(vec![silent(), response(false, key()), response(true, key())]);
+        assert_eq!(
+            list.expect("one manager has a quorum")[0].address,
+            "fresh-true:7443"
+        );
+        for unusable in [response(false, key()), response(true, Vec::new())] {
+            assert_eq!(
+                select_current_list(vec![silent(), unusable]),
+                Err(ManagerSearchError::NoQuorum)
+            );
+        }
+        let error = select_current_list(vec![silent()]).expect_err("no manager responds");
+        assert!(error.to_string().contains("10.0.0.2:7443"), "{error}");
+    }
+
+    #[test]
+    fn malformed_or_too_many_manager_addresses_are_rejected() {
+        let valid = "manager.example:7443".to_owned();
+        assert_eq!(check_addresses(std::slice::from_ref(&valid)), Ok(()));
+        for invalid in [
+            vec![String::new()],
+            vec![format!("{}:7443", "a".repeat(1_000))],
+            vec![valid; MAX_ADDRESSES + 1],
+        ] {
+            assert_eq!(
+                check_addresses(&invalid),
+                Err(ManagerSearchError::InvalidAddresses)
+            );
+        }
+    }
+}

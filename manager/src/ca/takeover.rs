@@ -1,0 +1,89 @@
+//! Lets a reinstalled machine take over the name, labels, volumes and grants of its old node.
+//!
+//! The operator approves this by creating a join token for the existing name. The token is bound to the old node's id,
+//! and replaces only the daemon of its own role, so a worker token cannot remove a manager. One transaction removes the
+//! old node, which revokes its keys, and creates the new one.
+
+use bulkhead_proto::NodeId;
+use bulkhead_proto::wire::{Availability, Grant, JoinToken, Label, Node, NodeStatus, Role, Volume};
+use bulkhead_raft::state::State;
+
+use crate::controllers::orchestrator::removal;
+use crate::plan::Step;
+
+/// Returns the node that a join token with this role and node name replaces, or `None` if the machine with that
+/// name has no daemon of that role.
+pub(crate) fn node_to_replace<'a>(state: &'a State, name: &str, role: Role) -> Option<&'a Node> {
+    let named = state.named::<Node>(name)?;
+    let mut records = [named]
+        .into_iter()
+        .chain(state.by_id::<Node>(&named.companion_id));
+    records.find(|node| {
+        let own = node.role();
+        (own.runs_tasks() && role.runs_tasks()) || (own.runs_manager_daemon() && role.runs_manager_daemon())
+    })
+}
+
+/// Returns whether a node may be replaced now. A node that is still connected is not the one that was reinstalled, and
+/// a machine in quarantine must not pass on its volumes.
+pub(super) fn is_replaceable(state: &State, node: &Node) -> bool {
+    let is_connected = matches!(node.status(), NodeStatus::Ready | NodeStatus::NotReady);
+    let companion = state.by_id::<Node>(&node.companion_id);
+    !is_connected
+        && [node]
+            .into_iter()
+            .chain(companion)
+            .all(|record| record.quarantined_at == 0)
+}
+
+/// Returns the node that this join token replaces, if it still exists.
+pub(super) fn replaced_node<'a>(state: &'a State, join_token: &JoinToken) -> Option<&'a Node> {
+    state.by_id(&join_token.replaces_id)
+}
+
+/// The parts of an admission that replace an old node.
+#[derive(Debug, PartialEq)]
+pub(super) struct Takeover {
+    /// The changes that remove the old node. They precede the creation of the new one, which needs the name.
+    pub(super) removal: Step,
+    /// The changes that pass the volumes and grants to the new node.
+    pub(super) transfer: Step,
+    pub(super) labels: Vec<Label>,
+    pub(super) availability: Availability,
+}
+
+/// Plans the replacement of `old` by the node `new`.
+pub(super) fn plan(state: &State, old: &Node, new: NodeId, now_ms: i64) -> Option<Takeover> {
+    let mut removal = Step {
+        changes: removal::remove_node(state, NodeId::try_from(old.id.as_slice()).ok()?, now_ms),
+        ..Step::default()
+    };
+    removal.unless_changed(old);
+    let mut transfer = Step::default();
+    for volume in state.users_of::<Volume>(old) {
+        transfer.unless_changed(volume);
+        transfer.replace(Volume {
+            node_id: new.to_wire(),
+            ..volume.clone()
+        });
+    }
+    for grant in state.users_of::<Grant>(old) {
+        transfer.unless_changed(grant);
+        transfer.replace(Grant {
+            node_id: new.to_wire(),
+            ..grant.clone()
+        });
+    }
+    Some(Takeover {
+        removal,
+        transfer,
+        // On a machine with both roles, the worker's node object has the current labels.
+        labels: state.named::<Node>(&old.name)?.labels.clone(),
+        // For a manager, `drain` means that it is leaving the quorum.
+        availability: if old.role().runs_tasks() {
+            old.availability()
+        } else {
+            Availability::Active
+        },
+    })
+}

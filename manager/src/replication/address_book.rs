@@ -1,0 +1,138 @@
+//! The addresses at which this manager dials the other managers.
+//!
+//! A manager's node object normally has its address. A manager that has moved can only commit its new address once
+//! the managers reach each other again. Until then, the address at which it was found takes precedence. The address in
+//! the Raft configuration is the one that a manager joined with, and is used only if neither is known.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use bulkhead_platform::sync::lock;
+use bulkhead_proto::NodeId;
+use bulkhead_proto::wire::ManagerAddress;
+use bulkhead_raft::Member;
+
+/// How long the address at which a manager was found takes precedence over its node object. A manager keeps
+/// announcing a new address until that address is committed.
+const FOUND_ADDRESS_TTL: Duration = Duration::from_secs(30);
+
+/// The addresses of the managers. Clones share their state.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct AddressBook(Arc<Mutex<Addresses>>);
+
+#[derive(Debug, Default)]
+struct Addresses {
+    /// The addresses in the managers' node objects.
+    listed: BTreeMap<NodeId, String>,
+    /// The addresses at which managers have proved their keys, and when.
+    found: BTreeMap<NodeId, (String, Duration)>,
+    /// The addresses that managers have announced, which are not verified yet.
+    announced: BTreeMap<NodeId, String>,
+}
+
+impl AddressBook {
+    /// Returns the address to dial for `node`.
+    pub(crate) fn address(&self, node: NodeId) -> Option<String> {
+        let addresses = lock(&self.0);
+        let found = addresses.found.get(&node).map(|(address, _)| address);
+        found.or(addresses.listed.get(&node)).cloned()
+    }
+
+    /// Returns the Raft member with the address to dial.
+    pub(crate) fn resolve(&self, member: &Member) -> Member {
+        Member {
+            node: member.node,
+            address: self
+                .address(member.node)
+                .unwrap_or_else(|| member.address.clone()),
+        }
+    }
+
+    /// Returns the managers with the addresses to dial.
+    pub(crate) fn resolve_all(&self, mut managers: Vec<ManagerAddress>) -> Vec<ManagerAddress> {
+        for manager in &mut managers {
+            if let Some(address) = node_of(manager).and_then(|node| self.address(node)) {
+                manager.address = address;
+            }
+        }
+        managers
+    }
+
+    /// Stores the addresses from the managers' node objects, and drops the found addresses that have expired.
+    pub(crate) fn set_listed(&self, managers: &[ManagerAddress], now: Duration) {
+        let entry = |manager: &ManagerAddress| Some((node_of(manager)?, manager.address.clone()));
+        let Addresses { listed, found, .. } = &mut *lock(&self.0);
+        *listed = managers.iter().filter_map(entry).collect();
+        found.retain(|node, (address, at)| {
+            listed.get(node) != Some(&*address) && now.saturating_sub(*at) < FOUND_ADDRESS_TTL
+        });
+    }
+
+    /// Records that a manager has proved its key at `address`.
+    pub(crate) fn record_found(&self, node: NodeId, address: String, now: Duration) {
+        lock(&self.0).found.insert(node, (address, now));
+    }
+
+    /// Records the address that an authenticated manager has announced, if it is new.
+    pub(crate) fn record_announcement(&self, node: NodeId, address: &str) {
+        if self.address(node).as_deref() != Some(address) {
+            lock(&self.0).announced.insert(node, address.to_owned());
+        }
+    }
+
+    /// Removes and returns the announced addresses, so that the caller can verify them.
+    pub(crate) fn take_announcements(&self) -> BTreeSet<String> {
+        std::mem::take(&mut lock(&self.0).announced)
+            .into_values()
+            .collect()
+    }
+}
+
+fn node_of(manager: &ManagerAddress) -> Option<NodeId> {
+    NodeId::try_from(manager.node_id.as_slice()).ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const NODE: NodeId = NodeId::from_bytes([1; 16]);
+
+    fn list(book: &AddressBook, address: &str, now: Duration) {
+        let manager = ManagerAddress {
+            node_id: NODE.to_wire(),
+            address: address.into(),
+            ..Default::default()
+        };
+        book.set_listed(&[manager], now);
+    }
+
+    #[test]
+    fn announced_manager_address_is_dialed_only_after_it_was_verified() {
+        let book = AddressBook::default();
+        list(&book, "old:1", Duration::ZERO);
+        book.record_announcement(NODE, "old:1");
+        assert!(book.take_announcements().is_empty());
+        book.record_announcement(NODE, "new:1");
+        assert_eq!(book.address(NODE).as_deref(), Some("old:1"));
+        assert_eq!(book.take_announcements(), ["new:1".to_owned()].into());
+        book.record_found(NODE, "new:1".into(), Duration::ZERO);
+        assert_eq!(book.address(NODE).as_deref(), Some("new:1"));
+    }
+
+    #[test]
+    fn found_manager_address_takes_precedence_until_it_is_committed_or_expires() {
+        let book = AddressBook::default();
+        book.record_found(NODE, "new:1".into(), Duration::ZERO);
+        list(&book, "old:1", FOUND_ADDRESS_TTL / 2);
+        assert_eq!(book.address(NODE).as_deref(), Some("new:1"));
+        list(&book, "old:1", FOUND_ADDRESS_TTL);
+        assert_eq!(book.address(NODE).as_deref(), Some("old:1"));
+
+        book.record_found(NODE, "new:1".into(), FOUND_ADDRESS_TTL);
+        list(&book, "new:1", FOUND_ADDRESS_TTL);
+        list(&book, "newer:1", FOUND_ADDRESS_TTL);
+        assert_eq!(book.address(NODE).as_deref(), Some("newer:1"));
+    }
+}
