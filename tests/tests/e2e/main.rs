@@ -7,6 +7,7 @@
     reason = "these tests drive real processes: no simulation controls their clock or environment"
 )]
 
+mod addresses;
 mod applications;
 mod architecture;
 mod attack;

@@ -213,7 +213,7 @@ pub(crate) async fn join(options: HostJoinArgs, app: &mut CliInvocation<'_>) -> 
     } else if first == DaemonKind::Worker && node.advertise.is_some() {
         app.info(
             "This host has already joined the cluster; the token and --advertise were not used. To change the \
-             address, add --advertise to BULKHEAD_WORKER_OPTIONS in /etc/bulkhead/bulkhead.conf.",
+             address, run 'sudo bulkhead node update NAME --advertise ADDRESS'.",
         );
     } else {
         app.info("This host has already joined the cluster; the token was not used.");
