@@ -77,15 +77,14 @@ impl AgentState {
         self.observed.get(&task).map_or(0, |status| status.restarts)
     }
 
-    /// Returns whether an earlier task of the same slot is still stopping after this worker restarted it. The
-    /// managers may have replaced that task without knowing that it runs again.
-    fn has_restarted_predecessor(&self, assignment: &Assignment) -> bool {
+    /// Returns whether an earlier task of the same slot is still stopping. The managers may have replaced that
+    /// task without knowing that it runs: it was marked as lost, or this worker restarted it.
+    fn has_stopping_predecessor(&self, assignment: &Assignment) -> bool {
         let alive = self.launched.iter().filter(|status| status.is_alive());
         let mut tasks = alive.filter_map(|status| find_assignment(&self.assignments, status));
         tasks.any(|other| {
             (other.service, other.slot) == (assignment.service, assignment.slot)
                 && other.desired >= DesiredState::Shutdown
-                && self.restarts_of(other.task) > 0
         })
     }
 
@@ -267,7 +266,7 @@ fn plan_absent_task(
         State::Unspecified | State::Pending | State::Assigned | State::Preparing | State::Ready => {
             if prepare_layers(agent_state, assignment, plan)
                 && !has_orphans
-                && !agent_state.has_restarted_predecessor(assignment)
+                && !agent_state.has_stopping_predecessor(assignment)
                 && can_start(agent_state, assignment, plan)
             {
                 plan.actions.push(AgentAction::Start(task));

@@ -386,12 +386,11 @@ fn exited_task_is_restarted_after_its_delay_only_while_no_manager_is_reachable()
 }
 
 #[test]
-fn replacement_starts_only_after_the_task_that_the_worker_restarted_has_stopped() {
+fn replacement_starts_only_after_the_earlier_task_of_its_slot_has_stopped() {
     let agent_state = AgentState::with(&[(1, Wanted::Shutdown), (2, Wanted::Running)]).ready();
     let mut agent_state = agent_state
         .with_observed(1, State::Running)
         .launched(1, 1, TaskState::Running);
-    agent_state.observed.get_mut(&id(1)).expect("observed").restarts = 1;
     assert_eq!(agent_state.plan().actions, [AgentAction::Stop(launch(1))]);
     agent_state.launched[0].state = exited();
     assert_eq!(agent_state.plan().actions, [AgentAction::Start(id(2))]);
