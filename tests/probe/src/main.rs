@@ -76,7 +76,7 @@ fn main() {
         Some("count") => {
             let (directory, mebibytes) = (text(2), number(3, 1));
             std::thread::spawn(move || keep::count(Path::new(&directory), mebibytes));
-            serve::serve(80, &descriptors);
+            serve::serve(IpAddr::V4(Ipv4Addr::UNSPECIFIED), 80, &descriptors);
         }
         Some("fill") => keep::fill(Path::new(&text(2))),
         Some("deep") => keep::deep(Path::new(&text(2)), number(3, 1)),
