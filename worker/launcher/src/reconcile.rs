@@ -90,7 +90,7 @@ mod tests {
             epoch: 1,
             layers: Vec::new(),
             volumes: Vec::new(),
-            writable_volumes: Vec::new(),
+            read_only_volumes: Vec::new(),
             range: IMAGE_RANGE,
             groups: CgroupSet::default(),
             boot_id: "b1".into(),

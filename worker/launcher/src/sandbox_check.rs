@@ -90,7 +90,7 @@ fn assignment(server: &Server, cgroups: &CgroupSet) -> Assignment {
         epoch: 0,
         layers: Vec::new(),
         volumes: Vec::new(),
-        writable_volumes: Vec::new(),
+        read_only_volumes: Vec::new(),
         // A rootless launcher has only the image range.
         range: if server.ids.is_some() {
             CHECK_RANGE

@@ -31,8 +31,9 @@ pub(crate) struct TaskRecord {
     pub layers: Vec<DiffId>,
     /// The directory names of the task's volumes.
     pub volumes: Vec<String>,
-    /// The directory names of the volumes that the task can write to.
-    pub writable_volumes: Vec<String>,
+    /// The directory names of the volumes that the task mounts, but cannot write to.
+    #[serde(default)]
+    pub read_only_volumes: Vec<String>,
     /// The task's host id range.
     pub range: IdRange,
     /// The task's cgroups.
@@ -86,6 +87,12 @@ impl TaskRecord {
     /// Opens the task's main process, if it is running.
     pub(crate) fn process(&self) -> Option<Process> {
         self.process.filter(|_| self.is_of_this_boot())?.open()
+    }
+
+    /// Returns whether the task can write to the volume with this directory name.
+    pub(crate) fn can_write_to(&self, volume: &str) -> bool {
+        let has = |names: &[String]| names.iter().any(|name| name == volume);
+        has(&self.volumes) && !has(&self.read_only_volumes)
     }
 
     /// Returns the supervisor, if it is running.
@@ -244,7 +251,7 @@ mod tests {
             epoch: 1,
             layers: Vec::new(),
             volumes: Vec::new(),
-            writable_volumes: Vec::new(),
+            read_only_volumes: Vec::new(),
             range: IMAGE_RANGE,
             groups: CgroupSet::default(),
             boot_id: boot_id().expect("a boot"),

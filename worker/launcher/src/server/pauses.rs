@@ -60,7 +60,7 @@ impl VolumePause {
         }
         let mut all_frozen = true;
         for (id, task) in tasks {
-            if !task.is_alive() || !task.record.writable_volumes.contains(&self.volume) {
+            if !task.is_alive() || !task.record.can_write_to(&self.volume) {
                 continue;
             }
             let freezer = task.record.groups.freezer().ok_or_else(no_freezer)?;

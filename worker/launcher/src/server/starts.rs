@@ -95,7 +95,7 @@ impl Server {
             epoch: start.spec.epoch,
             layers: start.spec.layers.clone(),
             volumes: volumes::names(&start.spec),
-            writable_volumes: volumes::writable_names(&start.spec),
+            read_only_volumes: volumes::read_only_names(&start.spec),
             range,
             groups: self.cgroups.for_task(id.as_str()),
             boot_id: self.boot_id.clone(),

@@ -35,12 +35,16 @@ pub(crate) fn names(spec: &TaskSpec) -> Vec<String> {
     names.collect()
 }
 
-/// Returns the directory names of the volumes that a task can write to.
-pub(crate) fn writable_names(spec: &TaskSpec) -> Vec<String> {
+/// Returns the directory names of the volumes that a task mounts only read-only.
+pub(crate) fn read_only_names(spec: &TaskSpec) -> Vec<String> {
     let mounts = names(spec).into_iter().zip(&spec.volumes);
-    mounts
+    let writable: Vec<String> = mounts
         .filter(|(_, mount)| !mount.read_only)
         .map(|(name, _)| name)
+        .collect();
+    names(spec)
+        .into_iter()
+        .filter(|name| !writable.contains(name))
         .collect()
 }
 
