@@ -61,6 +61,15 @@ fn worker_restarts_crashed_tasks_without_a_manager_and_the_managers_keep_them() 
     }
     wait_for_traffic();
 
+    // A new worker process has no assignments, and must leave the restarted task and the proxy alone.
+    let worker = cluster.pid("worker-1", "bulkhead-worker");
+    kill(Pid::from_raw(worker), Signal::SIGKILL).expect("the worker runs");
+    eventually("a new worker process runs", || {
+        let pid = cluster.pid("worker-1", "bulkhead-worker");
+        (pid != worker).then_some(()).ok_or(pid.to_string())
+    });
+    wait_for_traffic();
+
     cluster.ok("dev start manager-1");
     cluster.until_all_ready();
     cluster.until_running("job", 0);

@@ -154,3 +154,59 @@ fn space_needed(action: &AgentAction) -> Option<u64> {
 fn is_layer_removal(action: &AgentAction) -> bool {
     matches!(action, AgentAction::RemoveLayer(_))
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::agent::assignments::tests::{complete, wire_task};
+    use crate::agent::task_state::{Observed, assigned};
+    use bulkhead_launcher_protocol::message::LayerCompression;
+    use bulkhead_proto::TaskId;
+
+    #[test]
+    fn full_disk_evicts_the_layer_of_a_terminated_task_before_the_next_download() {
+        let diff = Digest::from_bytes([2; 32]);
+        let fetch = AgentAction::Fetch(Layer {
+            blob: Digest::of(b"blob"),
+            size: 4,
+            compression: LayerCompression::Gzip,
+            diff: Digest::of(b"archive"),
+        });
+        let cases = [
+            (DesiredState::Running, State::Failed, fetch.clone()),
+            (DesiredState::Shutdown, State::Running, fetch.clone()),
+            (
+                DesiredState::Shutdown,
+                State::Shutdown,
+                AgentAction::RemoveLayer(diff),
+            ),
+        ];
+        for (desired, state, expected) in cases {
+            let directory = tempfile::tempdir().expect("directory");
+            let blobs = BlobStore::open(directory.path(), 100).expect("store");
+            let database = sled::Config::new().temporary(true).open().expect("database");
+            let mut collector = ImageCollector::open(&database, 0);
+            collector.layer_sizes.insert(diff, 10);
+            collector.ran_out_of_space = true;
+            let mut world = AgentState::default();
+            world
+                .assignments
+                .apply(complete(1, vec![wire_task(1, desired)]))
+                .expect("assignments");
+            world.observed.insert(
+                TaskId::from_bytes([1; 16]),
+                Observed {
+                    state: state.into(),
+                    ..assigned(0)
+                },
+            );
+            world.layers.insert(diff);
+
+            let mut actions = vec![fetch.clone()];
+            collector
+                .collect(&world, &blobs, &mut actions)
+                .expect("collected");
+            assert_eq!(actions, [expected], "{desired:?} {state:?}");
+        }
+    }
+}
