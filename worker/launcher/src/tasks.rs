@@ -153,13 +153,21 @@ impl TaskStore {
     }
 
     /// Loads the records of all tasks. A task directory without a readable record is removed: it was left by
-    /// a start that was interrupted before it created any other resource.
+    /// a start that was interrupted before it created any other resource. A record of another release is an error,
+    /// because its task may still be running.
     pub(crate) fn load(&self) -> io::Result<Vec<TaskRecord>> {
         let mut records = Vec::new();
         for entry in fs::read_dir(&self.directory)? {
             let path = entry?.path();
             match read_record(&path) {
                 Some(record) => records.push(record),
+                None if has_complete_record(&path) => {
+                    return Err(io::Error::other(format!(
+                        "another release wrote the record in {}, and this launcher cannot read it; tasks keep running. \
+                         Install the release that started the task",
+                        path.display()
+                    )));
+                }
                 None => fs::remove_dir_all(path)?,
             }
         }
@@ -226,6 +234,12 @@ pub(crate) fn read_record(directory: &Path) -> Option<TaskRecord> {
     serde_json::from_slice(&fs::read(directory.join("record")).ok()?).ok()
 }
 
+/// Returns whether a task's record is valid JSON. A crash can leave only a missing, empty or truncated record.
+fn has_complete_record(directory: &Path) -> bool {
+    let record = fs::read(directory.join("record"));
+    record.is_ok_and(|bytes| serde_json::from_slice::<serde::de::IgnoredAny>(&bytes).is_ok())
+}
+
 /// Returns the path of a supervisor's socket through a descriptor, because a socket path is limited to 107
 /// bytes.
 pub(crate) fn socket_path(directory: BorrowedFd<'_>) -> PathBuf {
@@ -241,6 +255,22 @@ mod tests {
     use super::*;
     use crate::id_range::IMAGE_RANGE;
     use crate::sandbox::cgroup::CgroupSet;
+
+    #[test]
+    fn truncated_task_record_is_removed_but_a_record_of_another_release_is_kept_and_reported() {
+        for (record, is_kept) in [("", false), (r#"{"task":"#, false), (r#"{"task_id":"t"}"#, true)] {
+            let directory = tempfile::tempdir().expect("a temporary directory");
+            let store = TaskStore::open(directory.path().join("tasks")).expect("writable");
+            let task = store.directory.join("t");
+            fs::create_dir(&task).expect("writable");
+            fs::write(task.join("record"), record).expect("writable");
+            assert_eq!(
+                (store.load().is_err(), task.exists()),
+                (is_kept, is_kept),
+                "{record}"
+            );
+        }
+    }
 
     /// After a reboot, the same pid and start time can belong to an unrelated process.
     #[test]

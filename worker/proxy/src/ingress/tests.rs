@@ -160,7 +160,7 @@ async fn published_port_that_is_in_use_is_reported_and_bind_is_retried() {
     assert_eq!(
         failed[&tcp(port).port],
         format!(
-            "host port {port} cannot be opened: another process on this node is using it; stop that \
+            "host port {port} cannot be opened: another process on this node is using the port; stop that \
              process or publish another port"
         )
     );
