@@ -15,7 +15,7 @@ send_requests() {
     done >"$work/$1/responses"
 }
 
-tasks() { bulkhead task ls --format '{{.ID}} {{.State}} {{.Pid}}' | sort; }
+tasks() { bulkhead task ls --format json | grep -oE '"(id|state|pid)": *[^,}]*' | sort; }
 ready_nodes() { bulkhead node ls -q --filter state=ready | wc -l; }
 version_of() { bulkhead node ls --filter "name=$1" --format '{{.Description.binary_version}}'; }
 has_all_managers() { bulkhead cluster status | grep '3 of 3 reachable'; }
