@@ -10,6 +10,7 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::pin::pin;
+use std::time::Duration;
 
 use bulkhead_proto::mutants::{Bug, is_injected};
 use futures::StreamExt as _;
@@ -59,24 +60,26 @@ async fn send_heartbeats(raft: &Raft, timing: &RaftTiming) {
     }
 }
 
-/// Checks the leader after its append stream broke, and while its heartbeats are overdue.
+/// Checks the leader while it is suspected, and while its heartbeats are overdue.
 async fn watch_leader(raft: &Raft, network: &Network, timing: &RaftTiming) {
     let overdue = timing.heartbeat_interval() * 2;
-    let mut broken_at: Option<Instant> = None;
+    let mut suspected_at: Option<Instant> = None;
     loop {
-        let was_broken = broken_at.is_some_and(|at| at.elapsed() < overdue);
+        let is_suspected = suspected_at.is_some_and(|at| at.elapsed() < overdue);
         // After two leases, openraft's election timer has taken over.
         let leader = FollowedLeader::read(raft).await;
         let wait = match leader.filter(|leader| leader.silence() < timing.lease() * 2) {
-            Some(leader) if was_broken || leader.silence() >= overdue => {
+            Some(leader) if is_suspected || leader.silence() >= overdue => {
                 replace_if_lost(raft, network, timing, &leader).await;
-                timing.heartbeat_interval() / 4
+                // Always pause, because two followers would otherwise prompt each other without end.
+                sleep(timing.heartbeat_interval() / 4).await;
+                Duration::ZERO
             }
             Some(leader) => overdue.saturating_sub(leader.silence()),
             None => overdue,
         };
-        if timeout(wait, network.append_stream_broken()).await.is_ok() {
-            broken_at = Some(Instant::now());
+        if timeout(wait, network.leader_suspected()).await.is_ok() {
+            suspected_at = Some(Instant::now());
         }
     }
 }

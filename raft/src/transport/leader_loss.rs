@@ -76,9 +76,9 @@ impl FollowedLeader {
 }
 
 impl Network {
-    /// Waits until a stream of appends from a leader breaks.
-    pub(crate) async fn append_stream_broken(&self) {
-        self.broken_stream.notified().await;
+    /// Waits until there is a reason to check the leader before its heartbeats are overdue.
+    pub(crate) async fn leader_suspected(&self) {
+        self.leader_suspected.notified().await;
     }
 
     /// Returns whether this follower has lost its leader: the leader's port refuses connections, or its lease
@@ -146,12 +146,15 @@ impl Network {
     pub(super) async fn answer_if_lost(&self, raft: &Raft, candidate: Vote) -> VoteResponse<TypeConfig> {
         let is_previous =
             |leader: &FollowedLeader| leader.vote.leader_id().term + 1 == candidate.leader_id().term;
-        match FollowedLeader::read(raft).await.filter(is_previous) {
-            Some(leader) => {
-                VoteResponse::new(leader.vote, leader.last_log, self.has_lost(raft, &leader).await)
-            }
-            None => VoteResponse::new(candidate, None, false),
+        let Some(leader) = FollowedLeader::read(raft).await.filter(is_previous) else {
+            return VoteResponse::new(candidate, None, false);
+        };
+        let is_lost = self.has_lost(raft, &leader).await;
+        if is_lost {
+            // This member may be the best candidate, and may have had no append stream that could break.
+            self.leader_suspected.notify_one();
         }
+        VoteResponse::new(leader.vote, leader.last_log, is_lost)
     }
 }
 

@@ -96,8 +96,9 @@ pub struct Network {
     pub(super) heartbeats: Arc<dyn RaftTransport>,
     pub(super) local: LocalPeer,
     acknowledged: AcknowledgedEntries,
-    /// Signaled when an incoming stream of appends breaks.
-    pub(super) broken_stream: Arc<Notify>,
+    /// Signaled when an incoming stream of appends breaks, or another voter's question shows that the leader
+    /// is lost.
+    pub(super) leader_suspected: Arc<Notify>,
 }
 
 impl std::fmt::Debug for Network {
@@ -115,7 +116,7 @@ impl Network {
             heartbeats: transport,
             local: LocalPeer::new(binding, detector),
             acknowledged: AcknowledgedEntries::default(),
-            broken_stream: Arc::default(),
+            leader_suspected: Arc::default(),
         }
     }
 

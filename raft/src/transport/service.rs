@@ -183,7 +183,7 @@ impl RaftService {
         let rest = messages.scan((), move |(), message| {
             // A stream error means that the client is gone, so no response is needed.
             if message.is_err() {
-                service.network.broken_stream.notify_one();
+                service.network.leader_suspected.notify_one();
             }
             let opened = message
                 .ok()
