@@ -171,7 +171,9 @@ impl<'a> LiveFaultInjector<'a> {
                 self.start(at).await?;
             }
         }
-        if now >= self.next_sample {
+        // A sample searches all processes, which on a busy machine would prolong a short fault.
+        let ends_soon = |fault: &ActiveFault| fault.until < now + SAMPLE_INTERVAL;
+        if now >= self.next_sample && !self.active.iter().any(ends_soon) {
             self.next_sample = now + SAMPLE_INTERVAL;
             let at_us = self.record.now_us();
             for at in 0..self.cluster.nodes.len() {

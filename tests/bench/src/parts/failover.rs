@@ -76,11 +76,13 @@ async fn fail_leader(cluster: &mut TestCluster, fault: LeaderFault) -> anyhow::R
     let leader = cluster.leader().await?;
     let mut others = outage::connect_to_others(cluster, leader).await?;
     let write = secret(vec![0xA5; 1_024])?;
+    let signal = match fault {
+        LeaderFault::Kill => Signal::SIGKILL,
+        LeaderFault::Silence => Signal::SIGSTOP,
+    };
+    // `TestMachine::kill` first searches all processes, which must not count as recovery time.
     let start = Instant::now();
-    match fault {
-        LeaderFault::Kill => cluster.managers[leader].kill()?,
-        LeaderFault::Silence => send_signal(cluster.managers[leader].pid()?, Signal::SIGSTOP),
-    }
+    send_signal(cluster.managers[leader].pid()?, signal);
     let mut last = None;
     let took = 'acknowledged: loop {
         for control in &mut others {
@@ -100,6 +102,7 @@ async fn fail_leader(cluster: &mut TestCluster, fault: LeaderFault) -> anyhow::R
     };
     match fault {
         LeaderFault::Kill => {
+            cluster.managers[leader].kill()?; // reaps the process
             outage::restart_node(cluster, Role::Manager, leader).await?;
         }
         LeaderFault::Silence => {
