@@ -18,9 +18,11 @@ fn silent_worker_is_avoided_and_keeps_the_tasks_that_were_not_replaced() {
     if !may_run() {
         return;
     }
-    let cluster = TestCluster::up(1, 2);
+    let cluster = TestCluster::up(1, 3);
     cluster.ok("cluster update --node-timeout 10m");
     cluster.pack("web:1");
+    // Clients connect to worker-3, which runs no task, because a proxy prefers its local replica.
+    cluster.ok("node pause worker-3");
     cluster.ok("node pause worker-1");
     cluster.ok("service create -d --name db --volume data:/data --publish 8081:80 web:1");
     cluster.ok("service create -d --name patient --lost-after never web:1");
@@ -32,7 +34,7 @@ fn silent_worker_is_avoided_and_keeps_the_tasks_that_were_not_replaced() {
     cluster.ok("service scale -d web=2");
     cluster.until_running("web", 2);
     let before = ["db", "patient", "web"].map(|service| cluster.pids(service));
-    let greetings = || [0; 4].map(|_| cluster.get("worker-1", 8080, "/"));
+    let greetings = || [0; 4].map(|_| cluster.get("worker-3", 8080, "/"));
     eventually("both replicas get connections", || {
         let [one, two, ..] = greetings();
         (one? != two?).then_some(()).ok_or("one replica".into())
@@ -48,7 +50,7 @@ fn silent_worker_is_avoided_and_keeps_the_tasks_that_were_not_replaced() {
         same.then_some(()).ok_or(format!("{all:?}"))
     });
     eventually("the only replica still gets connections", || {
-        cluster.get("worker-1", 8081, "/")
+        cluster.get("worker-3", 8081, "/")
     });
     kill(worker, Signal::SIGCONT).expect("it runs");
     until_listed(&cluster, "worker-2", "ready");
