@@ -251,6 +251,9 @@ async fn simulate(cluster: Arc<SimRaftCluster>) -> SimRunResult {
     if record.violated() {
         return cluster.finish().await;
     }
+    if plan.tolerated {
+        tolerated::idle_across_regions(&cluster).await;
+    }
     let mut clients = JoinSet::new();
     for number in 1..=plan.clients {
         clients.spawn(SimClient::new(number, &cluster).run());

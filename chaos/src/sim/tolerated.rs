@@ -54,6 +54,19 @@ enum LeaderFailure {
     Rejected,
 }
 
+/// Checks that an idle cluster with slow links keeps its leader. Under load, the responses to appends would hide
+/// heartbeats that fail.
+pub(super) async fn idle_across_regions(cluster: &SimRaftCluster) {
+    let term = highest_term(cluster);
+    cluster.links().long_distance = true;
+    sleep(FAULT_DURATION * 2).await;
+    cluster.links().long_distance = false;
+    if highest_term(cluster) != term {
+        let why = "an idle cluster with slow links held an election";
+        cluster.record.violation(InvariantRule::NoNeedlessElection, why);
+    }
+}
+
 /// Runs the fault phase of a simulation with tolerated faults.
 pub(super) async fn inject_faults(cluster: &Arc<SimRaftCluster>) {
     let (record, plan) = (&cluster.record, &cluster.record.plan);
