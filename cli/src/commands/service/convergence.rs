@@ -15,7 +15,7 @@ use crate::client::connection::{ApiConnection, Control};
 use crate::client::wait;
 use crate::commands::explain;
 use crate::error::{CliError, Code, Exit};
-use crate::output::ProgressDisplay;
+use crate::output::{ProgressDisplay, text};
 use crate::view::task;
 
 /// Interval at which the CLI asks the cluster why a pending service replica has not been scheduled.
@@ -50,8 +50,10 @@ enum ConvergenceState<'a> {
 /// State that is carried between polls of one service.
 #[derive(Default)]
 struct ServiceWatcher {
-    /// When each task was first seen running.
-    running_since: BTreeMap<Vec<u8>, Instant>,
+    /// The time at which the command started to wait, in milliseconds since the Unix epoch.
+    started_at_ms: i64,
+    /// When each running task will have stayed up for the monitor period.
+    stable_at: BTreeMap<Vec<u8>, Instant>,
     /// Tasks that had already exited at the first poll.
     initially_exited: Option<BTreeSet<Vec<u8>>>,
     /// Whether an update was seen in progress.
@@ -63,7 +65,7 @@ struct ServiceWatcher {
 }
 
 /// Evaluates a service's tasks. Durations use the CLI's own clock, because the nodes' clocks may differ from
-/// it.
+/// it. The exception is the uptime of a task that already runs at the first poll, which only its record shows.
 fn evaluate<'a>(
     summary: &ListItem,
     tasks: &'a [ListItem],
@@ -75,6 +77,7 @@ fn evaluate<'a>(
     let monitor = Duration::from_millis(spec.update.map_or(0, |u| u.monitor_ms));
     let mut lines = Vec::new();
     let slots = by_slot(tasks);
+    let is_first_poll = seen.initially_exited.is_none();
     let before = seen.initially_exited.get_or_insert_with(|| {
         let tasks = slots.values().flatten().map(|(task, _)| *task);
         let ended = tasks.filter(|task| crash_loop::has_exited(task));
@@ -116,10 +119,14 @@ fn evaluate<'a>(
                     crash_loop::on_node(summary)
                 );
                 if status.state() == TaskState::Running && task.desired() == DesiredState::Running {
-                    let since = *seen.running_since.entry(task.id.clone()).or_insert(now);
+                    let meta = task.meta.as_ref().filter(|_| is_first_poll);
+                    let uptime_ms = meta.map_or(0, |meta| seen.started_at_ms.saturating_sub(meta.updated_at));
+                    let remaining =
+                        monitor.saturating_sub(Duration::from_millis(u64::try_from(uptime_ms).unwrap_or(0)));
+                    let stable_at = *seen.stable_at.entry(task.id.clone()).or_insert(now + remaining);
                     if !crash_loop::is_current(summary, &spec) {
                         line.push_str(", to be replaced");
-                    } else if now - since >= monitor {
+                    } else if now >= stable_at {
                         settled += 1;
                     } else {
                         line.push_str(", monitoring");
@@ -190,7 +197,7 @@ pub(super) async fn wait(
 ) -> Result<Exit, CliError> {
     let mut watched: Vec<_> = names
         .iter()
-        .map(|name| (name, ServiceWatcher::default()))
+        .map(|name| (name, ServiceWatcher::starting_at(text::now_ms())))
         .collect();
     loop {
         let poll_start = Instant::now();
@@ -210,6 +217,13 @@ pub(super) async fn wait(
 }
 
 impl ServiceWatcher {
+    fn starting_at(started_at_ms: i64) -> Self {
+        Self {
+            started_at_ms,
+            ..Self::default()
+        }
+    }
+
     /// Polls the service once. Returns whether it has converged.
     async fn poll(
         &mut self,
@@ -295,7 +309,7 @@ fn unplaceable(name: &str, response: &ExplainResponse) -> CliError {
 mod tests {
     use super::*;
     use bulkhead_proto::object::IntoObject as _;
-    use bulkhead_proto::wire::ServiceSpec;
+    use bulkhead_proto::wire::{self, ServiceSpec};
     use bulkhead_proto::wire::{Service, ServiceVersion, TaskStatus, UpdatePolicy, UpdateStatus};
 
     const MONITOR: Duration = Duration::from_secs(5);
@@ -366,6 +380,32 @@ mod tests {
         let (mut seen, start) = (ServiceWatcher::default(), Instant::now());
         evaluate(summary, tasks, &mut seen, start);
         evaluate(summary, tasks, &mut seen, start + waited).verdict
+    }
+
+    #[tokio::test]
+    async fn replica_that_was_already_stable_is_not_monitored_again() {
+        let one = service(spec("a", 1), UpdateState::Unspecified);
+        let mut item = task(1, 1, TaskState::Running, "a");
+        let running = Task {
+            meta: Some(wire::Meta {
+                updated_at: 10_000,
+                ..Default::default()
+            }),
+            ..item.of::<Task>().expect("a task").clone()
+        };
+        // `into_object` would drop the metadata.
+        item.object = Some(wire::object::Object::Task(Box::new(running)).into_object());
+        let tasks = [item];
+        for (started_at_ms, expected) in [
+            (15_000, ConvergenceState::Converged),
+            (14_999, ConvergenceState::Waiting { pending: false }),
+        ] {
+            let mut seen = ServiceWatcher::starting_at(started_at_ms);
+            assert_eq!(
+                evaluate(&one, &tasks, &mut seen, Instant::now()).verdict,
+                expected
+            );
+        }
     }
 
     #[tokio::test]
