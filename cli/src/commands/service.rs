@@ -140,7 +140,7 @@ pub(crate) struct UpdateServiceArgs {
 
 pub(crate) async fn run(command: ServiceCommand, app: &mut CliInvocation<'_>) -> Result<Exit, CliError> {
     match command {
-        ServiceCommand::Create(flags) => return create(*flags, app).await,
+        ServiceCommand::Create(flags) => return Box::pin(create(*flags, app)).await,
         ServiceCommand::Update(flags) => return Box::pin(update(*flags, app)).await,
         ServiceCommand::Rollback { service, to, waiting } => {
             let service: Service = app.connect()?.get(&service).await?;
