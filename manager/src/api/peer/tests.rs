@@ -153,6 +153,45 @@ async fn joining_manager_receives_the_key_ring_encrypted_only_to_its_own_public_
     );
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn manager_cannot_forward_a_transaction_by_withholding_it_until_after_its_removal() {
+    let manager = Manager::start().await;
+    let enrolled = Box::pin(enroll_manager(&manager, WireRole::Manager)).await;
+    let identity = bulkhead_identity::Identity::new(enrolled.credentials).expect("valid credentials");
+    let channel = manager.channel(&identity);
+    let (body, withheld) = mpsc::channel(1);
+    let mut grpc = tonic::client::Grpc::new(channel.clone());
+    let call = async {
+        grpc.ready().await.expect("the manager is reachable");
+        let request = Request::new(tokio_stream::wrappers::ReceiverStream::new(withheld));
+        let path = "/bulkhead.v1.Peer/Forward".parse().expect("a valid path");
+        let codec = tonic_prost::ProstCodec::<ForwardRequest, wire::ForwardResponse>::default();
+        grpc.client_streaming(request, path, codec).await
+    };
+    let remove_and_send = async {
+        // This request follows the withheld one on the same connection, so the headers of both have arrived.
+        let now = manager.clock.now_ms();
+        let response = PeerClient::new(channel)
+            .read_index(ReadIndexRequest { now })
+            .await;
+        response.expect("the caller is still a manager");
+        let node = manager.replica.state().node(identity.subject().node).cloned();
+        manager
+            .commit(Step::deleting(&node.expect("admitted")).changes)
+            .await;
+        let transaction = transaction(|tx| tx.at = now).into();
+        body.send(ForwardRequest { transaction })
+            .await
+            .expect("the call is open");
+        drop(body);
+    };
+    let (response, ()) = tokio::join!(biased; Box::pin(call), Box::pin(remove_and_send));
+    assert_eq!(
+        response.expect_err("the caller was removed").code(),
+        tonic::Code::Unavailable
+    );
+}
+
 /// Two other managers agree that the leader's clock is a minute behind.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn leader_with_skewed_clock_refuses_requests_that_depend_on_expiry_times() {
