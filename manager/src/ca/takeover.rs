@@ -20,14 +20,20 @@ pub(crate) fn node_to_replace<'a>(state: &'a State, name: &str, role: Role) -> O
         .chain(state.by_id::<Node>(&named.companion_id));
     records.find(|node| {
         let own = node.role();
-        (own.runs_tasks() && role.runs_tasks()) || (own.runs_manager_daemon() && role.runs_manager_daemon())
+        let is_same_daemon = (own.runs_tasks() && role.runs_tasks())
+            || (own.runs_manager_daemon() && role.runs_manager_daemon());
+        // A standby must not replace a voter.
+        is_same_daemon && (role.is_raft_member() || !own.is_raft_member())
     })
 }
 
-/// Returns whether a node may be replaced now. A node that is still connected is not the one that was reinstalled, and
-/// a machine in quarantine must not pass on its volumes.
+/// Returns whether a node may be replaced now. A node that is connected or only suspect is not the one that was
+/// reinstalled, and a machine in quarantine must not pass on its volumes.
 pub(super) fn is_replaceable(state: &State, node: &Node) -> bool {
-    let is_connected = matches!(node.status(), NodeStatus::Ready | NodeStatus::NotReady);
+    let is_connected = match node.status() {
+        NodeStatus::Ready | NodeStatus::NotReady | NodeStatus::Suspect => true,
+        NodeStatus::Unspecified | NodeStatus::Unknown | NodeStatus::Down => false,
+    };
     let companion = state.by_id::<Node>(&node.companion_id);
     !is_connected
         && [node]

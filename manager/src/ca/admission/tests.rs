@@ -499,6 +499,7 @@ fn reinstalled_machine_takes_over_name_labels_availability_and_volumes_of_its_ol
 fn connected_or_quarantined_node_cannot_be_taken_over() {
     for edit in [
         (|node| node.set_status(NodeStatus::Ready)) as fn(&mut Node),
+        |node| node.set_status(NodeStatus::Suspect),
         |node| node.quarantined_at = 1,
     ] {
         let (mut state, _, worker) = machine_with_two_roles();
@@ -510,8 +511,10 @@ fn connected_or_quarantined_node_cannot_be_taken_over() {
 }
 
 #[test]
-fn worker_join_token_never_replaces_a_manager() {
+fn worker_or_standby_join_token_never_replaces_a_manager() {
     let mut state = state();
     admit(&mut state, request(2, WireRole::Manager, csr()));
-    assert_eq!(takeover::node_to_replace(&state, "web", WireRole::Worker), None);
+    for role in [WireRole::Worker, WireRole::Standby] {
+        assert_eq!(takeover::node_to_replace(&state, "web", role), None);
+    }
 }
