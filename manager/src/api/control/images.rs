@@ -13,9 +13,13 @@ use super::{Control, check};
 use crate::images::{self, ImageError};
 use crate::status_error::error_status;
 
-/// Returns an empty plan if the requested image already exists under this id or name, or `None` if the name
-/// is free.
-pub(super) fn find_existing(state: &State, request: &CreateImageRequest) -> Result<Option<Plan>, Status> {
+/// Returns the plan for an image that already exists under this id or name, or `None` if the name is free. Storing an
+/// image again restarts its retention period, and a loaded image is never again treated as pulled.
+pub(super) fn find_existing(
+    state: &State,
+    request: &CreateImageRequest,
+    origin: ImageOrigin,
+) -> Result<Option<Plan>, Status> {
     let id = new_id(&request.image_id)?;
     let name = check::image_name(&request.name)?;
     if let Some(created) = state
@@ -32,7 +36,10 @@ pub(super) fn find_existing(state: &State, request: &CreateImageRequest) -> Resu
         };
     };
     if taken.manifest_digest == request.manifest_digest {
-        return Ok(Some(Plan::done(taken)));
+        return Ok(Some(Plan::edit(taken, |image| {
+            image.pulled &= origin == ImageOrigin::Pulled;
+            image.unused_since = 0;
+        })));
     }
     let digest = images::parse_digest(&taken.manifest_digest)?;
     Err(error_status(
@@ -79,7 +86,7 @@ impl Control {
     ) -> Result<ChangeResponse, Status> {
         let manifest = images::parse_digest(&request.manifest_digest)?;
         // Check for a name conflict before replicating anything.
-        let described = match find_existing(&self.state(), request)? {
+        let described = match find_existing(&self.state(), request, origin)? {
             Some(_) => None,
             None => {
                 let described = self.registry.describe(manifest, request.manifest_size).await;
@@ -92,7 +99,7 @@ impl Control {
                 Some(image)
             }
         };
-        let decide = |state: &State| match (find_existing(state, request)?, &described) {
+        let decide = |state: &State| match (find_existing(state, request, origin)?, &described) {
             (Some(existing), _) => Ok(existing),
             (None, Some(image)) => Ok(Plan::about(&image.id).create(image.clone())),
             (None, None) => Err(conflict_error("the image")),
@@ -127,18 +134,37 @@ mod tests {
     fn image_name_cannot_be_reused_for_different_content() {
         let state = state([image(1, "web:1")]);
         assert!(
-            find_existing(&state, &request("web:2", 1))
+            find_existing(&state, &request("web:2", 1), ImageOrigin::Loaded)
                 .expect("free")
                 .is_none()
         );
         assert!(
-            find_existing(&state, &request("web", 1)).expect("free").is_none(),
+            find_existing(&state, &request("web", 1), ImageOrigin::Loaded)
+                .expect("free")
+                .is_none(),
             "latest is another tag"
         );
-        let same = find_existing(&state, &request("web:1", 1)).expect("the same again");
+        let same = find_existing(&state, &request("web:1", 1), ImageOrigin::Loaded).expect("the same again");
         assert!(matches!(same, Some(Plan { id, changes, .. }) if id == [1; 16] && changes.is_empty()));
-        let status = find_existing(&state, &request("web:1", 2)).expect_err("other content");
+        let status =
+            find_existing(&state, &request("web:1", 2), ImageOrigin::Loaded).expect_err("other content");
         assert_error(&status, Code::NameTaken, "different content", "image rm web:1");
+    }
+
+    #[test]
+    fn loading_a_pulled_image_protects_it_from_the_retention_of_pulled_images() {
+        let mut state = state([image(1, "web:1")]);
+        let loaded = state.named::<Image>("web:1").expect("the image").clone();
+        apply_plan(
+            &mut state,
+            &[1; 16],
+            Plan::edit(&loaded, |image| (image.pulled, image.unused_since) = (true, 7)),
+        );
+        let plan =
+            find_existing(&state, &request("web:1", 1), ImageOrigin::Loaded).expect("the same content");
+        apply_plan(&mut state, &[2; 16], plan.expect("the image exists"));
+        let image = state.named::<Image>("web:1").expect("the image");
+        assert_eq!((image.pulled, image.unused_since), (false, 0));
     }
 
     #[test]
@@ -159,9 +185,10 @@ mod tests {
         assert_eq!(found.expect("an id"), "db:1");
         let status = find::<Image>(&state_with_name(id.short()), &id.short()).map(|_| ());
         assert_error(&status.expect_err("either"), Code::Ambiguous, "db:1", "whole id");
-        let status = find_existing(&state([]), &request(&id.to_string(), 1)).expect_err("no name");
+        let status = find_existing(&state([]), &request(&id.to_string(), 1), ImageOrigin::Loaded)
+            .expect_err("no name");
         assert_error(&status, Code::BadField, "the format of an id", "add a '-'");
-        assert!(find_existing(&state([]), &request(&format!("{id}:1"), 1)).is_ok());
+        assert!(find_existing(&state([]), &request(&format!("{id}:1"), 1), ImageOrigin::Loaded).is_ok());
     }
 
     #[test]
