@@ -11,14 +11,18 @@ use tokio::time::sleep;
 /// Interval between searches for the managers while the worker has no session.
 const SEARCH_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Applies manager addresses that the host's administrator has given. If the managers there have no quorum
-/// yet, [`search_while_disconnected`] continues with these addresses.
+/// Applies manager addresses that the host's administrator has given. If the worker has a session, or the managers
+/// there have no quorum yet, [`search_while_disconnected`] continues with these addresses.
 pub(super) async fn set(member: &Member, addresses: Vec<String>) -> Result<(), ManagerSearchError> {
-    let current = member.key_store.identity.current();
-    match manager_search::request_current_list(&current, &addresses).await {
-        Ok(managers) => replace_managers(member, managers),
-        Err(ManagerSearchError::NoQuorum) => {}
-        Err(error) => return Err(error),
+    // The request accepts any manager of a trusted root CA. A worker with a session has a better list, and an old join
+    // token may name a manager that has since been removed.
+    if member.connected.borrow().is_none() {
+        let current = member.key_store.identity.current();
+        match manager_search::request_current_list(&current, &addresses).await {
+            Ok(managers) => replace_managers(member, managers),
+            Err(ManagerSearchError::NoQuorum) => {}
+            Err(error) => return Err(error),
+        }
     }
     tracing::info!(target: "audit", ?addresses, "the host's administrator gave this worker new manager addresses");
     member
