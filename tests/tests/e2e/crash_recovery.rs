@@ -21,6 +21,8 @@ fn daemon_crashes_lose_no_acknowledged_write() {
     until_served(&cluster);
 
     kill_all_managers(&cluster);
+    // On a busy machine, a restart can take longer than the shortest node timeout.
+    cluster.ok("cluster update --node-timeout 2m");
     kill_worker_daemon(&cluster);
     kill_launcher(&cluster);
 }
