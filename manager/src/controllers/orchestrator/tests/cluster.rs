@@ -30,7 +30,7 @@ pub(super) struct TestCluster {
     /// Numbers of the simulated workers that are connected and run their assigned tasks.
     pub(super) reachable: BTreeSet<u8>,
     created: BTreeSet<Vec<u8>>,
-    /// The tasks whose desired state has ever been running.
+    /// The tasks whose desired state has ever been running, except pending replacements, whose IDs may be reused.
     released: BTreeSet<Vec<u8>>,
 }
 
@@ -121,7 +121,7 @@ impl TestCluster {
         let released = self
             .state
             .tasks()
-            .filter(|task| task.desired() == DesiredState::Running);
+            .filter(|task| task.desired() == DesiredState::Running && !outage::is_pending_replacement(task));
         self.released.extend(released.map(|task| task.id.clone()));
         self.check_invariants();
         rejection
