@@ -93,11 +93,13 @@ mod tests {
     }
 
     #[test]
-    fn automatic_join_requires_address_and_token() {
+    fn token_file_flag_requires_a_manager_address() {
         let line = "bulkhead-worker --data /d";
-        for bad in ["--join m1:7443", "--token-file /t", "--publish-address host"] {
+        for bad in ["--token-file /t", "--publish-address host"] {
             assert!(parse(&format!("{line} {bad}")).is_err(), "{bad}");
         }
+        // A worker that has already joined needs no token to look for its managers.
+        assert!(parse(&format!("{line} --join m1:7443")).is_ok());
         let config = parse(&format!("{line} --join m1:1 --join m2:2 --token-file /t")).expect("valid");
         assert_eq!(config.join, ["m1:1", "m2:2"]);
     }
