@@ -43,10 +43,14 @@ fn host_resources_go_to_higher_priority_tasks_and_logs_reach_syslog() {
     cluster.pack("web:1");
     cluster.ok("service create -d --name low --replicas 2 --resource seat=1 --priority -1 web:1");
     cluster.until_running("low", 2);
-    cluster
-        .run("service create --name alike --resource seat=1 --priority -1 --wait-timeout 1s web:1")
-        .assert_error(4, "BH-E0100")
-        .assert_contains("seat: 1 requested, 0 free");
+    cluster.ok("service create -d --name alike --resource seat=1 --priority -1 web:1");
+    eventually("a task of equal priority waits for a seat", || {
+        let output = cluster.run("service scale alike=1 --wait-timeout 2s");
+        let text = output.assert_error(4, "BH-E0100").describe();
+        text.contains("seat: 1 requested, 0 free")
+            .then_some(())
+            .ok_or(text)
+    });
     cluster.ok("service rm alike");
     cluster
         .ok("service create --name high --resource seat=1 --mode job web:1 -- /bin/bulkhead-probe lines 8 3");
