@@ -4,7 +4,7 @@
 //! meant to run. Unless the update policy starts replacements first, it starts only when the previous one
 //! cannot be running: it terminated, it is lost, or it was never assigned. A planned replacement is
 //! created earlier, with the desired state *ready*, so that its node unpacks the image before the old task stops.
-//! The replacement of a task on a down node is also created earlier; see [`outage`].
+//! The replacement of a task on a down node is also created earlier; see the module `outage`.
 
 mod cleanup;
 pub(crate) mod cron;
