@@ -1,4 +1,4 @@
-//! What a manager keeps and computes for its workers: their sessions, assignments, reports and liveness.
+//! A manager's data about its workers: their sessions, assignments, reports and liveness.
 //!
 //! The `dispatcher` module has the gRPC service that workers call.
 

@@ -12,7 +12,7 @@ pub struct Rate {
     /// Number of tokens that are refilled in each `period`.
     tokens: u32,
     period: Duration,
-    /// How many tokens can be spent from a full bucket before further requests have to wait.
+    /// The number of tokens that can be spent from a full bucket before further requests have to wait.
     tolerance: u64,
 }
 

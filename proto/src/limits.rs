@@ -140,7 +140,7 @@ pub const MAX_PREVIOUS_ROOTS: usize = 4;
 /// Maximum number of a node's previous public keys that the cluster remembers. With the default certificate
 /// validity, two of them still have unexpired certificates.
 pub const MAX_SUPERSEDED_KEYS: usize = 8;
-/// How long a node's old key may still open connections after its new key was first used. A later connection
+/// Time for which a node's old key may still open connections after its new key was first used. A later connection
 /// with the old key is treated as coming from a clone of the node. The period covers 15 s for connecting and
 /// 60 s of clock difference between managers. A shorter period could mistake the node itself for a clone.
 pub const SUPERSEDED_GRACE: Duration = Duration::from_secs(90);
@@ -192,7 +192,7 @@ pub const MAX_PEM_BYTES: usize = 64 << 10;
 pub const JOIN_TOKEN_VALIDITY: Duration = Duration::from_secs(3_600);
 /// Maximum validity of a join token.
 pub const JOIN_TOKEN_VALIDITY_MAX: Duration = Duration::from_secs(30 * 86_400);
-/// How long the cluster keeps an expired join token. During this time, a join with the token fails as
+/// Time for which the cluster keeps an expired join token. During this time, a join with the token fails as
 /// expired; afterward it fails as unknown.
 pub const JOIN_TOKEN_RETENTION: Duration = Duration::from_secs(86_400);
 /// Default number of uses of a join token.
@@ -203,7 +203,7 @@ pub const JOIN_TOKEN_USES_MAX: u32 = 1_000;
 /// keys that are stored for the token. Each entry adds about 1 KiB to the stored token object.
 pub const MAX_PENDING_JOINS: usize = 64;
 
-/// How long a manager keeps its streaming RPCs open after it can no longer confirm that its Raft replica is
+/// Time for which a manager keeps its streaming RPCs open after it can no longer confirm that its Raft replica is
 /// up to date.
 pub const STREAM_GRACE: Duration = Duration::from_secs(1);
 /// Interval between a worker's heartbeats.
@@ -279,7 +279,7 @@ pub const TASK_HISTORY: usize = 5;
 /// Maximum number of a service's scaled-down replicas whose last task is kept, so that its log stays
 /// readable.
 pub const MAX_RETAINED_SLOTS: usize = 16;
-/// How long `service create` waits before it fails if no node meets the task's requirements.
+/// Time for which `service create` waits before it fails if no node meets the task's requirements.
 pub const UNPLACEABLE_TIMEOUT: Duration = Duration::from_secs(10);
 /// An unreferenced blob is deleted after this time.
 pub const BLOB_GRACE: Duration = Duration::from_secs(3_600);

@@ -49,7 +49,7 @@ const MAX_PENDING_PROPOSALS: usize = 1_024;
 const SETTLE_POLL_INTERVAL: Duration = Duration::from_millis(2);
 /// Time after which a pending proposal is reported as having an unknown outcome.
 const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long a call waits for a Raft membership change to commit. After a timeout, the next call resumes the
+/// Time for which a call waits for a Raft membership change to commit. After a timeout, the next call resumes the
 /// change.
 const MEMBERSHIP_TIMEOUT: Duration = Duration::from_secs(10);
 

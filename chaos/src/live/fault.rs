@@ -66,7 +66,7 @@ pub(super) enum FaultAction {
 pub(super) enum NodeEffect {
     /// The node keeps working, although it may be slower.
     Tolerated,
-    /// The node keeps running, but other nodes may not hear from it.
+    /// The node keeps running, but other nodes may not reach it.
     Silence,
     /// A manager loses its process, or a worker loses its tasks.
     Crash,

@@ -27,7 +27,7 @@ pub(crate) struct SimRunResult {
     pub(crate) digest: String,
     /// The invariant violations found in the simulation run.
     pub(crate) violations: Vec<InvariantViolation>,
-    /// How often each kind of event occurred, which shows what the run covered.
+    /// The number of events of each kind, which shows what the run covered.
     pub(crate) counts: RunEventCounts,
     /// The lines of the simulation's trace, in chronological order.
     pub(crate) lines: Vec<String>,

@@ -15,11 +15,11 @@ use crate::peers::manager_discovery::{self, DiscoveryError, DiscoveryQuorum};
 use crate::tls::ExpectedServer;
 use crate::{Credentials, PinnedKeys};
 
-/// How long a node keeps trusting the list of managers that it received in its last session with a manager. A
+/// Time for which a node keeps trusting the list of managers that it received in its last session with a manager. A
 /// failover to another manager takes less time. With a longer time, a worker would rejoin a restored cluster
 /// only after its tasks were started elsewhere.
 const SESSION_LIST_TTL: Duration = Duration::from_secs(2);
-/// How long a node trusts a list of managers that it obtained by querying them. A shorter time causes more
+/// Time for which a node trusts a list of managers that it obtained by querying them. A shorter time causes more
 /// queries while the cluster has no quorum.
 const DISCOVERED_LIST_TTL: Duration = Duration::from_secs(30);
 

@@ -19,7 +19,7 @@ use crate::{Credentials, PinnedKeys, tls};
 
 /// Timeout of the query to one manager.
 pub(super) const QUERY_TIMEOUT: Duration = Duration::from_secs(3);
-/// How long manager discovery waits for slow managers once a quorum has responded. It waits because a late
+/// Time for which manager discovery waits for slow managers once a quorum has responded. It waits because a late
 /// response can contradict the earlier ones.
 const STRAGGLER_TIMEOUT: Duration = Duration::from_millis(300);
 /// Maximum number of managers that a node queries, or accepts from one response. It exceeds the number of

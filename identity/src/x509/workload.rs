@@ -283,7 +283,7 @@ mod authority {
     const PKCS8_PREFIX: [u8; 16] = [
         0x30, 0x2e, 0x02, 0x01, 0x00, 0x30, 0x05, 0x06, 0x03, 0x2b, 0x65, 0x70, 0x04, 0x22, 0x04, 0x20,
     ];
-    /// How far the validity of a task's certificate starts in the past, because a node's clock may be behind
+    /// Time by which a task's certificate is backdated, because a node's clock may be behind
     /// the signing manager's.
     const BACKDATE_MS: i64 = 60_000;
 

@@ -21,7 +21,7 @@ use super::key_store::KeyStore;
 
 /// Timeout for a certificate renewal at one manager.
 pub(super) const RENEWAL_TIMEOUT: Duration = Duration::from_secs(15);
-/// How long a node may go without any manager accepting its connections before it requests a new certificate,
+/// Time for which a node may go without any manager accepting its connections before it requests a new certificate,
 /// in case its current certificate is the cause.
 pub(super) const ISOLATION_TIMEOUT: Duration = Duration::from_secs(5);
 /// Delay before the next re-enrollment attempt if no manager either accepted or denied the request.

@@ -31,7 +31,7 @@ use crate::ca::{self, clone_detection};
 use crate::replication::address_book::AddressBook;
 use crate::replication::freshness::FreshnessMonitor;
 
-/// How long this manager keeps trusting its list of managers after it loses contact with the Raft quorum. A
+/// Time for which this manager keeps trusting its list of managers after it loses contact with the Raft quorum. A
 /// partitioned manager therefore accepts a removed manager for at most this long. The time is much longer
 /// than an election, even on an overloaded machine.
 const TRUST_TTL: Duration = Duration::from_secs(30);

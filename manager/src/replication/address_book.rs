@@ -13,7 +13,7 @@ use bulkhead_proto::NodeId;
 use bulkhead_proto::wire::ManagerAddress;
 use bulkhead_raft::Member;
 
-/// How long the address at which a manager was found takes precedence over its node object. A manager keeps
+/// Time for which the address at which a manager was found takes precedence over its node object. A manager keeps
 /// announcing a new address until that address is committed.
 const FOUND_ADDRESS_TTL: Duration = Duration::from_secs(30);
 

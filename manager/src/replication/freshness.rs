@@ -14,7 +14,7 @@ pub use follow::FreshnessMonitor;
 
 use std::{collections::VecDeque, time::Duration};
 
-/// How long a manager remembers that its Raft replica was out of date, after the replica has caught up. It is
+/// Time for which a manager remembers that its Raft replica was out of date, after the replica has caught up. It is
 /// longer than a leader election.
 const GAP_RETENTION: Duration = Duration::from_secs(5);
 

@@ -31,7 +31,7 @@ pub enum DataFormatError {
         /// The format version that this binary reads.
         supported: u32,
     },
-    /// The file with the format version is damaged.
+    /// The file with the format version is corrupt.
     #[error(
         "{0} does not contain a format version; nothing was changed. Copy the file from a node of the same release"
     )]
@@ -99,7 +99,7 @@ mod tests {
     }
 
     #[test]
-    fn damaged_version_file_is_an_error_and_is_not_replaced() {
+    fn corrupt_version_file_is_an_error_and_is_not_replaced() {
         let directory = tempfile::tempdir().expect("a temporary directory");
         let path = directory.path().join(VERSION_FILE);
         fs::write(&path, "two").expect("writable");

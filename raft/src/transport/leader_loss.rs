@@ -35,7 +35,7 @@ pub(crate) struct FollowedLeader {
     /// The last entry in the follower's own log.
     pub(crate) last_log: Option<LogId>,
     /// The time of the leader's latest message.
-    heard_at: InstantOf<TypeConfig>,
+    last_contact: InstantOf<TypeConfig>,
 }
 
 impl FollowedLeader {
@@ -45,7 +45,7 @@ impl FollowedLeader {
             let membership = state.membership_state.effective().clone();
             (*state.vote_ref(), state.vote_last_modified(), membership)
         });
-        let (vote, heard_at, membership) = state.await.ok()?;
+        let (vote, last_contact, membership) = state.await.ok()?;
         let me = *raft.node_id();
         let follows = vote.is_committed() && vote.leader_id().voted_for != me;
         let is_voter = membership.voter_ids().any(|id| id == me);
@@ -54,7 +54,7 @@ impl FollowedLeader {
             vote,
             membership,
             last_log,
-            heard_at: heard_at?,
+            last_contact: last_contact?,
         })
     }
 
@@ -65,13 +65,13 @@ impl FollowedLeader {
 
     /// Returns the time since the leader's latest message.
     pub(crate) fn silence(&self) -> Duration {
-        self.heard_at.elapsed()
+        self.last_contact.elapsed()
     }
 
     /// Returns whether the follower has received nothing from any leader or candidate since this view was read.
     pub(crate) async fn is_current(&self, raft: &Raft) -> bool {
         let now = Self::read(raft).await;
-        now.is_some_and(|now| (now.vote, now.heard_at) == (self.vote, self.heard_at))
+        now.is_some_and(|now| (now.vote, now.last_contact) == (self.vote, self.last_contact))
     }
 }
 

@@ -22,7 +22,7 @@ fn start_counter(cluster: &TestCluster, options: &str, mebibytes: u32) -> u64 {
     cluster.pids("db").pop_first().expect("a task").1
 }
 
-/// Starts an export whose output nobody reads yet.
+/// Starts an export whose output is not read yet.
 fn start_export(cluster: &TestCluster, options: &str) -> Child {
     let mut export = cluster.command(&format!("volume export data {options}"));
     export

@@ -9,7 +9,7 @@ use cronexpr::{Crontab, FallbackTimezoneOption, MakeTimestamp, ParseOptions};
 
 use super::task;
 
-/// How long after a scheduled cron time a new replica still starts the run for that time. A replica is new if
+/// The period after a scheduled cron time in which a new replica still starts the run for that time. A replica is new if
 /// it has never had a task, as in a new or scaled-up service.
 const START_WINDOW_MS: i64 = 60_000;
 /// The increasing time spans in which to search backward for the latest run of a cron schedule: a minute, an

@@ -51,7 +51,7 @@ pub(super) fn rollback_failed(failed: wire::UpdateStatus, reason: &str) -> wire:
     }
 }
 
-/// What a service's rolling update should do in one reconciliation pass.
+/// The actions of a service's rolling update in one reconciliation pass.
 #[derive(Debug, Default, PartialEq)]
 pub(super) struct UpdateDecision {
     /// Slots to move to the latest spec now.

@@ -1,4 +1,4 @@
-//! What happens to tasks while their node is suspect or down, and when it returns.
+//! Tests of tasks while their node is suspect or down, and when it returns.
 
 use bulkhead_proto::timeouts::NEVER_MS;
 use bulkhead_proto::wire::{self, DesiredState, NodeStatus, RestartPolicy, ServiceSpec, TaskState};

@@ -92,7 +92,7 @@ enum JumpLabel {
     Drop,
 }
 
-/// How an entry in the bitmap of allowed destinations matches the address or the port: exactly, or as a
+/// The way in which an entry in the bitmap of allowed destinations matches the address or the port: exactly, or as a
 /// wildcard. A wildcard is hashed as zero.
 #[derive(Clone, Copy)]
 enum DestinationMatchKind {
