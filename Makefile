@@ -12,7 +12,7 @@ BINARIES := bulkhead-manager bulkhead-probe bulkhead bulkhead-worker bulkhead-pr
 PACKAGES := -p bulkhead-manager -p bulkhead-probe -p bulkhead-cli -p bulkhead-worker -p bulkhead-proxy -p bulkhead-launcher \
 	-p bulkhead-simulated-worker
 
-.PHONY: all setup test test-kernels test-interop test-rotation test-upgrade golden chaos soak mutants fuzz demo compose-image compose-test package test-hosts lint bench bench-log clean
+.PHONY: all setup test test-kernels test-applications test-interop test-rotation test-upgrade golden chaos soak mutants fuzz demo compose-image compose-test package test-hosts lint bench bench-log clean
 
 # Cargo builds into a directory named after the target triple. This hard-links one profile's binaries into the usual directory.
 define link
@@ -106,6 +106,16 @@ mutants: setup
 EACH ?= 60
 fuzz: setup
 	bash scripts/fuzz.sh $(EACH)
+
+# Deploys unmodified software from Debian packages on local clusters. ONLY=postgres runs only that script of
+# tests/applications. It needs root.
+APPLICATIONS := $(filter-out lib,$(basename $(notdir $(wildcard tests/applications/*.sh))))
+test-applications: setup
+	@bash scripts/setup.sh applications
+	cargo build --locked $(PACKAGES) --bins
+	for application in $(or $(ONLY),$(APPLICATIONS)); do \
+		BULKHEAD_BIN="$(DEBUG)" APPLICATION_CACHE="$(TARGET_DIR)/applications" bash "tests/applications/$$application.sh"; \
+	done
 
 # Tests images produced by other tools. The tools are Debian packages, which are installed with apt when run as root.
 test-interop: setup

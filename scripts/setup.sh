@@ -3,6 +3,7 @@
 # `networks` adds the test dependencies: `ip` and `nft`, which create and partition the networks of chaos runs, and `newuidmap`,
 # for rootless clusters. `demo` adds the demo's dependencies. `guest` adds QEMU and the tools that tests/guest/kernel.sh needs.
 # The arguments `package` and `hosts` add the tools for `make package` and `make test-hosts`. `lint` adds rustfmt and clippy.
+# `applications` adds the tools for `make test-applications`, and updates the package index from which its images are built.
 set -eu
 
 fail() { printf 'setup: %s\n' "$1" >&2; exit 1; }
@@ -51,6 +52,13 @@ if [ "${1:-}" = hosts ]; then
     for entry in qemu-system-x86_64:qemu-system-x86 mmdebstrap:mmdebstrap lintian:lintian mke2fs:e2fsprogs ip:iproute2 \
         ssh:openssh-client depmod:kmod cpio:cpio xz:xz-utils pkill:procps curl:curl jq:jq; do
         command -v "${entry%:*}" >/dev/null || missing+=("${entry#*:}")
+    done
+fi
+if [ "${1:-}" = applications ]; then
+    [ "$(id -u)" = 0 ] || fail "these tests need root: sudo make test-applications"
+    apt-get update -qq || fail "cannot update the package index"
+    for tool in curl jq; do
+        command -v "$tool" >/dev/null || missing+=("$tool")
     done
 fi
 [ ${#missing[@]} -eq 0 ] && exit 0

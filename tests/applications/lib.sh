@@ -1,0 +1,124 @@
+# shellcheck shell=bash
+# Shared by the scripts in this directory. Each script deploys unmodified Debian software on its own local cluster, and must
+# run as root. `make test-applications` runs them.
+#
+# BULKHEAD_BIN is the directory of the binaries. BULKHEAD_DEV_SUBNET is the cluster's loopback network, and APPLICATION_CACHE
+# is the directory in which image layers are cached.
+set -euo pipefail
+
+fail() { echo "FAILED: $*" >&2; exit 1; }
+step() { echo "$(basename "$0" .sh): $*"; }
+
+[ "$(id -u)" = 0 ] || fail "this test must run as root"
+PATH=$(realpath "${BULKHEAD_BIN:?set it to the directory of the binaries}"):$PATH:/usr/sbin:/sbin
+cache=$(realpath -m "${APPLICATION_CACHE:-$(dirname "${BASH_SOURCE[0]}")/../../target/applications}")
+work=$(mktemp -d)
+chmod 711 "$work"
+export BULKHEAD_DEV_DIR=$work/cluster BULKHEAD_DEV_SUBNET=${BULKHEAD_DEV_SUBNET:-127.79.0} XDG_CONFIG_HOME=$work/config
+unset BULKHEAD_CONTEXT BULKHEAD_SOCKET
+
+# Every image has these packages, which entrypoint scripts expect. util-linux provides setpriv.
+readonly BASE_PACKAGES=(base-files bash coreutils dash findutils grep hostname libc-bin netbase sed util-linux)
+
+# Repeats a command until it succeeds: eventually DESCRIPTION COMMAND...
+# The time limit only ends a test that hangs.
+eventually() {
+    local deadline=$((SECONDS + ${WAIT_TIMEOUT:-300})) output
+    until output=$("${@:2}" 2>&1); do
+        [ "$SECONDS" -lt "$deadline" ] || fail "timed out waiting until $1: $output"
+        sleep 1
+    done
+}
+
+# Succeeds if a command prints the expected text: prints EXPECTED COMMAND...
+prints() {
+    local output
+    output=$("${@:2}" 2>&1) && [ "$output" = "$1" ] || { echo "expected '$1', got '$output'"; return 1; }
+}
+
+# Starts a cluster of manager-1, worker-1 and worker-2. It is removed when the script exits: start_cluster [DEV UP FLAGS...]
+start_cluster() {
+    bulkhead dev up --managers 1 --workers 2 "$@" >"$work/up.log" 2>&1 || fail "the cluster did not start: $(cat "$work/up.log")"
+}
+
+# Creates the directory for the files that an image has in addition to its packages, and prints its path: image_files NAME
+image_files() {
+    local files=$work/files/$1
+    if [ ! -d "$files" ]; then
+        mkdir -p "$files/etc"
+        printf 'root:x:0:0::/root:/bin/bash\nnobody:x:65534:65534::/nonexistent:/bin/false\n' >"$files/etc/passwd"
+        printf 'root:x:0:\nnogroup:x:65534:\n' >"$files/etc/group"
+    fi
+    echo "$files"
+}
+
+# Adds a user, its group and its home directory to an image: add_user NAME USER ID HOME
+add_user() {
+    local files
+    files=$(image_files "$1")
+    echo "$2:x:$3:$3::$4:/bin/bash" >>"$files/etc/passwd"
+    echo "$2:x:$3:" >>"$files/etc/group"
+    install -d -o "$3" -g "$3" "$files$4"
+}
+
+# Prints NAME=VERSION for the packages and all their dependencies, except those in $WITHOUT_PACKAGES.
+resolve_packages() {
+    apt-get --simulate --no-install-recommends -o Dir::State::status=/dev/null -o Dir::Cache::pkgcache= install "$@" |
+        awk -v without=" ${WITHOUT_PACKAGES:-} " '$1 == "Inst" && !index(without, " " $2 " ") { print $2 "=" substr($3, 2) }' | sort
+}
+
+# Writes a layer with the files of the packages, in a merged /usr. Maintainer scripts do not run: build_layer FILE PACKAGE...
+build_layer() {
+    local root=$work/root downloads=$work/downloads packages directory package
+    packages=$(resolve_packages "${BASE_PACKAGES[@]}" "${@:2}")
+    mkdir -p "$root" "$downloads" "$cache"
+    # shellcheck disable=SC2086 # one argument per package
+    (cd "$downloads" && apt-get -qq -o APT::Sandbox::User=root download $packages)
+    for directory in bin sbin lib lib64; do
+        mkdir -p "$root/usr/$directory"
+        ln -s "usr/$directory" "$root/$directory"
+    done
+    for package in "$downloads"/*.deb; do
+        dpkg-deb --fsys-tarfile "$package" |
+            tar -x -C "$root" --keep-directory-symlink --exclude='./usr/share/'{doc,info,locale,man}'/*'
+    done
+    [ -e "$root/var/run" ] || ln -s /run "$root/var/run"
+    tar -C "$root" --numeric-owner -cf "$1.$$" .
+    mv "$1.$$" "$1"
+    rm -rf "$root" "$downloads"
+}
+
+# Builds the image NAME:1 from Debian packages and the files in `image_files NAME`, and loads it into the cluster. CONFIG is the
+# "config" object of the OCI image configuration: load_image NAME CONFIG PACKAGE...
+load_image() {
+    local name=$1 config=$2 image=$work/image layer
+    layer=$cache/$(echo "${BASE_PACKAGES[*]} ${*:3} - ${WITHOUT_PACKAGES:-}" | sha256sum | cut -c 1-16).tar
+    [ -e "$layer" ] || build_layer "$layer" "${@:3}"
+    mkdir "$image"
+    ln -s "$layer" "$image/packages.tar"
+    tar -C "$(image_files "$name")" --numeric-owner -cf "$image/files.tar" .
+    jq -n --argjson config "$config" --arg architecture "$(dpkg --print-architecture)" \
+        --arg packages "$(sha256sum <"$layer" | cut -c 1-64)" --arg files "$(sha256sum <"$image/files.tar" | cut -c 1-64)" \
+        '{$architecture, os: "linux", $config, rootfs: {type: "layers", diff_ids: ["sha256:" + ($packages, $files)]}}' >"$image/config.json"
+    jq -n --arg tag "$name:1" '[{Config: "config.json", RepoTags: [$tag], Layers: ["packages.tar", "files.tar"]}]' >"$image/manifest.json"
+    tar -C "$image" --dereference -cf "$image.tar" manifest.json config.json packages.tar files.tar
+    bulkhead image load "$image.tar" >"$work/load.log" 2>&1 || fail "the image $name was not loaded: $(cat "$work/load.log")"
+    rm -rf "$image" "$image.tar"
+}
+
+clean_up() {
+    local status=$? service
+    set +e
+    if [ $status != 0 ] && [ -d "$BULKHEAD_DEV_DIR" ]; then
+        for service in $(bulkhead service ls --format json | jq -r '.[].name'); do
+            bulkhead service ps "$service" --no-trunc
+            bulkhead service logs "$service" --tail 30
+        done >&2
+    fi
+    [ ! -d "$BULKHEAD_DEV_DIR" ] || bulkhead dev down >/dev/null 2>&1
+    rm -rf "$work"
+    [ $status != 0 ] || step passed
+    exit $status
+}
+trap clean_up EXIT
+trap 'exit 130' INT TERM
