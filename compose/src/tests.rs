@@ -464,7 +464,7 @@ fn stack_file_values_of_the_wrong_type_are_reported() {
 }
 
 #[test]
-fn service_that_another_waits_on_to_complete_becomes_a_job_and_empty_entrypoint_is_ignored() {
+fn service_that_another_waits_on_to_complete_becomes_a_job_and_empty_entrypoint_is_kept() {
     let text = "\
 services:
   migrate: {image: \"a:1\", entrypoint: \"\", command: up}
@@ -486,7 +486,7 @@ services:
     assert_eq!(condition(web), RestartCondition::Any);
     assert_eq!(
         (&migrate.command[..], &migrate.arguments[..]),
-        (&["up".to_owned()][..], &[][..])
+        (&[String::new()][..], &["up".to_owned()][..])
     );
 }
 

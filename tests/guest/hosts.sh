@@ -349,7 +349,7 @@ phase_dev_up() {
         on "$user@server1" bash --norc -euo pipefail <<'END'
 bulkhead dev up --managers 1 --workers 1 </dev/null
 bulkhead image pack /bin/busybox -t busybox:1
-bulkhead service create --name web --publish 8080:8080 busybox:1 -- /bin/busybox httpd -f -p 8080 -h /bin
+bulkhead service create --name web --publish 8080:8080 busybox:1 httpd -f -p 8080 -h /bin
 curl -fsS --head --retry 20 --retry-all-errors --retry-delay 3 http://127.77.0.2:8080/busybox
 bulkhead dev down
 END

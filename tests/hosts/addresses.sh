@@ -27,7 +27,7 @@ init_cluster m 192.0.2.110
 join_cluster worker a --advertise 192.0.2.111
 join_cluster worker b
 pack_probe
-bulkhead service create --name api --constraint node.name==worker-a --publish 80:80 --publish 80:80/udp probe:1 -- /bin/bulkhead-probe serve --dual-stack >/dev/null
+bulkhead service create --name api --constraint node.name==worker-a --publish 80:80 --publish 80:80/udp probe:1 serve --dual-stack >/dev/null
 
 get() { curl -sS --max-time 5 "http://$1"; }
 address_of() { bulkhead node ls --filter "name=$1" --format '{{.Address}}'; }

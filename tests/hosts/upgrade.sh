@@ -54,8 +54,8 @@ for host in "${HOSTS[@]:1}"; do join_cluster manager "$host" --advertise "${addr
 for host in "${HOSTS[@]}"; do join_cluster worker "$host"; done
 pack_probe
 # With one replica of `api` and two of `web`, some requests always cross nodes and have no other replica to use.
-bulkhead service create --name api --allow-from web probe:1 -- /bin/bulkhead-probe serve >/dev/null
-bulkhead service create --name web --replicas 2 --upstream api --publish 8080:80 probe:1 -- /bin/bulkhead-probe serve >/dev/null
+bulkhead service create --name api --allow-from web probe:1 serve >/dev/null
+bulkhead service create --name web --replicas 2 --upstream api --publish 8080:80 probe:1 serve >/dev/null
 for host in "${HOSTS[@]}"; do
     eventually "$host serves requests" prints ok curl -sS --max-time 5 "http://${addresses[$host]}:8080/relay/api:80/health"
 done
@@ -75,5 +75,5 @@ if grep -v '^ok ' "$work"/*/responses >&2; then fail "these requests failed"; fi
 
 # Both releases must also start new tasks.
 bin=$to
-bulkhead service create --name everywhere --mode global probe:1 -- /bin/bulkhead-probe serve >/dev/null
+bulkhead service create --name everywhere --mode global probe:1 serve >/dev/null
 echo "Passed: $(cat "$work"/*/responses | wc -l) requests succeeded, and no task was restarted."

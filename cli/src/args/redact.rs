@@ -66,6 +66,12 @@ fn without_token_argument(line: &[OsString]) -> Option<RedactedCommandLine<'_>> 
     let noun = line[..options_end]
         .iter()
         .position(|word| word == "cluster" || word == "operator")?;
+    if line[..noun]
+        .windows(2)
+        .any(|words| words == ["service", "create"])
+    {
+        return None; // the words belong to a task's command
+    }
     line[noun..options_end].iter().find(|word| *word == "join")?;
     let (at, words, join_token) = (1..options_end).find_map(|at| {
         let word = line[at].as_os_str();
@@ -168,6 +174,7 @@ mod tests {
             "b cluster join --token-file token m:1",
             "b cluster join --token",
             "b service create --name s image -- cluster join --token T",
+            "b service create --name s image cluster join --token T",
             "b secret create BULKHEAD-1-a-b -",
         ] {
             check(line, None);

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use clap::Args;
+use clap::{ArgAction, Args};
 
 use crate::args::quantity;
 use crate::error::{CliError, Code};
@@ -23,7 +23,8 @@ pub(crate) struct WaitTimeout {
 #[derive(Debug, Clone, Copy, Args)]
 pub(crate) struct WaitOptions {
     /// Exit immediately instead of waiting for the cluster to complete the change
-    #[arg(short, long)]
+    #[arg(short, long, action = ArgAction::Set, value_name = "true|false", num_args = 0..=1, require_equals = true,
+        default_value_t = false, default_missing_value = "true", hide_default_value = true, hide_possible_values = true)]
     pub(crate) detach: bool,
     #[command(flatten)]
     pub(crate) patience: WaitTimeout,

@@ -3,6 +3,7 @@
 mod convergence;
 mod crash_loop;
 pub(crate) mod difference;
+mod docker_flags;
 pub(crate) mod file_refs;
 pub(crate) mod logs;
 mod rebalance;
@@ -132,6 +133,9 @@ pub(crate) enum ServiceCommand {
 pub(crate) struct UpdateServiceArgs {
     /// The service's name or ID; the first 12 characters of an ID are enough
     service: String,
+    /// Roll back to the previous spec, like 'service rollback'
+    #[arg(long)]
+    rollback: bool,
     #[command(flatten)]
     changes: spec::SpecChangeArgs,
     #[command(flatten)]
@@ -144,9 +148,7 @@ pub(crate) async fn run(command: ServiceCommand, app: &mut CliInvocation<'_>) ->
         ServiceCommand::Update(flags) => return Box::pin(update(*flags, app)).await,
         ServiceCommand::Rollback { service, to, waiting } => {
             let service: Service = app.connect()?.get(&service).await?;
-            let older = rollback_spec(&service, to)?;
-            let change = |spec: &mut ServiceSpec, ()| *spec = with_task_template(spec, &older);
-            return change_each(app, vec![(text::id(&service.id), ())], change, waiting).await;
+            return roll_back(app, &service, to, waiting).await;
         }
         ServiceCommand::History { service, filters } => history(app, &service, &filters).await?,
         ServiceCommand::Diff { service, from, to } => {
@@ -174,6 +176,9 @@ pub(crate) async fn run(command: ServiceCommand, app: &mut CliInvocation<'_>) ->
 
 async fn create(create: spec::CreateServiceArgs, app: &mut CliInvocation<'_>) -> Result<Exit, CliError> {
     let waiting = create.waiting;
+    for note in create.notes() {
+        app.info(&note);
+    }
     let spec = create.spec()?;
     let mut connection = app.connect()?;
     image::pull_if_missing(&mut app.progress(), &mut connection, &spec.image_name).await?;
@@ -184,7 +189,21 @@ async fn create(create: spec::CreateServiceArgs, app: &mut CliInvocation<'_>) ->
 }
 
 async fn update(update: UpdateServiceArgs, app: &mut CliInvocation<'_>) -> Result<Exit, CliError> {
+    for note in update.changes.docker.notes() {
+        app.info(&note);
+    }
     let mut connection = app.connect()?;
+    if update.rollback {
+        let service: Service = connection.get(&update.service).await?;
+        let mut changed = newest(&service);
+        update.changes.apply(&mut changed)?;
+        if spec_json(&changed) != spec_json(&newest(&service)) {
+            let reason = "a rollback cannot be combined with other changes";
+            let help = "roll back first, and then update the service";
+            return Err(CliError::new(Code::BadField, "--rollback", reason, help));
+        }
+        return roll_back(app, &service, None, update.waiting).await;
+    }
     if let Some(image) = &update.changes.image {
         image::pull_if_missing(&mut app.progress(), &mut connection, image).await?;
     }
@@ -200,6 +219,18 @@ async fn update(update: UpdateServiceArgs, app: &mut CliInvocation<'_>) -> Resul
     }
     app.print(&format!("{}\n", spec.name))?;
     wait_for(app, &mut connection, &[spec.name], update.waiting).await
+}
+
+/// Returns a service to the spec with the number `to`, or to its previous spec.
+async fn roll_back(
+    app: &mut CliInvocation<'_>,
+    service: &Service,
+    to: Option<u64>,
+    waiting: WaitOptions,
+) -> Result<Exit, CliError> {
+    let older = rollback_spec(service, to)?;
+    let change = |spec: &mut ServiceSpec, ()| *spec = with_task_template(spec, &older);
+    change_each(app, vec![(text::id(&service.id), ())], change, waiting).await
 }
 
 /// Changes services one after the other, prints their names, and waits for all of them.

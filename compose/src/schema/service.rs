@@ -45,13 +45,12 @@ const BASELINE_CAPABILITIES: &[&str] = &[
 pub(crate) const SERVICE: &[SchemaKey<ServiceBuilder>] = &[
     SchemaKey::<ServiceBuilder>::field("image", Text(|object| &mut object.spec.image_name))
         .note("pulled once, and then the same for all replicas"),
-    // An empty entrypoint leaves the command alone.
     SchemaKey::<ServiceBuilder>::custom("entrypoint", |reader, node, to| {
-        to.spec.command = words(reader, "entrypoint", node)
+        to.spec.command = words(reader, "entrypoint", node).map_or_else(Vec::new, value::explicit_entrypoint)
     })
     .export(|object| json!(object.spec.command)),
     SchemaKey::<ServiceBuilder>::custom("command", |reader, node, to| {
-        to.spec.arguments = words(reader, "command", node)
+        to.spec.arguments = words(reader, "command", node).unwrap_or_default()
     })
     .export(|object| json!(object.spec.arguments)),
     SchemaKey::<ServiceBuilder>::custom("environment", |reader, node, to| {
@@ -259,11 +258,11 @@ pub(crate) const HEALTH: &[SchemaKey<HealthCheck>] = &[
 ];
 
 /// Reads a command line, and records it for the output of `stack config` even if it is empty.
-fn words(reader: &mut StackFileReader<'_>, name: &str, node: &YamlNode) -> Vec<String> {
+fn words(reader: &mut StackFileReader<'_>, name: &str, node: &YamlNode) -> Option<Vec<String>> {
     let words = reader.command(node);
     let shown = words.as_ref().map(|words| (name.to_owned(), json!(words)));
     reader.service.shown.extend(shown);
-    words.unwrap_or_default()
+    words
 }
 
 fn privileged(reader: &mut StackFileReader<'_>, node: &YamlNode, _: &mut ServiceBuilder) {
@@ -508,12 +507,6 @@ impl ServiceBuilder {
                 name: "default".to_owned(),
                 ..NetworkMember::default()
             });
-        }
-        if spec.command.iter().all(String::is_empty) && is_shown(reader, "entrypoint") {
-            spec.command = std::mem::take(&mut spec.arguments);
-            if spec.command.is_empty() {
-                reader.deploy_error("an empty entrypoint requires a command");
-            }
         }
         spec.health.take_if(|health| *health == HealthCheck::default());
         for dropped in &mut spec.capabilities_dropped {

@@ -82,6 +82,16 @@ pub fn shell_command(script: &str) -> Vec<String> {
     ["/bin/sh", "-c", script].map(str::to_owned).to_vec()
 }
 
+/// Returns the spec's `command` for an entrypoint that the user specified. As in Docker's API, a single empty
+/// word removes the image's entrypoint.
+pub fn explicit_entrypoint(words: Vec<String>) -> Vec<String> {
+    if words.is_empty() {
+        vec![String::new()]
+    } else {
+        words
+    }
+}
+
 /// Normalizes a capability name: `NET_RAW`, `net_raw` or `CAP_NET_RAW`.
 pub fn capability_name(text: &str) -> String {
     let name = text.to_uppercase();

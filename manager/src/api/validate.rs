@@ -87,7 +87,10 @@ pub fn validate_spec(spec: &ServiceSpec) -> Result<(), Vec<FieldError>> {
     check.check_labels("labels", &spec.labels);
     check.at_most("replicas", spec.replicas, limits::MAX_REPLICAS);
     check.check_image(&spec.image_name);
-    check.check_command("command", &spec.command);
+    // A single empty word removes the image's entrypoint.
+    if spec.command != [""] {
+        check.check_command("command", &spec.command);
+    }
     check.check_arguments("arguments", &spec.arguments);
     check.check_environment(&spec.environment);
     check.check_user(&spec.user);

@@ -85,7 +85,7 @@ fn scheduled_backup_restores_the_cluster_and_its_volume_on_new_hosts() {
     }
     let cluster = TestCluster::up(1, 1);
     cluster.pack("web:1");
-    cluster.ok("service create -d --name db --restart-condition none --volume data:/data --entrypoint /bin/bulkhead-probe web:1 -- keep /data precious");
+    cluster.ok("service create -d --name db --restart-condition none --volume data:/data --entrypoint /bin/bulkhead-probe web:1 keep /data precious");
     let until_logged = |service: &str| {
         eventually("the task finds the data", || {
             let log = cluster.ok(&format!("service logs {service}"));
@@ -162,7 +162,7 @@ fn scheduled_backup_restores_the_cluster_and_its_volume_on_new_hosts() {
         "volume restore {newest} --recovery-key recovery.key --node new-worker --yes"
     ));
     cluster.pack("web:2");
-    cluster.ok("service create -d --name reader --restart-condition none --volume data:/data --entrypoint /bin/bulkhead-probe web:2 -- keep /data");
+    cluster.ok("service create -d --name reader --restart-condition none --volume data:/data --entrypoint /bin/bulkhead-probe web:2 keep /data");
     until_logged("reader");
     assert!(cluster.ok("service ls").contains("db"));
 }

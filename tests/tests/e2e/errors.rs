@@ -72,24 +72,20 @@ fn bad_input(cluster: &TestCluster) {
         let output = cluster.run(line).assert_usage_error(expected);
         assert_eq!(output.out, "", "stdout is only for results");
     }
-    // Flags can appear anywhere, and nothing after -- is parsed as a flag.
-    cluster.ok("service create web:1 -d --name anywhere --replicas 0 -- /bin/bulkhead-probe --colour red");
-    let spec = &cluster.json("service inspect anywhere")[0]["spec"];
-    assert!(spec["command"].to_string().contains("--colour"), "{spec}");
-    cluster.ok("service rm anywhere");
+    // Nothing after the image is parsed as a flag.
+    cluster.ok("service create -d --name flags --replicas 0 web:1 --format red");
+    let spec = &cluster.json("service inspect flags")[0]["spec"];
+    assert_eq!(spec["arguments"].to_string(), r#"["--format","red"]"#);
+    cluster.ok("service rm flags");
 }
 
 fn tasks_that_fail(cluster: &TestCluster) {
     let once = "service create -d --restart-condition none";
     let probe = "/bin/bulkhead-probe";
+    cluster.ok(&format!("{once} --name exits --entrypoint {probe} web:1 exit 7"));
+    cluster.ok(&format!("{once} --name crashes --entrypoint {probe} web:1 crash"));
     cluster.ok(&format!(
-        "{once} --name exits --entrypoint {probe} web:1 -- exit 7"
-    ));
-    cluster.ok(&format!(
-        "{once} --name crashes --entrypoint {probe} web:1 -- crash"
-    ));
-    cluster.ok(&format!(
-        "{once} --name hog --limit-memory 32m --entrypoint {probe} web:1 -- hog-memory"
+        "{once} --name hog --limit-memory 32m --entrypoint {probe} web:1 hog-memory"
     ));
     cluster.ok(&format!("{once} --name absent --entrypoint /bin/nothing web:1"));
 

@@ -9,7 +9,7 @@ fn exec_and_cp_work_through_any_manager() {
     }
     let cluster = TestCluster::up(2, 1);
     cluster.pack("web:1");
-    cluster.ok("service create --name web --env COLOR=blue --entrypoint /bin/bulkhead-probe web:1 -- sleep");
+    cluster.ok("service create --name web --env COLOR=blue --entrypoint /bin/bulkhead-probe web:1 sleep");
     // The worker has its session with one manager, and the other manager forwards to that one.
     for manager in ["manager-1", "manager-2"] {
         let socket = cluster.data(manager).join("manager.sock");

@@ -53,7 +53,7 @@ fn host_resources_go_to_higher_priority_tasks_and_logs_reach_syslog() {
     });
     cluster.ok("service rm alike");
     cluster
-        .ok("service create --name high --resource seat=1 --mode job web:1 -- /bin/bulkhead-probe lines 8 3");
+        .ok("service create --name high --resource seat=1 --mode job --entrypoint /bin/bulkhead-probe web:1 lines 8 3");
     let ended = cluster.list("service ps low --filter desired=shutdown");
     assert!(
         ended
@@ -78,7 +78,7 @@ fn host_resources_go_to_higher_priority_tasks_and_logs_reach_syslog() {
     for worker in ["worker-1", "worker-2"] {
         cluster.ok(&format!("dev kill {worker} --agent-only"));
     }
-    cluster.ok("service create --name last --resource seat=1 --priority 1 --mode job web:1 -- /bin/bulkhead-probe lines 8 1");
+    cluster.ok("service create --name last --resource seat=1 --priority 1 --mode job --entrypoint /bin/bulkhead-probe web:1 lines 8 1");
     eventually("the next log is forwarded", || {
         (seen(" last.1 ") > 0)
             .then_some(())
@@ -91,7 +91,7 @@ fn host_resources_go_to_higher_priority_tasks_and_logs_reach_syslog() {
         .assert_error(8, "BH-E0045")
         .assert_contains("bulkhead grant create host-network --service beside");
     cluster.ok("grant create host-network --service beside");
-    cluster.ok("service create --name beside --host-network --mode job web:1 -- /bin/bulkhead-probe inspect");
+    cluster.ok("service create --name beside --host-network --mode job --entrypoint /bin/bulkhead-probe web:1 inspect");
     let inside = cluster.ok("service logs beside");
     assert!(
         !inside.contains(r#""interfaces":["lo"]"#) && inside.contains("interfaces"),

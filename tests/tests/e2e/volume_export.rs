@@ -12,7 +12,7 @@ use nix::unistd::Pid;
 fn start_counter(cluster: &TestCluster, options: &str, mebibytes: u32) -> u64 {
     cluster.pack("web:1");
     cluster.ok(&format!(
-        "service create -d --name db --volume data:/data {options} --entrypoint /bin/bulkhead-probe web:1 -- count /data {mebibytes}"
+        "service create -d --name db --volume data:/data {options} --entrypoint /bin/bulkhead-probe web:1 count /data {mebibytes}"
     ));
     cluster.until_running("db", 1);
     eventually("the task has created its files", || {

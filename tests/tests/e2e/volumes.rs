@@ -6,7 +6,7 @@ use bulkhead_tests::{TestCluster, eventually, may_run, text};
 /// contents.
 fn keep(cluster: &TestCluster, service: &str, mount: &str, word: &str) -> String {
     cluster.ok(&format!(
-        "service create -d --name {service} --restart-condition none --volume {mount} --entrypoint /bin/bulkhead-probe web:1 -- keep /data {word}"
+        "service create -d --name {service} --restart-condition none --volume {mount} --entrypoint /bin/bulkhead-probe web:1 keep /data {word}"
     ));
     eventually("the probe lists the volume", || {
         let log = cluster.ok(&format!("service logs {service}"));

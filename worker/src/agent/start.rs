@@ -153,18 +153,20 @@ fn network(assignment: &Assignment, services: &Services) -> Option<Network> {
 }
 
 /// Builds a task's argument vector as `docker run` does. The service's command replaces both the image's
-/// `ENTRYPOINT` and its `CMD`. The service's arguments replace only `CMD`.
+/// `ENTRYPOINT` and its `CMD`, but a single empty word only removes `ENTRYPOINT`. The service's arguments replace
+/// only `CMD`.
 fn argv(assignment: &Assignment, image: &Image) -> Result<Vec<String>, String> {
-    let spec = &assignment.spec;
-    let (entrypoint, arguments) = match (spec.command.is_empty(), spec.arguments.is_empty()) {
-        (false, _) => (&spec.command, &spec.arguments),
-        (true, false) => (&image.config.entrypoint, &spec.arguments),
-        (true, true) => (&image.config.entrypoint, &image.config.command),
+    let (spec, config) = (&assignment.spec, &image.config);
+    let (entrypoint, default_arguments): (&[String], &[String]) = match &spec.command[..] {
+        [] => (&config.entrypoint, &config.command),
+        [word] if word.is_empty() => (&[], &config.command),
+        command => (command, &[]),
     };
+    let arguments = or_default(&spec.arguments[..], default_arguments);
     let argv: Vec<String> = entrypoint.iter().chain(arguments).cloned().collect();
     if argv.is_empty() {
         Err(format!(
-            "image '{}' has no entrypoint or command; specify one after `--`",
+            "image '{}' has no entrypoint or command; specify 'command' in the stack file, or a command after the image",
             image.name
         ))
     } else {
@@ -386,11 +388,13 @@ mod tests {
             ("/other", "a", "/entry", "cmd", Some("/other a")),
             ("/other", "", "/entry", "cmd", Some("/other")),
             ("", "", "", "/cmd", Some("/cmd")),
+            ("''", "/a", "/entry", "cmd", Some("/a")),
+            ("''", "", "/entry", "/cmd", Some("/cmd")),
             ("", "", "", "", None),
         ];
         for (command, arguments, entrypoint, image_command, expected) in cases {
             let service = wire::ServiceSpec {
-                command: words(command),
+                command: words(command).iter().map(|word| word.replace("''", "")).collect(),
                 arguments: words(arguments),
                 ..Default::default()
             };
@@ -400,7 +404,7 @@ mod tests {
                 ..Default::default()
             };
             let got = spec_of(service, config).map(|spec| spec.argv.join(" "));
-            let none = "image 'web:1' has no entrypoint or command; specify one after `--`";
+            let none = "image 'web:1' has no entrypoint or command; specify 'command' in the stack file, or a command after the image";
             let expected = expected.map(String::from).ok_or(none.to_owned());
             assert_eq!(got, expected);
         }

@@ -8,6 +8,7 @@ use bulkhead_proto::wire::{
 };
 use clap::Args;
 
+use super::spec::{add, replace};
 use super::value;
 use crate::args::field::{FAILURE_ACTION, OVERLAP, RESTART_CONDITION, SANDBOX, UPDATE_ORDER, clap_parser};
 use crate::args::quantity::{cpus, millis, size};
@@ -88,7 +89,7 @@ struct RolloutFlags {
     #[arg(long, value_name = "DURATION", value_parser = clap_parser(millis))]
     schedule_deadline: Option<u64>,
     /// Spread replicas over the values of this node label, like zone
-    #[arg(long, value_name = "LABEL", value_delimiter = ',', value_parser = value::spread)]
+    #[arg(long, value_name = "LABEL", value_delimiter = ',', value_parser = value::spread, visible_alias = "placement-pref")]
     spread: Option<Vec<String>>,
     /// Time to wait for a task to stop before it is killed
     #[arg(long, value_name = "DURATION", value_parser = clap_parser(millis))]
@@ -138,8 +139,8 @@ impl RolloutFlags {
 /// Flags for rolling updates.
 #[derive(Debug, Default, PartialEq, Args)]
 struct UpdateFlags {
-    /// Maximum number of replicas updated simultaneously
-    #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..))]
+    /// Maximum number of replicas updated simultaneously; 0: all at once
+    #[arg(long, value_name = "COUNT", value_parser = value::parallelism)]
     update_parallelism: Option<u32>,
     /// Delay between batches of an update
     #[arg(long, value_name = "DURATION", value_parser = clap_parser(millis))]
@@ -177,7 +178,7 @@ impl UpdateFlags {
 struct RollbackFlags {
     /// Maximum number of replicas rolled back simultaneously [default for every --rollback flag: as for
     /// updates]
-    #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..))]
+    #[arg(long, value_name = "COUNT", value_parser = value::parallelism)]
     rollback_parallelism: Option<u32>,
     /// Delay between batches of a rollback
     #[arg(long, value_name = "DURATION", value_parser = clap_parser(millis))]
@@ -234,11 +235,11 @@ struct ResourceFlags {
     /// Limit memory, like 256m
     #[arg(long, value_name = "SIZE", value_parser = clap_parser(size))]
     limit_memory: Option<u64>,
-    /// Limit the number of processes per task
-    #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..))]
+    /// Limit the number of processes per task; 0 removes the limit
+    #[arg(long, value_name = "COUNT")]
     limit_pids: Option<u32>,
     /// A generic resource that each task needs, like gpu=1 or license=1; a count of 0 removes it. A node's administrator declares how many it has
-    #[arg(long, value_name = "NAME=COUNT", value_parser = value::resource, visible_alias = "generic-resource")]
+    #[arg(long, value_name = "NAME=COUNT", value_parser = value::resource, visible_alias = "generic-resource", alias = "generic-resource-add")]
     resource: Vec<GenericResource>,
     /// Priority, from -1000 to 1000 [default: 0]. If no node has capacity, tasks of services with a lower
     /// priority are preempted
@@ -330,14 +331,14 @@ impl HealthFlags {
     }
 }
 
-/// Flags for the task's process, as in `docker service create`. A list replaces the spec's previous list.
+/// Flags for the task's process, as in `docker service create`.
 #[derive(Debug, Args)]
 #[command(next_help_heading = "Process")]
 struct ProcessFlags {
-    /// Override the image's entrypoint; the image's command is then ignored too. Repeat the flag to add
-    /// leading arguments. An empty value only removes the image's entrypoint
-    #[arg(long, value_name = "ARG")]
-    entrypoint: Vec<String>,
+    /// Override the image's entrypoint; the image's command is then ignored too. The value is split into
+    /// words as in a shell. An empty value only removes the image's entrypoint
+    #[arg(long, value_name = "COMMAND", value_parser = value::entrypoint)]
+    entrypoint: Option<value::Command>,
     /// Override the image's working directory
     #[arg(short, long, value_name = "DIR")]
     workdir: Option<String>,
@@ -348,10 +349,10 @@ struct ProcessFlags {
     #[arg(long, value_name = "true|false", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     init: Option<bool>,
     /// Set a resource limit, like nofile=1024:2048 or memlock=-1; capped by the limits of the node's launcher
-    #[arg(long, value_name = "NAME=SOFT[:HARD]", value_parser = value::ulimit)]
+    #[arg(long, value_name = "NAME=SOFT[:HARD]", value_parser = value::ulimit, alias = "ulimit-add")]
     ulimit: Vec<Ulimit>,
     /// Set a namespaced kernel parameter, like net.core.somaxconn=1024
-    #[arg(long, value_name = "NAME=VALUE", value_parser = value::sysctl)]
+    #[arg(long, value_name = "NAME=VALUE", value_parser = value::sysctl, alias = "sysctl-add")]
     sysctl: Vec<Sysctl>,
     /// Size of /dev/shm, like 256m; it counts toward the task's memory
     #[arg(long, value_name = "SIZE", value_parser = clap_parser(size))]
@@ -366,11 +367,8 @@ struct ProcessFlags {
 
 impl ProcessFlags {
     fn apply(&self, spec: &mut ServiceSpec) {
-        match &self.entrypoint[..] {
-            [] => {}
-            // Without the image's entrypoint, the arguments are the whole command.
-            [none] if none.is_empty() => spec.command = std::mem::take(&mut spec.arguments),
-            words => spec.command = words.to_vec(),
+        if let Some(entrypoint) = &self.entrypoint {
+            spec.command.clone_from(entrypoint);
         }
         if let Some(directory) = &self.workdir {
             spec.working_dir.clone_from(directory);
@@ -378,16 +376,15 @@ impl ProcessFlags {
         spec.stop_signal = self.stop_signal.unwrap_or(spec.stop_signal);
         spec.init = self.init.unwrap_or(spec.init);
         spec.shm_bytes = self.shm_size.unwrap_or(spec.shm_bytes);
-        replace(&mut spec.ulimits, &self.ulimit);
-        replace(&mut spec.sysctls, &self.sysctl);
-        replace(&mut spec.capabilities_added, &self.cap_add);
-        replace(&mut spec.capabilities_dropped, &self.cap_drop);
-    }
-}
-
-fn replace<T: Clone>(list: &mut Vec<T>, values: &[T]) {
-    if !values.is_empty() {
-        *list = values.to_vec();
+        replace(&mut spec.ulimits, &self.ulimit, |ulimit| ulimit.name.clone());
+        replace(&mut spec.sysctls, &self.sysctl, |sysctl| sysctl.name.clone());
+        // If a capability is in both flags, it is added.
+        spec.capabilities_added
+            .retain(|name| !self.cap_drop.contains(name));
+        add(&mut spec.capabilities_dropped, &self.cap_drop);
+        spec.capabilities_dropped
+            .retain(|name| !self.cap_add.contains(name));
+        add(&mut spec.capabilities_added, &self.cap_add);
     }
 }
 

@@ -6,12 +6,13 @@ use std::path::PathBuf;
 use bulkhead_compose::value::service::defaults;
 use bulkhead_proto::port::HostPort;
 use bulkhead_proto::wire::{
-    ConfigReference, Constraint, Egress, Label, NetworkMember, RestartCondition, SecretReference,
-    ServiceSpec, Upstream,
+    ConfigReference, Constraint, Egress, Label, NetworkMember, PublishedPort, RestartCondition,
+    SecretReference, ServiceSpec, Upstream,
 };
 use bulkhead_proto::{constraint, limits, policy};
-use clap::Args;
+use clap::{Args, Command};
 
+use super::docker_flags::DockerOnlyFlags;
 use super::settings::ServiceSettingsArgs;
 use super::{WaitOptions, file_refs, value};
 use crate::args::field::{self, clap_parser};
@@ -25,9 +26,11 @@ use crate::view::spec::{format_service_port, upstream_text};
 /// Flags of `service create`.
 #[derive(Debug, Args)]
 pub(crate) struct CreateServiceArgs {
-    /// The image to run. It is pulled from its registry unless 'bulkhead image ls' lists it
-    #[arg(value_parser = image_name)]
-    image: String,
+    /// The image to run, and arguments for its entrypoint, which replace the image's command. Everything after
+    /// IMAGE belongs to the command. The image is pulled unless 'bulkhead image ls' lists it
+    // This is one argument, because clap would look for flags between two positional arguments.
+    #[arg(required = true, trailing_var_arg = true, num_args = 1.., value_names = ["IMAGE", "COMMAND"])]
+    image_and_command: Vec<String>,
     /// Name of the service
     #[arg(long, value_parser = name)]
     name: String,
@@ -85,7 +88,7 @@ pub(crate) struct CreateServiceArgs {
     #[arg(long, value_name = "replicated|global|job|global-job", value_parser = mode)]
     mode: Option<ServiceModeChoice>,
     /// Set a label
-    #[arg(short, long, value_name = "KEY=VALUE", value_parser = field::label_value)]
+    #[arg(short, long, value_name = "KEY=VALUE", value_parser = field::label_value, alias = "container-label")]
     label: Vec<Label>,
     #[command(flatten)]
     settings: ServiceSettingsArgs,
@@ -107,10 +110,8 @@ pub(crate) struct CreateServiceArgs {
     tmpfs: Vec<ServiceMount>,
     #[command(flatten)]
     pub(super) waiting: WaitOptions,
-    /// Command to run instead of the image's entrypoint and command. If it starts with an option, like -c
-    /// fast=on, it is passed to the entrypoint
-    #[arg(last = true, value_name = "COMMAND")]
-    command: Vec<String>,
+    #[command(flatten)]
+    docker: DockerOnlyFlags,
 }
 
 /// Flags of `service update` that change the spec.
@@ -119,6 +120,9 @@ pub(crate) struct SpecChangeArgs {
     /// Change the image
     #[arg(long, value_parser = image_name)]
     pub(super) image: Option<String>,
+    /// Change the arguments of the entrypoint, like '--port 80'. An empty value restores the image's command
+    #[arg(long, value_name = "COMMAND", value_parser = value::words, allow_hyphen_values = true)]
+    args: Option<value::Command>,
     /// Number of replicas
     #[arg(long, value_parser = clap::value_parser!(u32).range(..=i64::from(limits::MAX_REPLICAS)))]
     replicas: Option<u32>,
@@ -129,10 +133,10 @@ pub(crate) struct SpecChangeArgs {
     #[arg(long, value_name = "NAME")]
     env_rm: Vec<String>,
     /// Add or update a label
-    #[arg(long, value_name = "KEY=VALUE", value_parser = field::label_value)]
+    #[arg(long, value_name = "KEY=VALUE", value_parser = field::label_value, alias = "container-label-add")]
     label_add: Vec<Label>,
     /// Remove a label
-    #[arg(long, value_name = "KEY")]
+    #[arg(long, value_name = "KEY", alias = "container-label-rm")]
     label_rm: Vec<String>,
     /// Add a secret; see --secret of 'service create'
     #[arg(long, value_name = "NAME[,target=PATH][,tls=PORT]", value_parser = file_refs::secret)]
@@ -149,9 +153,12 @@ pub(crate) struct SpecChangeArgs {
     /// Add a volume or bind mount, replacing any mount at that path; see --volume of 'service create'
     #[arg(long, value_name = "NAME:/PATH", value_parser = clap_parser(mount::volume))]
     volume_add: Vec<ServiceMount>,
-    /// Remove the volume or bind mount at this path; its data is kept
-    #[arg(long, value_name = "PATH", visible_alias = "device-rm")]
-    volume_rm: Vec<String>,
+    /// Add a mount, replacing any mount at that path; see --mount of 'service create'
+    #[arg(long, value_name = "type=…,target=…", value_parser = clap_parser(mount::mount))]
+    mount_add: Vec<ServiceMount>,
+    /// Remove the mount or device at this path; the data of a volume is kept
+    #[arg(long, value_name = "PATH", visible_aliases = ["volume-rm", "device-rm", "tmpfs-rm"])]
+    mount_rm: Vec<String>,
     /// Add a device; see --device of 'service create'
     #[arg(long, value_name = "DEVICE[:PATH][:r]", value_parser = mount::device)]
     device_add: Vec<ServiceMount>,
@@ -164,15 +171,27 @@ pub(crate) struct SpecChangeArgs {
     /// Add a tmpfs mount, replacing any mount at that path
     #[arg(long, value_name = "PATH", value_parser = clap_parser(mount::tmpfs))]
     tmpfs_add: Vec<ServiceMount>,
-    /// Remove the tmpfs mount at this path
-    #[arg(long, value_name = "PATH")]
-    tmpfs_rm: Vec<String>,
     /// Attach to a network without restarting the tasks; see --network of 'service create'
     #[arg(long, value_name = "NAME[,alias=NAME]", value_parser = value::network)]
     network_add: Vec<NetworkMember>,
     /// Detach from a network
     #[arg(long, value_name = "NAME")]
     network_rm: Vec<String>,
+    /// Also spread replicas over the values of this node label
+    #[arg(long, value_name = "LABEL", value_parser = value::spread)]
+    placement_pref_add: Vec<String>,
+    /// Stop spreading replicas over the values of this node label
+    #[arg(long, value_name = "LABEL", value_parser = value::spread)]
+    placement_pref_rm: Vec<String>,
+    /// Remove a generic resource
+    #[arg(long, value_name = "NAME")]
+    generic_resource_rm: Vec<String>,
+    /// Remove a ulimit
+    #[arg(long, value_name = "NAME")]
+    ulimit_rm: Vec<String>,
+    /// Remove a kernel parameter
+    #[arg(long, value_name = "NAME")]
+    sysctl_rm: Vec<String>,
     /// Replace the tasks even if nothing else changes
     #[arg(long)]
     force: bool,
@@ -181,7 +200,7 @@ pub(crate) struct SpecChangeArgs {
     /// Publish a port, replacing the previous target of that host port; see --publish of 'service create'
     #[arg(long, value_name = "PORT:TASK_PORT", value_parser = clap_parser(field::published_ports))]
     publish_add: Vec<value::Ports>,
-    /// Stop publishing a host port, like 80 or 53/udp
+    /// Stop publishing a host port, like 80 or 53/udp. If the service has no such host port, this is a task port
     #[arg(long, value_name = "PORT", value_parser = field::host_port)]
     publish_rm: Vec<HostPort>,
     /// Allow connections to a service; see --upstream of 'service create'
@@ -209,6 +228,8 @@ pub(crate) struct SpecChangeArgs {
     /// Remove a destination from --egress
     #[arg(long, value_name = "HOST:PORT", value_delimiter = ',', value_parser = value::egress)]
     egress_rm: Vec<Egress>,
+    #[command(flatten)]
+    pub(super) docker: DockerOnlyFlags,
 }
 
 /// A service mode: replicated or global, long-running or a job.
@@ -230,17 +251,35 @@ fn mode(text: &str) -> Result<ServiceModeChoice, String> {
 }
 
 impl CreateServiceArgs {
+    /// Returns notes about flags that will not have the effect that the user may expect.
+    pub(super) fn notes(&self) -> Vec<String> {
+        let flags = Self::augment_args(Command::new("create"));
+        let is_own_flag = |word: &&String| {
+            let name = word.strip_prefix("--").and_then(|rest| rest.split('=').next());
+            name.is_some() && flags.get_arguments().any(|flag| flag.get_long() == name)
+        };
+        let misplaced = self.image_and_command.get(1).filter(is_own_flag).map(|word| {
+            let flag = word.split('=').next().unwrap_or(word);
+            format!("{flag} follows the image, so it is passed to the task; put flags for the service before the image")
+        });
+        misplaced.into_iter().chain(self.docker.notes()).collect()
+    }
+
     /// Builds a spec from the flags. Unset values are left to the cluster's defaults.
     pub(super) fn spec(self) -> Result<ServiceSpec, CliError> {
         let mode = self.mode.unwrap_or_default();
+        let mut words = self.image_and_command.into_iter().peekable();
+        let image = image_name(&words.next().unwrap_or_default())
+            .map_err(|help| field::field_error("IMAGE", "not a valid image name".into(), &help))?;
+        words.next_if(|word| word == "--");
         let mut spec = ServiceSpec {
             name: self.name,
             labels: self.label,
             // The cluster computes the replica count of a global service.
             replicas: if mode.global { 0 } else { self.replicas },
             global: mode.global,
-            image_name: self.image,
-            arguments: self.command,
+            image_name: image,
+            arguments: words.collect(),
             secrets: self.secret,
             configs: self.config,
             constraints: self.constraint,
@@ -262,14 +301,6 @@ impl CreateServiceArgs {
             spec.restart.get_or_insert_default().condition = RestartCondition::OnFailure.into();
         }
         self.settings.apply(&mut spec);
-        // A command never starts with '-', so such arguments are for the image's entrypoint.
-        let starts_with_command = spec
-            .arguments
-            .first()
-            .is_some_and(|first| !first.starts_with('-'));
-        if starts_with_command && spec.command.is_empty() {
-            spec.command = std::mem::take(&mut spec.arguments);
-        }
         for mount in [self.volume, self.tmpfs, self.mount, self.device].concat() {
             mount.add_to(&mut spec);
         }
@@ -290,11 +321,16 @@ impl SpecChangeArgs {
         if let Some(image) = &self.image {
             set_image(spec, image);
         }
+        if let Some(arguments) = &self.args {
+            spec.arguments.clone_from(arguments);
+        }
         spec.replicas = self.replicas.unwrap_or(spec.replicas);
         spec.force_update += u64::from(self.force);
         spec.workload_api = self.workload_api.unwrap_or(spec.workload_api);
         spec.cluster_api = self.cluster_api.unwrap_or(spec.cluster_api);
+        self.remove_settings(spec)?;
         self.settings.apply(spec);
+        add(&mut spec.spread, &self.placement_pref_add);
 
         let is_variable = |entry: &String, name: &String| variable_name(entry) == name;
         remove(&mut spec.environment, &self.env_rm, is_variable)
@@ -314,21 +350,25 @@ impl SpecChangeArgs {
         })
         .map_err(|name| missing("--config-rm", format!("has no config '{name}'")))?;
         replace(&mut spec.configs, &self.config_add, |config| config.path.clone());
-        for path in self.volume_rm.chunks(1) {
+        for path in self.mount_rm.chunks(1) {
             remove(&mut spec.bind_mounts, path, |mount, path| mount.path == *path)
                 .or_else(|_| remove(&mut spec.volumes, path, |mount, path| mount.path == *path))
-                .map_err(|path| missing("--volume-rm", format!("has no volume at '{path}'")))?;
+                .or_else(|_| remove(&mut spec.tmpfs, path, |mount, path| mount.path == *path))
+                .map_err(|path| missing("--mount-rm", format!("has no mount at '{path}'")))?;
         }
-        for volume in self.volume_add.iter().chain(&self.device_add) {
-            volume.clone().add_to(spec);
+        let mounts = [
+            &self.volume_add,
+            &self.device_add,
+            &self.tmpfs_add,
+            &self.mount_add,
+        ];
+        for mount in mounts.into_iter().flatten() {
+            mount.clone().add_to(spec);
         }
         remove(&mut spec.constraints, &self.constraint_rm, Constraint::eq)
             .map_err(constraint::text)
             .map_err(|text| missing("--constraint-rm", format!("has no constraint {text}")))?;
         replace(&mut spec.constraints, &self.constraint_add, Constraint::clone);
-        remove(&mut spec.tmpfs, &self.tmpfs_rm, |mount, path| mount.path == *path)
-            .map_err(|path| missing("--tmpfs-rm", format!("has no tmpfs mount at '{path}'")))?;
-        self.tmpfs_add.iter().for_each(|mount| mount.clone().add_to(spec));
         remove(&mut spec.networks, &self.network_rm, |network, name| {
             network.name == *name
         })
@@ -337,10 +377,11 @@ impl SpecChangeArgs {
             network.name.clone()
         });
 
-        remove(&mut spec.ports, &self.publish_rm, |port, at| {
-            port.on_host() == *at
-        })
-        .map_err(|port| missing("--publish-rm", format!("does not publish port {port}")))?;
+        for port in self.publish_rm.chunks(1) {
+            remove(&mut spec.ports, port, |port, at| port.on_host() == *at)
+                .or_else(|_| remove(&mut spec.ports, port, has_target))
+                .map_err(|port| missing("--publish-rm", format!("does not publish port {port}")))?;
+        }
         for port in self.publish_add.concat() {
             spec.ports.retain(|existing| !existing.overlaps(&port));
             spec.ports.push(port);
@@ -362,6 +403,31 @@ impl SpecChangeArgs {
         add(&mut spec.egress, &self.egress_add);
         Ok(())
     }
+
+    /// Applies the `-rm` flags of the lists to which the shared settings add.
+    fn remove_settings(&self, spec: &mut ServiceSpec) -> Result<(), CliError> {
+        remove(&mut spec.spread, &self.placement_pref_rm, String::eq)
+            .map_err(|label| missing("--placement-pref-rm", format!("is not spread over '{label}'")))?;
+        remove(
+            &mut spec.resources,
+            &self.generic_resource_rm,
+            |resource, name| resource.name == *name,
+        )
+        .map_err(|name| missing("--generic-resource-rm", format!("has no resource '{name}'")))?;
+        remove(&mut spec.ulimits, &self.ulimit_rm, |ulimit, name| {
+            ulimit.name == *name
+        })
+        .map_err(|name| missing("--ulimit-rm", format!("has no ulimit '{name}'")))?;
+        remove(&mut spec.sysctls, &self.sysctl_rm, |sysctl, name| {
+            sysctl.name == *name
+        })
+        .map_err(|name| missing("--sysctl-rm", format!("has no kernel parameter '{name}'")))
+    }
+}
+
+/// Returns whether a published port forwards to the task port `target`.
+fn has_target(port: &PublishedPort, target: &HostPort) -> bool {
+    u16::try_from(port.target).is_ok_and(|number| HostPort::new(number, port.udp) == *target)
 }
 
 /// Changes a spec's image. Clears the digest, which would otherwise pin the old image, so that the manager
@@ -381,7 +447,7 @@ fn matches_upstream(upstream: &Upstream, text: &String) -> bool {
 }
 
 /// Appends the entries that the list does not have yet.
-fn add<T: Clone + PartialEq>(list: &mut Vec<T>, new: &[T]) {
+pub(super) fn add<T: Clone + PartialEq>(list: &mut Vec<T>, new: &[T]) {
     for entry in new {
         if !list.contains(entry) {
             list.push(entry.clone());
@@ -390,7 +456,7 @@ fn add<T: Clone + PartialEq>(list: &mut Vec<T>, new: &[T]) {
 }
 
 /// Appends entries, and removes older ones that have the same key.
-fn replace<T: Clone, K: PartialEq>(list: &mut Vec<T>, new: &[T], key: impl Fn(&T) -> K) {
+pub(super) fn replace<T: Clone, K: PartialEq>(list: &mut Vec<T>, new: &[T], key: impl Fn(&T) -> K) {
     for entry in new {
         list.retain(|known| key(known) != key(entry));
         list.push(entry.clone());
@@ -451,19 +517,31 @@ mod tests {
         changes: SpecChangeArgs,
     }
 
-    fn created(line: &str) -> Result<ServiceSpec, String> {
-        let words = std::iter::once("create").chain(line.split_whitespace());
+    fn parsed(line: &str) -> Result<CreateServiceArgs, String> {
+        let words = shlex::split(&format!("create {line}")).expect("balanced quotes");
         let line = CreateCommandLine::try_parse_from(words).map_err(|e| e.to_string())?;
-        line.create.spec().map_err(|e| e.to_string())
+        Ok(line.create)
+    }
+
+    fn created(line: &str) -> Result<ServiceSpec, String> {
+        parsed(line)?.spec().map_err(|e| e.to_string())
+    }
+
+    fn updated(before: &ServiceSpec, line: &str) -> Result<ServiceSpec, String> {
+        let words = shlex::split(&format!("update {line}")).expect("balanced quotes");
+        let line = UpdateCommandLine::try_parse_from(words).map_err(|e| e.to_string())?;
+        let mut spec = before.clone();
+        line.changes.apply(&mut spec).map_err(|e| e.to_string())?;
+        Ok(spec)
     }
 
     #[test]
     fn every_create_flag_is_applied_to_the_spec() {
         let spec = created(
-            "--name web web:1 --replicas 3 --env A=1 -e A=2 --secret db-password --secret site,tls=8080 --publish 8080:80 \
+            "--name web --replicas 3 --env A=1 -e A=2 --secret db-password --secret site,tls=8080 --publish 8080:80 \
              --constraint node.role==worker --reserve-cpu 0.5 --reserve-memory 64m --limit-cpu 1 --limit-memory 128m \
              --limit-pids 9 --restart-condition on-failure --restart-delay 1s --restart-max-attempts 3 --label a=b \
-             --upstream api,db:5432 --allow-from proxy --egress *.A.org:443,any --user 1000 --tmpfs /cache --stop-grace-period 3s -- /bin/x --flag -d",
+             --upstream api,db:5432 --allow-from proxy --egress *.A.org:443,any --user 1000 --tmpfs /cache --stop-grace-period 3s web:1 /bin/x --flag -d",
         )
         .expect("the command line is valid");
         let json = spec_json(&spec);
@@ -498,7 +576,7 @@ mod tests {
             ("/allow_from", json!(["proxy"])),
             ("/tmpfs/0/path", json!("/cache")),
             ("/stop_grace_ms", json!(3000)),
-            ("/command", json!(["/bin/x", "--flag", "-d"])),
+            ("/arguments", json!(["/bin/x", "--flag", "-d"])),
         ] {
             assert_eq!(json.pointer(pointer), Some(&want), "{pointer}");
         }
@@ -506,7 +584,7 @@ mod tests {
 
     #[test]
     fn duration_flag_set_to_zero_is_not_replaced_by_its_default() {
-        let spec = created("--name web web:1 --stop-grace-period 0s --update-monitor 0s")
+        let spec = created("--name web --stop-grace-period 0s --update-monitor 0s web:1")
             .expect("the command line is valid");
         assert_eq!(
             (spec.stop_grace_ms, spec.update.map(|update| update.monitor_ms)),
@@ -515,18 +593,91 @@ mod tests {
     }
 
     #[test]
-    fn arguments_after_the_image_are_parsed_as_a_command_or_as_entrypoint_options() {
-        for (line, command, arguments) in [
-            ("-- /bin/sh -c x", "/bin/sh -c x", ""),
-            ("-- -c fast=on", "", "-c fast=on"),
-            ("--entrypoint /a --entrypoint b -- c", "/a b", "c"),
-            ("", "", ""),
+    fn words_after_the_image_are_arguments_of_the_entrypoint() {
+        let cases: [(&str, &[&str], &[&str]); 8] = [
+            ("web:1", &[], &[]),
+            ("web:1 sh -c 'a b'", &[], &["sh", "-c", "a b"]),
+            ("web:1 -p 80 --help", &[], &["-p", "80", "--help"]),
+            ("web:1 -- sh -- x", &[], &["sh", "--", "x"]),
+            ("-- web:1 -v", &[], &["-v"]),
+            ("--entrypoint /a web:1 c", &["/a"], &["c"]),
+            ("--entrypoint \"sh -c 'a b'\" web:1", &["sh", "-c", "a b"], &[]),
+            ("--entrypoint '' web:1 /bin/x", &[""], &["/bin/x"]),
+        ];
+        for (line, entrypoint, arguments) in cases {
+            let spec = created(&format!("--name web {line}")).expect(line);
+            assert_eq!(spec.image_name, "web:1", "{line}");
+            assert_eq!(spec.command, entrypoint, "{line}");
+            assert_eq!(spec.arguments, arguments, "{line}");
+        }
+    }
+
+    #[test]
+    fn flags_without_the_expected_effect_get_a_note() {
+        for (line, expected) in [
+            ("web:1 --read-only=true", Some("--read-only follows the image")),
+            ("web:1 -- --read-only", None),
+            ("web:1 --appendonly yes", None),
+            ("--log-driver syslog web:1", Some("--log-driver")),
+            ("--with-registry-auth web:1", Some("registry login")),
+            ("--detach=false --endpoint-mode vip web:1", None),
         ] {
-            let spec = created(&format!("--name web web:1 {line}")).expect(line);
-            assert_eq!(
-                (spec.command.join(" "), spec.arguments.join(" ")),
-                (command.into(), arguments.into())
+            let notes = parsed(&format!("--name web {line}")).expect(line).notes();
+            assert_eq!(notes.len(), usize::from(expected.is_some()), "{line}: {notes:?}");
+            assert!(
+                notes.concat().contains(expected.unwrap_or_default()),
+                "{line}: {notes:?}"
             );
+        }
+    }
+
+    #[test]
+    fn update_flags_of_docker_change_single_list_entries() {
+        let spec = |flags: &str| created(&format!("--name web {flags}")).expect(flags);
+        for (before, change, after) in [
+            ("web:1 a", "--args \"-c 'b c'\"", "web:1 -c 'b c'"),
+            ("web:1 a", "--args ''", "web:1"),
+            (
+                "--ulimit core=0 web:1",
+                "--ulimit-add nofile=9",
+                "--ulimit core=0 --ulimit nofile=9 web:1",
+            ),
+            ("--ulimit core=0 web:1", "--ulimit-rm core", "web:1"),
+            (
+                "--sysctl net.a=1 --sysctl net.b=1 web:1",
+                "--sysctl-rm net.a --sysctl-add net.b=2",
+                "--sysctl net.b=2 web:1",
+            ),
+            (
+                "--cap-drop KILL --cap-drop CHOWN web:1",
+                "--cap-add KILL",
+                "--cap-drop CHOWN --cap-add KILL web:1",
+            ),
+            (
+                "--tmpfs /a web:1",
+                "--mount-rm /a --mount-add src=b,dst=/b",
+                "-v b:/b web:1",
+            ),
+            (
+                "--placement-pref spread=node.labels.a web:1",
+                "--placement-pref-rm a --placement-pref-add b",
+                "--spread b web:1",
+            ),
+            (
+                "--generic-resource gpu=1 web:1",
+                "--generic-resource-rm gpu",
+                "web:1",
+            ),
+            ("-p 8080:80 -p 81:81 web:1", "--publish-rm 80", "-p 81:81 web:1"),
+            ("-p 8080:80 -p 80:81 web:1", "--publish-rm 80", "-p 8080:80 web:1"),
+            ("--limit-pids 9 web:1", "--limit-pids 0", "web:1"),
+            (
+                "web:1",
+                "--update-parallelism 0",
+                "--update-parallelism 100000 web:1",
+            ),
+        ] {
+            assert_eq!(updated(&spec(before), change), Ok(spec(after)), "{change}");
         }
     }
 
@@ -547,19 +698,21 @@ mod tests {
         for (line, part) in [
             ("web:1", "--name"),
             ("--name Web web:1", "BH-E0002"),
-            ("--name web web:1 --replicas 100001", "100001"),
-            ("--name web web:1 --publish 80:0", "not a port"),
-            ("--name web web:1 --limit-memory lots", "BH-E0001"),
-            ("--name web web:1 --upstream db:x", "not a port"),
-            ("--name web web:1 --egress a.org", "has no port"),
+            ("--name web --replicas 100001 web:1", "100001"),
+            ("--name web --publish 80:0 web:1", "not a port"),
+            ("--name web --limit-memory lots web:1", "BH-E0001"),
+            ("--name web --upstream db:x web:1", "not a port"),
+            ("--name web --egress a.org web:1", "has no port"),
             (
-                "--name web web:1 --egress 127.0.0.1:80",
+                "--name web --egress 127.0.0.1:80 web:1",
                 "not a valid egress destination",
             ),
-            ("--name web web:1 --restart-condition sometimes", "on-failure"),
-            ("--name web web:1 command", "unexpected"),
-            ("--name web web:1 --privileged", "--privileged"),
-            ("--name web web:1 --env-file /nonexistent", "BH-E0010"),
+            ("--name web --restart-condition sometimes web:1", "on-failure"),
+            ("--name web @web", "NAME:TAG"),
+            ("--name web --isolation hyperv web:1", "Windows"),
+            ("--name web --max-concurrent 2 web:1", "--replicas"),
+            ("--name web --privileged web:1", "--privileged"),
+            ("--name web --env-file /nonexistent web:1", "BH-E0010"),
         ] {
             let error = created(line).expect_err(line);
             assert!(error.contains(part), "{line}: {error}");
@@ -571,16 +724,10 @@ mod tests {
         let before = ServiceSpec {
             image_id: vec![1],
             image_digest: vec![2],
-            ..created("--name web web:1 -e A=1 -e B=2 --label x=1 --limit-memory 64m")
+            ..created("--name web -e A=1 -e B=2 --label x=1 --limit-memory 64m web:1")
                 .expect("the command line is valid")
         };
-        let update = |line: &str| {
-            let words = std::iter::once("update").chain(line.split_whitespace());
-            let line = UpdateCommandLine::try_parse_from(words).map_err(|e| e.to_string())?;
-            let mut spec = before.clone();
-            line.changes.apply(&mut spec).map_err(|e| e.to_string())?;
-            Ok::<_, String>(spec)
-        };
+        let update = |line: &str| updated(&before, line);
         let replicas = update("--replicas 5").expect("the command line is valid");
         assert_eq!((replicas.replicas, &replicas.image_id), (5, &vec![1]));
         let image = update("--image web:2").expect("the command line is valid");
@@ -607,9 +754,9 @@ mod tests {
             .unwrap_or_default();
         assert_eq!((limits.pids, limits.memory_bytes), (7, 64 << 20));
         assert!(update("--env-rm Z").is_err());
-        let updated =
+        let connected =
             update("--upstream-add api,db:5432 --allow-from-add a,b").expect("the command line is valid");
-        assert_eq!((updated.upstreams.len(), updated.allow_from.len()), (2, 2));
+        assert_eq!((connected.upstreams.len(), connected.allow_from.len()), (2, 2));
         assert!(update("--upstream-rm api").is_err() && update("--allow-from-rm a").is_err());
         let reach = update("--egress-add a.org:1,any --publish-add 80:1 --publish-add 80:2")
             .expect("the command line is valid");

@@ -1,8 +1,8 @@
 //! Parses the values of service flags. Parsers that other commands share are in `crate::args::field`.
 
-use std::num::NonZeroU16;
+use std::num::{NonZeroU16, ParseIntError};
 
-use bulkhead_compose::value::service::{capability_name, shell_command};
+use bulkhead_compose::value::service::{capability_name, explicit_entrypoint, shell_command};
 pub(super) use bulkhead_compose::value::service::{egress, egress_text, ratio, spread};
 use bulkhead_proto::wire::{
     GenericResource, HttpCheck, NetworkMember, PublishedPort, Sysctl, Ulimit, Upstream,
@@ -37,14 +37,29 @@ pub(super) fn scale(text: &str) -> Result<(String, u32), String> {
     }
 }
 
-/// Parses a network name with optional aliases: `edge` or `edge,alias=api`.
+/// Splits a command line into words, as a shell does.
+pub(super) fn words(text: &str) -> Result<Command, &'static str> {
+    shlex::split(text).ok_or("a quote is never closed")
+}
+
+pub(super) fn entrypoint(text: &str) -> Result<Command, &'static str> {
+    words(text).map(explicit_entrypoint)
+}
+
+/// Parses the number of replicas that are replaced simultaneously. 0 stands for all of them.
+pub(super) fn parallelism(text: &str) -> Result<u32, ParseIntError> {
+    let count = text.parse()?;
+    Ok(if count == 0 { limits::MAX_REPLICAS } else { count })
+}
+
+/// Parses a network name with optional aliases: `edge`, `edge,alias=api` or `name=edge,alias=api`.
 pub(super) fn network(text: &str) -> Result<NetworkMember, String> {
     let mut parts = text.split(',');
     let name = parts.next().unwrap_or_default();
     let alias = |part: &str| part.strip_prefix("alias=").map(str::to_owned);
     let aliases = parts.map(alias).collect::<Option<Vec<_>>>();
     Ok(NetworkMember {
-        name: member_name(name)?,
+        name: member_name(name.strip_prefix("name=").unwrap_or(name))?,
         aliases: aliases.ok_or("expected alias=NAME after the name, like edge,alias=api")?,
         ..NetworkMember::default()
     })

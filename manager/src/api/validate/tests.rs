@@ -183,6 +183,7 @@ fn image_command_environment_and_user_are_validated() {
     check(|spec| spec.image_name = String::new(), &["image"]);
     check(|spec| spec.image_name = "a b".into(), &["image"]);
     check(|spec| spec.image_name = "x".repeat(256), &["image"]);
+    check(|spec| spec.command = words(&[""]), &[]);
     check(|spec| spec.command = words(&["", "x"]), &["command"]);
     check(|spec| spec.command = words(&["a\0b"]), &["command[0]"]);
     check(

@@ -1,0 +1,64 @@
+//! The flags of `docker service create` and `docker service update` that have no equivalent here.
+//!
+//! The help does not list them. A flag that a service can do without is accepted with a note, so that existing
+//! scripts keep working. The other flags are rejected with an explanation.
+
+use std::convert::Infallible;
+
+use clap::Args;
+
+/// Flags that only Docker implements.
+#[derive(Debug, Args)]
+pub(super) struct DockerOnlyFlags {
+    #[arg(long, hide = true, value_parser = ["vip", "dnsrr"])]
+    endpoint_mode: Option<String>,
+    #[arg(long, hide = true)]
+    log_driver: Option<String>,
+    #[arg(long, hide = true)]
+    log_opt: Vec<String>,
+    #[arg(short, long, hide = true)]
+    tty: bool,
+    #[arg(long, hide = true)]
+    with_registry_auth: bool,
+    #[arg(long = "isolation", alias = "credential-spec", value_name = "VALUE", hide = true,
+        value_parser = reject("--isolation and --credential-spec are for Windows; remove the flag"))]
+    _windows: Option<Infallible>,
+    #[arg(long = "max-concurrent", value_name = "COUNT", hide = true,
+        value_parser = reject("all replicas of a job run concurrently; set their number with --replicas"))]
+    _max_concurrent: Option<Infallible>,
+}
+
+impl DockerOnlyFlags {
+    /// Returns a note for each flag that is set and has no effect.
+    pub(super) fn notes(&self) -> impl Iterator<Item = String> {
+        let flags = [
+            (
+                self.endpoint_mode.as_deref() == Some("dnsrr"),
+                "--endpoint-mode",
+                "a service has one stable address; tasks.NAME resolves to the addresses of its tasks",
+            ),
+            (
+                self.log_driver.is_some() || !self.log_opt.is_empty(),
+                "--log-driver or --log-opt",
+                "use 'bulkhead service logs', or forward all logs of a worker with its --send-logs flag",
+            ),
+            (
+                self.tty,
+                "--tty",
+                "a service has no terminal; 'bulkhead exec -t' allocates one",
+            ),
+            (
+                self.with_registry_auth,
+                "--with-registry-auth",
+                "the managers pull images with the credentials from 'bulkhead registry login'",
+            ),
+        ];
+        let set = flags.into_iter().filter(|(is_set, ..)| *is_set);
+        set.map(|(_, flag, reason)| format!("{flag} has no effect: {reason}"))
+    }
+}
+
+/// Returns a value parser that rejects every value.
+fn reject(reason: &'static str) -> impl Fn(&str) -> Result<Infallible, &'static str> + Clone {
+    move |_| Err(reason)
+}
