@@ -220,6 +220,7 @@ pub(crate) fn to_assigned_task(state: &State, task: &Task) -> Option<AssignedTas
         stored.map_or_else(AssignedVolume::default, |stored| AssignedVolume {
             size_bytes: stored.size_bytes,
             secret_id: stored.secret_id.clone(),
+            has_data: stored.has_data,
         })
     };
     Some(AssignedTask {

@@ -68,6 +68,7 @@ fn build_request(
             return Some(ExecRequest {
                 volume_id: volume.id.clone(),
                 volume_bytes: volume.size_bytes,
+                volume_has_data: volume.has_data,
                 volume_key: match volume.size_bytes {
                     0 => None,
                     _ => Some(load_value(

@@ -102,6 +102,44 @@ fn volume_persists_until_removed() {
 }
 
 #[test]
+fn volume_whose_data_is_lost_is_neither_exported_nor_mounted_until_it_is_restored() {
+    if !may_run() {
+        return;
+    }
+    let cluster = TestCluster::up(1, 1);
+    cluster.pack("web:1");
+    cluster.ok("volume create unused --node worker-1");
+    cluster.ok("volume export unused");
+    keep(&cluster, "first", "data:/data", "one");
+    eventually("the task has exited", || {
+        let state = text(&cluster.list("service ps first")[0], "state");
+        (state == "complete").then_some(()).ok_or(state)
+    });
+    let archive = cluster.command("volume export data").output().expect("it runs");
+    assert!(archive.status.success());
+
+    let volumes = cluster.data("worker-1").join("launcher/volumes");
+    for volume in std::fs::read_dir(volumes).expect("list the volumes") {
+        std::fs::remove_dir_all(volume.expect("a volume").path()).expect("delete the volume");
+    }
+    let missing = "is missing on this node";
+    let export = cluster.command("volume export data").output().expect("it runs");
+    let error = String::from_utf8_lossy(&export.stderr);
+    assert!(!export.status.success() && error.contains(missing), "{error}");
+    cluster.ok("service create -d --name second --restart-condition none --volume data:/data web:1");
+    eventually("the task is rejected", || {
+        let tasks = cluster.ok("service ps second --no-trunc");
+        tasks.contains(missing).then_some(()).ok_or(tasks)
+    });
+
+    cluster
+        .run_with_input("volume import data", &archive.stdout)
+        .success();
+    let seen = keep(&cluster, "third", "data:/data", "two");
+    assert!(seen.contains(" one two"), "{seen}");
+}
+
+#[test]
 fn slot_placeholder_in_a_volume_name_gives_each_replica_its_own_volume() {
     if !may_run() {
         return;

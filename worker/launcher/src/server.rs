@@ -267,9 +267,15 @@ impl Server {
             Request::CopyVolume {
                 volume,
                 bytes,
+                must_exist,
                 copy,
                 pause_timeout_ms,
-            } => self.copy_volume(&volume, bytes, copy, pause_timeout_ms, descriptors),
+            } => {
+                if must_exist {
+                    self.volumes.check_exists(&volume, "the volume")?;
+                }
+                self.copy_volume(&volume, bytes, copy, pause_timeout_ms, descriptors)
+            }
             Request::Signal { ref task, .. }
             | Request::Sockets { ref task, .. }
             | Request::MeshSockets { ref task }

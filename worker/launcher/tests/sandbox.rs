@@ -338,6 +338,7 @@ fn configs_are_mounted_read_only_at_requested_paths() {
     spec.volumes = vec![Volume {
         volume: None,
         bytes: 0,
+        must_exist: false,
         path: "/data".into(),
         read_only: false,
     }];

@@ -29,6 +29,7 @@ fn at(name: Option<&str>, path: &str) -> Volume {
     Volume {
         volume: name.map(volume),
         bytes: 0,
+        must_exist: false,
         path: path.into(),
         read_only: false,
     }

@@ -84,6 +84,8 @@ pub struct Volume {
     /// The volume's size limit in bytes and the id of its encryption key, or `None` if the volume has no size
     /// limit.
     pub sized: Option<(u64, SecretId)>,
+    /// Whether the volume has been used, and must therefore exist on this node.
+    pub has_data: bool,
 }
 
 impl Assignment {
@@ -283,6 +285,7 @@ impl TryFrom<wire::AssignedTask> for Assignment {
                 wire::AssignedVolume {
                     size_bytes,
                     secret_id,
+                    has_data,
                 },
             )| {
                 let sized = match *size_bytes {
@@ -290,7 +293,8 @@ impl TryFrom<wire::AssignedTask> for Assignment {
                     bytes => Some((bytes, id(secret_id)?)),
                 };
                 let id = id(volume)?;
-                Ok(Volume { id, sized })
+                let has_data = *has_data;
+                Ok(Volume { id, sized, has_data })
             },
         );
         let mut ports = spec.ports.iter().flat_map(|port| [port.host, port.target]);

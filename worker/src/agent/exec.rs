@@ -69,10 +69,13 @@ pub(crate) fn launcher_request(request: wire::ExecRequest) -> Result<(Request, O
     });
     if !request.volume_id.is_empty() {
         let key = request.volume_key.map(key_pipe).transpose()?;
+        let copy = copy.ok_or(ExecError::NoCopyDirection)?;
         let request = Request::CopyVolume {
             volume: assignment::volume(request.volume_id[..].try_into()?),
             bytes: request.volume_bytes,
-            copy: copy.ok_or(ExecError::NoCopyDirection)?,
+            // An import is how an operator brings lost data back.
+            must_exist: request.volume_has_data && matches!(copy, CopyOperation::Out { .. }),
+            copy,
             pause_timeout_ms,
         };
         return Ok((request, key));

@@ -297,6 +297,7 @@ fn volumes(assignment: &Assignment, image: &Image) -> Vec<Volume> {
             bytes: named
                 .and_then(|volume| volume.sized)
                 .map_or(0, |(bytes, _)| bytes),
+            must_exist: named.is_some_and(|volume| volume.has_data),
             path: mount.path.clone(),
             read_only: mount.read_only,
         }
@@ -313,6 +314,7 @@ fn volumes(assignment: &Assignment, image: &Image) -> Vec<Volume> {
             volumes.push(Volume {
                 volume: None,
                 bytes: 0,
+                must_exist: false,
                 path,
                 read_only: false,
             });

@@ -92,6 +92,7 @@ pub(super) fn finish(state: &State, request: &ReplaceVolumeRequest) -> Result<Pl
         name: original.name.clone(),
         labels: original.labels.clone(),
         replaces: Vec::new(),
+        has_data: true,
         ..replacement.clone()
     }))
 }

@@ -84,7 +84,7 @@ pub enum Request {
         /// The layer's id.
         diff_id: DiffId,
     },
-    /// Copies files from or to a volume, and creates the volume if it does not exist. A message socket for
+    /// Copies files from or to a volume. A message socket for
     /// progress events is attached, as for [`Request::Exec`]. If the volume has a size limit, a pipe with the
     /// volume's encryption key is attached too. Reply: [`Reply::Done`], without waiting for the copy to
     /// finish.
@@ -93,6 +93,8 @@ pub enum Request {
         volume: VolumeId,
         /// The size limit if the volume is created, or 0 for no limit.
         bytes: u64,
+        /// Whether the request fails if the volume does not exist, instead of creating an empty one.
+        must_exist: bool,
         /// The operation. Paths are relative to the volume's root.
         copy: CopyOperation,
         /// If set, no task writes to the volume while it is read: the launcher pauses the tasks that can, and

@@ -51,6 +51,12 @@ impl Server {
                 "the task has secrets or encrypted volumes, but the request has no stream with their values";
             return Err(LauncherError::invalid(message));
         }
+        for mount in spec.volumes.iter().filter(|mount| mount.must_exist) {
+            if let Some(volume) = &mount.volume {
+                let subject = format!("the volume at {}", mount.path);
+                self.volumes.check_exists(volume, &subject)?;
+            }
+        }
         for diff_id in &spec.layers {
             if !self.layers.contains(diff_id) {
                 let message = format!("layer {diff_id} not found; unpack it first");

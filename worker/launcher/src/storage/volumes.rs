@@ -10,7 +10,7 @@ use crate::safe_fs;
 use crate::sandbox::disk;
 use crate::sandbox::mounts::UNINITIALIZED_MODE;
 use crate::storage::layers::create_image_owned_dirs;
-use bulkhead_launcher_protocol::message::{TaskId, TaskSpec};
+use bulkhead_launcher_protocol::message::{LauncherError, TaskId, TaskSpec, VolumeId};
 use std::fs;
 use std::io;
 use std::os::fd::OwnedFd;
@@ -71,6 +71,17 @@ impl VolumeStore {
         self.directory.join(name)
     }
 
+    /// Fails if a volume does not exist. `subject` names the volume in the error.
+    pub(crate) fn check_exists(&self, volume: &VolumeId, subject: &str) -> Result<(), LauncherError> {
+        if self.path(volume.as_str()).join("root").is_dir() {
+            return Ok(());
+        }
+        Err(LauncherError::invalid(format!(
+            "the data of {subject} is missing on this node; restore it with `bulkhead volume restore` or \
+             `bulkhead volume import`, or remove the volume to start with an empty one"
+        )))
+    }
+
     /// Creates a volume if it does not exist. `bytes` is the volume's size limit, and 0 means no limit. A
     /// size-limited volume has its own file system. For such a volume, returns the mount to attach over the
     /// volume's `root` subdirectory.
@@ -86,7 +97,10 @@ impl VolumeStore {
             if bytes > 0 {
                 disk::create(&draft.join(DISK_FILE), bytes).inspect_err(clean_up)?;
             }
+            // The managers will expect this volume to exist, also after a power cut.
+            fs::File::open(&draft)?.sync_all()?;
             fs::rename(&draft, &path)?;
+            fs::File::open(&self.directory)?.sync_all()?;
         }
         let file = path.join(DISK_FILE);
         if file.exists() != (bytes > 0) {

@@ -133,6 +133,9 @@ pub struct Volume {
     pub volume: Option<VolumeId>,
     /// The size limit if the volume is created, or 0 for no limit.
     pub bytes: u64,
+    /// Whether the request fails if the volume does not exist, instead of creating an empty one.
+    #[serde(default)]
+    pub must_exist: bool,
     /// Absolute path inside the task.
     pub path: String,
     /// Whether the mount is read-only.
