@@ -66,10 +66,6 @@ impl PeerService {
 impl Peer for PeerService {
     async fn forward(&self, request: Request<wire::ForwardRequest>) -> RpcResult<wire::ForwardResponse> {
         let context = &self.context;
-        // The caller was authorized when its headers arrived. It may have withheld the body until after its removal.
-        if !self.caller(&request)?.role().is_raft_member() {
-            return Err(stale_replica_error());
-        }
         let actor = Principal::of(&request)?.actor;
         let bytes = request.into_inner().transaction;
         let at = check_forwarded(&bytes).map_err(|reason| {

@@ -188,7 +188,7 @@ async fn manager_cannot_forward_a_transaction_by_withholding_it_until_after_its_
     let (response, ()) = tokio::join!(biased; Box::pin(call), Box::pin(remove_and_send));
     assert_eq!(
         response.expect_err("the caller was removed").code(),
-        tonic::Code::Unavailable
+        tonic::Code::PermissionDenied
     );
 }
 

@@ -1,9 +1,9 @@
-//! Terminates a response when its caller is no longer authorized. Every stream closes at the commit that
+//! Terminates a request or a response when its caller is no longer authorized. Every stream closes at the commit that
 //! removes the caller's key, soon after this manager's Raft replica becomes stale, and when the manager stops.
 
 use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bulkhead_proto::{Code, limits};
@@ -126,8 +126,33 @@ impl HttpBody for GuardedBody {
     }
 }
 
+/// A request body that fails once the caller is no longer authorized. Without it, a client could send the
+/// headers of a request, and withhold the body until after its key has been revoked.
+pub(super) struct GuardedRequestBody {
+    pub(super) body: Body,
+    pub(super) authorization: StreamAuthorization,
+}
+
+impl HttpBody for GuardedRequestBody {
+    type Data = bytes::Bytes;
+    type Error = Status;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Self::Data>, Status>>> {
+        // The end of the body is checked too, because a unary method runs only after it.
+        let frame = ready!(Pin::new(&mut self.body).poll_frame(cx));
+        Poll::Ready(match self.authorization.end_reason() {
+            Some(reason) => Some(Err(reason)),
+            None => frame,
+        })
+    }
+}
+
 /// The conditions for keeping a caller's stream open: its key is in the cluster state, its certificate has not expired,
 /// and this manager's Raft replica is up to date.
+#[derive(Clone)]
 pub(super) struct StreamAuthorization {
     pub(super) authorizer: Arc<RpcAuthorizer>,
     pub(super) principal: Principal,

@@ -15,7 +15,7 @@ use tonic::Status;
 use tonic::body::Body;
 use tower::{Layer, Service};
 
-use super::guard::{GuardedBody, StreamAuthorization};
+use super::guard::{GuardedBody, GuardedRequestBody, StreamAuthorization};
 use super::{
     AuthzDecision, CallerKeyStatus, KeyRegistry, Principal, RaftReplicaFreshness, decide, denied,
     root_rotated_error, stale_replica_error, unlisted_key_error,
@@ -96,26 +96,27 @@ where
             }
             let stop = authorizer.stop.clone();
             let authorization = method
-                .is_some_and(needs_stream_guard)
+                .is_some_and(|method| method.key_check() == CallerKeyCheck::Listed)
                 .then(|| StreamAuthorization {
                     authorizer,
                     principal: principal.clone(),
                 });
             request.extensions_mut().insert(principal);
+            if let Some(authorization) = authorization.clone() {
+                request = request.map(|body| Body::new(GuardedRequestBody { body, authorization }));
+            }
             let response = ready.call(request).await?;
+            let authorization = authorization.filter(|_| !method.is_some_and(may_remove_callers_key));
             Ok(response.map(|body| Body::new(GuardedBody::new(body, authorization, stop))))
         }
         .boxed()
     }
 }
 
-/// Returns whether a method's response stream must be closed when the caller loses its authorization. Returns
-/// `false` if the method does not require a registered key, or if its service authorizes each message itself.
-/// Also returns `false` if the call can remove the caller's own key, because a leaving node, or a manager
-/// that forwards its own removal, must still receive the response.
-fn needs_stream_guard(method: Method) -> bool {
-    !matches!(method, Method::DispatcherDeregister | Method::PeerForward)
-        && method.key_check() == CallerKeyCheck::Listed
+/// Returns whether a call can remove the caller's own key. Such a caller must still receive the response: it
+/// is a leaving node, or a manager that forwards its own removal.
+fn may_remove_callers_key(method: Method) -> bool {
+    matches!(method, Method::DispatcherDeregister | Method::PeerForward)
 }
 
 impl RpcAuthorizer {
