@@ -120,6 +120,14 @@ pub(crate) const ATTACKS: &[AttackCase] = &[
         run: |fixture| workers::name_is_an_id(fixture).boxed_local(),
     },
     AttackCase {
+        name: "address-hijack",
+        attack: "advertises another worker's address to disrupt the traffic of that worker's tasks",
+        capabilities: JOIN_TOKEN,
+        expected: AttackRejection::Ignored,
+        slow: false,
+        run: |fixture| workers::advertises_foreign_address(fixture).boxed_local(),
+    },
+    AttackCase {
         name: "log-spoofing",
         attack: "sends log lines on behalf of another worker's task",
         capabilities: JOIN_TOKEN,
@@ -246,6 +254,14 @@ pub(crate) const ATTACKS: &[AttackCase] = &[
         expected: AttackRejection::Audited,
         slow: false,
         run: |fixture| operators::foreign_secret(fixture).boxed_local(),
+    },
+    AttackCase {
+        name: "withheld-request",
+        attack: "starts a request, and sends its body after the key has been revoked",
+        capabilities: "an operator's key",
+        expected: AttackRejection::Ignored,
+        slow: false,
+        run: |fixture| operators::withheld_request(fixture).boxed_local(),
     },
     AttackCase {
         name: "socket-symlink",

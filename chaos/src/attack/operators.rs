@@ -4,14 +4,26 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use anyhow::Context as _;
-use bulkhead_proto::wire::{AuditAction, ListAuditRequest, NodeDescription, TaskState};
+use bulkhead_harness::client::{new_id, retry_unavailable, secret};
+use bulkhead_identity::Key;
+use bulkhead_identity::enrollment::join_token::JoinToken;
+use bulkhead_proto::Method;
+use bulkhead_proto::wire::control_client::ControlClient;
+use bulkhead_proto::wire::{
+    AuditAction, ChangeResponse, CreateSecretRequest, EnrollRequest, GetClusterStatusRequest, Kind,
+    ListAuditRequest, NodeDescription, RemoveRequest, Role, TaskState,
+};
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::TcpStream;
 use tokio::process::Command;
+use tokio::sync::mpsc;
 use tokio::time::timeout;
+use tokio_stream::wrappers::ReceiverStream;
+use tonic_prost::ProstCodec;
 
-use super::fixture::{AttackFixture, VAULT_PORT, VAULT_SECRET};
-use super::rogue_worker::RogueWorker;
+use super::client::{StolenIdentity, connect};
+use super::fixture::{AttackFixture, STEP_TIMEOUT, VAULT_PORT, VAULT_SECRET};
+use super::rogue_worker::{RogueWorker, enroll, enrollment};
 use super::{AttackOutcome, AttackRejection, AttackResult};
 
 /// Timeout for a response; far longer than any should take.
@@ -105,6 +117,70 @@ pub(super) async fn foreign_secret(fixture: &mut AttackFixture) -> AttackResult 
     } else {
         AttackOutcome::Succeeded("the secret was read, but no audit record names the operator".into())
     })
+}
+
+/// Runs an attack in which an operator sends the headers of a request that creates a secret, and sends the
+/// body only after its key has been revoked.
+pub(super) async fn withheld_request(fixture: &mut AttackFixture) -> AttackResult {
+    let join_token: JoinToken = fixture.cluster.join_token("operator", 1).await?.parse()?;
+    let key = Key::generate()?;
+    let request = EnrollRequest {
+        role: Role::Operator.into(),
+        ..enrollment(join_token.secret().expose(), &key)?
+    };
+    let enrolled = enroll(fixture.address(), request).await?;
+    let channel = connect(
+        fixture.address(),
+        Some(&StolenIdentity::new(key, enrolled.certificate)),
+    )
+    .await?;
+    let mut attacker = ControlClient::new(channel.clone());
+    attacker.list_audit(ListAuditRequest::default()).await?;
+
+    let (body, withheld) = mpsc::channel(1);
+    let mut grpc = tonic::client::Grpc::new(channel);
+    let call = async {
+        grpc.ready().await?;
+        let path = Method::ControlCreateSecret.path().parse()?;
+        let codec = ProstCodec::<CreateSecretRequest, ChangeResponse>::default();
+        let request = tonic::Request::new(ReceiverStream::new(withheld));
+        // The response proves nothing: a manager hides it from a revoked caller even if the request took effect.
+        drop(grpc.client_streaming(request, path, codec).await);
+        anyhow::Ok(())
+    };
+    let late_request = secret(b"too late".into())?;
+    let name = late_request.name.clone();
+    let mut control = fixture.control(0)?;
+    let revoke_and_send = async {
+        // This request follows the withheld one on the same connection, so the headers of both have arrived.
+        attacker.get_cluster_status(GetClusterStatusRequest {}).await?;
+        let removal = RemoveRequest {
+            request_id: new_id()?,
+            kind: Kind::Node.into(),
+            operators: true,
+            selector: enrolled.name,
+            force: true,
+            clean: false,
+        };
+        retry_unavailable(STEP_TIMEOUT, async || {
+            control.remove_object(removal.clone()).await
+        })
+        .await?;
+        control.list_audit(ListAuditRequest::default()).await?; // waits until this manager has applied the removal
+        body.send(late_request)
+            .await
+            .context("the withheld request was closed early")?;
+        drop(body);
+        anyhow::Ok(())
+    };
+    tokio::try_join!(biased; Box::pin(call), Box::pin(revoke_and_send))?;
+    Ok(
+        if fixture.cluster.bulkhead(&["secret", "ls"]).await?.contains(&name) {
+            AttackOutcome::Succeeded("a revoked operator created a secret".into())
+        } else {
+            AttackOutcome::Blocked(AttackRejection::Ignored)
+        },
+    )
 }
 
 async fn fetch_secret(host: &str, secret: &str) -> anyhow::Result<String> {

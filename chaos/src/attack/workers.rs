@@ -83,6 +83,33 @@ pub(super) async fn name_is_an_id(fixture: &mut AttackFixture) -> AttackResult {
     Ok(AttackOutcome::Blocked(AttackRejection::Ignored))
 }
 
+/// Runs an attack in which a worker advertises the address of another worker. The managers must not list the
+/// attacker at that address.
+pub(super) async fn advertises_foreign_address(fixture: &mut AttackFixture) -> AttackResult {
+    let address = fixture.worker_host()?.to_owned();
+    let description = NodeDescription {
+        advertise: address.clone(),
+        mesh_port: limits::MESH_PORT.into(),
+        ..NodeDescription::default()
+    };
+    let joined = RogueWorker::join(fixture, "squatter", description.clone()).await?;
+    let rogue = joined.context("a worker with a valid join token was rejected")?;
+    let session = RogueWorkerSession::open(fixture.address(), &rogue.identity, description).await;
+    let mut session = session.context("the rogue worker's session was rejected")?;
+    session
+        .next()
+        .await
+        .context("the manager did not accept the session")?;
+    let mut listed = nodes(&mut fixture.control(0)?).await?;
+    listed.retain(|node| node.address == address);
+    anyhow::ensure!(!listed.is_empty(), "the victim is not listed at its address");
+    Ok(if listed.iter().any(|node| node.id == rogue.id) {
+        AttackOutcome::Succeeded(format!("the attacker is listed at {address}"))
+    } else {
+        AttackOutcome::Blocked(AttackRejection::Ignored)
+    })
+}
+
 /// Sends forged log lines for another worker's task.
 pub(super) async fn foreign_log_lines(fixture: &mut AttackFixture) -> AttackResult {
     let victim = fixture.vault().await?;
