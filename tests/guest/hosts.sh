@@ -6,7 +6,7 @@ set -euo pipefail
 . "$(dirname "$0")/lib.sh"
 . "$(dirname "$0")/debian.sh"
 
-PHASES=(boot install form deploy restart upgrade reboot power_cut remove_node purge bad_input ssh tarball dev_up)
+PHASES=(boot install form deploy restart upgrade backup address reboot power_cut remove_node purge bad_input ssh tarball dev_up)
 GUESTS=(server1 server2 server3)
 TUTORIAL=$repository/docs/tutorials/three-servers.md
 
@@ -229,6 +229,45 @@ phase_upgrade() {
     without_disruption run_as_admin server2 "sudo dpkg --install $(basename "$deb")"
     ! on server2 systemctl show --value -p InvocationID bulkhead-manager bulkhead-worker | grep -F "$before" ||
         fail "the upgrade did not restart both units"
+}
+
+phase_backup() {
+    local count
+    count=$(visit server1)
+    on server1 bash --norc -euo pipefail <<'END'
+bulkhead cluster recovery-key create -o recovery.key
+echo 'BULKHEAD_BACKUP_OPTIONS="--keep 1 --volume db-data"' >>/etc/bulkhead/bulkhead.conf
+systemctl enable --now bulkhead-backup.timer
+systemctl start bulkhead-backup.service
+systemctl start bulkhead-backup.service
+backups=(/var/lib/bulkhead-backups/*.backup)
+[ ${#backups[@]} = 1 ]
+bulkhead cluster backup verify "$backups" --recovery-key recovery.key
+END
+    pass "the backup unit creates a valid backup, and deletes the old one"
+
+    visit server1
+    on -n server1 'bulkhead service scale db=0 &&
+        bulkhead volume restore --yes /var/lib/bulkhead-backups/*.backup --recovery-key recovery.key &&
+        bulkhead service scale db=1'
+    expect_visits_above "$count"
+    [ "$(cat "$state/wait.log")" = $((count + 1)) ] || fail "the volume does not have the content of the backup"
+    pass "the restored volume has the content of the backup"
+}
+
+# Changes the advertise address of a guest, and waits until the cluster lists it: change_address GUEST ADDRESS
+change_address() {
+    on -n "$1" bulkhead node update "$1" --advertise "$2"
+    wait_for "$1 is listed at $2" on server1 "bulkhead node ls | grep '$1 .* $2:7443'"
+}
+
+phase_address() {
+    local address=$SUBNET.23 device
+    device=$(on -n server3 ip -json route show default | jq -r '.[0].dev')
+    on -n server3 ip address add "$address/24" dev "$device"
+    without_disruption change_address server3 "$address"
+    without_disruption change_address server3 "$(guest_address server3)"
+    on -n server3 ip address delete "$address/24" dev "$device"
 }
 
 phase_reboot() {
