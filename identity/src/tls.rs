@@ -15,7 +15,7 @@ mod tests;
 
 use std::sync::Arc;
 
-pub(crate) use bulkhead_platform::tls::{finish_client, finish_server, server_builder};
+pub(crate) use bulkhead_platform::tls::{finish_client, finish_server};
 use rustls::sign::CertifiedKey;
 use rustls_pki_types::CertificateDer;
 

@@ -1,4 +1,5 @@
-//! The TLS settings of every connection: TLS 1.3 with fixed cipher suites, and no resumption.
+//! The TLS settings of every connection: TLS 1.3 with fixed cipher suites, and no resumption. Only the clients of
+//! published ports may also use TLS 1.2.
 
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
@@ -10,7 +11,7 @@ use rustls::server::danger::ClientCertVerifier;
 use rustls::server::{NoServerSessionStorage, ResolvesServerCert};
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls::time_provider::TimeProvider;
-use rustls::version::TLS13;
+use rustls::version::{TLS12, TLS13};
 use rustls::{ClientConfig, ConfigBuilder, ServerConfig, WantsVerifier};
 use rustls_pki_types::UnixTime;
 
@@ -51,6 +52,23 @@ pub fn server_builder() -> ConfigBuilder<ServerConfig, WantsVerifier> {
     ServerConfig::builder_with_details(provider(), Arc::new(SystemTimeProvider))
         .with_protocol_versions(&[&TLS13])
         .expect("ring has cipher suites of TLS 1.3")
+}
+
+/// Starts a server configuration for a published port. It also allows TLS 1.2, because the cluster does not control
+/// these clients. The additional cipher suites are those with ECDHE and AEAD (RFC 9325, section 4.2).
+pub fn ingress_server_builder() -> ConfigBuilder<ServerConfig, WantsVerifier> {
+    let mut provider = CryptoProvider::clone(&PROVIDER);
+    provider.cipher_suites.extend([
+        cipher_suite::TLS_ECDHE_ECDSA_WITH_AES_256_GCM_SHA384,
+        cipher_suite::TLS_ECDHE_ECDSA_WITH_AES_128_GCM_SHA256,
+        cipher_suite::TLS_ECDHE_ECDSA_WITH_CHACHA20_POLY1305_SHA256,
+        cipher_suite::TLS_ECDHE_RSA_WITH_AES_256_GCM_SHA384,
+        cipher_suite::TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256,
+        cipher_suite::TLS_ECDHE_RSA_WITH_CHACHA20_POLY1305_SHA256,
+    ]);
+    ServerConfig::builder_with_details(Arc::new(provider), Arc::new(SystemTimeProvider))
+        .with_protocol_versions(&[&TLS13, &TLS12])
+        .expect("the provider has cipher suites of both versions")
 }
 
 /// Starts a client configuration that allows only TLS 1.3.

@@ -1,7 +1,7 @@
 //! Ingress certificates, with which the proxy terminates TLS for external clients. They come from an
 //! operator's secret, not from the cluster's CA.
 
-use crate::tls::server_builder;
+use bulkhead_platform::tls::ingress_server_builder;
 use rustls::ServerConfig;
 use rustls_pki_types::pem::PemObject as _;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer};
@@ -44,7 +44,7 @@ impl IngressCertificate {
         let certificates = certificates.ok().filter(|all| !all.is_empty());
         let certificates = certificates.ok_or(IngressCertificateError::NoCertificate)?;
         let key = PrivateKeyDer::from_pem_slice(pem).map_err(|_| IngressCertificateError::NoKey)?;
-        let config = server_builder()
+        let config = ingress_server_builder()
             .with_no_client_auth()
             .with_single_cert(certificates, key);
         Ok(Self {
@@ -58,7 +58,7 @@ impl IngressCertificate {
         self.pem == pem
     }
 
-    /// Returns the TLS 1.3 server configuration for a client that offers these ALPN protocols (RFC 7301).
+    /// Returns the TLS server configuration for a client that offers these ALPN protocols (RFC 7301).
     /// Selects HTTP/1.1 if it is offered, because every HTTP server supports it. Otherwise selects the
     /// client's first choice, for example HTTP/2 for gRPC. The proxy does not translate protocols, so the
     /// application must support that choice.
@@ -89,6 +89,35 @@ impl fmt::Debug for IngressCertificate {
 mod tests {
     use super::*;
     use rcgen::{CertificateParams, KeyPair, PKCS_ECDSA_P256_SHA256};
+
+    #[tokio::test]
+    async fn published_port_accepts_tls_1_2_and_prefers_tls_1_3() {
+        use rustls::version::{TLS12, TLS13};
+        let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).expect("a key");
+        let params = CertificateParams::new(["shop.example.com".to_owned()]).expect("a name");
+        let certificate = params.self_signed(&key).expect("a certificate");
+        let pem = certificate.pem() + &key.serialize_pem();
+        let ingress = IngressCertificate::from_pem(pem.as_bytes()).expect("a valid secret");
+        let mut roots = rustls::RootCertStore::empty();
+        roots.add(certificate.der().clone()).expect("a trust anchor");
+        for (offered, expected) in [(&[&TLS12][..], &TLS12), (&[&TLS12, &TLS13][..], &TLS13)] {
+            let provider = Arc::new(rustls::crypto::ring::default_provider());
+            let config = rustls::ClientConfig::builder_with_provider(provider)
+                .with_protocol_versions(offered)
+                .expect("supported versions")
+                .with_root_certificates(roots.clone())
+                .with_no_client_auth();
+            let (client, server) = tokio::io::duplex(1 << 16);
+            let name = "shop.example.com".try_into().expect("a name");
+            let (connected, accepted) = tokio::join!(
+                tokio_rustls::TlsConnector::from(Arc::new(config)).connect(name, client),
+                tokio_rustls::TlsAcceptor::from(ingress.config(std::iter::empty())).accept(server),
+            );
+            accepted.expect("the server completes the handshake");
+            let connected = connected.expect("the client completes the handshake");
+            assert_eq!(connected.get_ref().1.protocol_version(), Some(expected.version));
+        }
+    }
 
     #[test]
     fn ingress_tls_secret_requires_certificate_and_matching_key() {
