@@ -15,6 +15,19 @@ use crate::wire;
 /// and it is not routable from outside the cluster.
 pub const SERVICE_NETWORK: Host = Host::Network(Ipv4Addr::new(10, 64, 0, 0), 12);
 
+/// The egress host name that stands for the host of the task's own node, as in Docker.
+pub const OWN_HOST: &str = "host.docker.internal";
+
+/// The IPv4 networks in which no address is a valid egress destination: "this network", loopback, link-local, multicast
+/// and the service network.
+const BLOCKED_NETWORKS: [Host; 5] = [
+    Host::Network(Ipv4Addr::UNSPECIFIED, 8),
+    Host::Network(Ipv4Addr::new(127, 0, 0, 0), 8),
+    Host::Network(Ipv4Addr::new(169, 254, 0, 0), 16),
+    Host::Network(Ipv4Addr::new(224, 0, 0, 0), 4),
+    SERVICE_NETWORK,
+];
+
 /// Cloud metadata endpoints that are not link-local: Azure, Alibaba, Oracle, Amazon, Google.
 const METADATA_ADDRESSES: [IpAddr; 5] = [
     IpAddr::V4(Ipv4Addr::new(168, 63, 129, 16)),
@@ -74,8 +87,8 @@ impl EgressError {
                 "write a name, *.NAME, an address like 10.1.2.3 or a network like 10.1.2.0/24; for an IPv6-only host, use its name"
             }
             Self::Blocked(_) => {
-                "use --upstream to connect to another service; a process that runs directly on a node is \
-                 not reachable, so run it as a service"
+                "for another service, use a shared network or --upstream; for a process on a cluster host, use \
+                 host.docker.internal or the node's address, and 'bulkhead grant create host-port PORT'"
             }
         }
     }
@@ -117,42 +130,52 @@ impl Host {
             }
         }
     }
+
+    /// Returns whether every destination that this matches is blocked, so that a rule with it can never work.
+    fn is_blocked(&self) -> bool {
+        match self {
+            Self::Any => false,
+            Self::Name(name) | Self::Subdomains(name) => {
+                name == "localhost" || name.ends_with(".localhost") || name == "metadata.google.internal"
+            }
+            Self::Network(address, prefix) => {
+                let contains = |blocked: &Self| {
+                    matches!(blocked, Self::Network(_, blocked_prefix) if blocked_prefix <= prefix)
+                        && blocked.matches_address(*address)
+                };
+                BLOCKED_NETWORKS.iter().any(contains)
+                    || (*prefix == 32 && is_blocked_address((*address).into()))
+            }
+        }
+    }
 }
 
 impl FromStr for Host {
     type Err = EgressError;
 
     fn from_str(text: &str) -> Result<Self, EgressError> {
-        let invalid = || EgressError::Host(quoted(text));
-        if text == "*" {
-            return Ok(Self::Any);
+        let host = parse_host(text).ok_or_else(|| EgressError::Host(quoted(text)))?;
+        if host.is_blocked() {
+            return Err(EgressError::Blocked(quoted(text)));
         }
-        if let Some(end) = text.strip_prefix("*.") {
-            return Ok(Self::Subdomains(format!(
-                ".{}",
-                parse_hostname(end).ok_or_else(invalid)?
-            )));
-        }
-        let (address, prefix) = text.split_once('/').unwrap_or((text, "32"));
-        if let Ok(address) = address.parse::<Ipv4Addr>() {
-            let prefix = prefix
-                .parse()
-                .ok()
-                .filter(|length| *length <= 32)
-                .ok_or_else(invalid)?;
-            return match (prefix == 32 && is_blocked_address(address.into()))
-                || SERVICE_NETWORK.matches_address(address)
-            {
-                true => Err(EgressError::Blocked(quoted(text))),
-                false => Ok(Self::Network(address, prefix)),
-            };
-        }
-        let name = parse_hostname(text).ok_or_else(invalid)?;
-        if name == "localhost" || name.ends_with(".localhost") {
-            Err(EgressError::Blocked(quoted(text)))
-        } else {
-            Ok(Self::Name(name))
-        }
+        Ok(host)
+    }
+}
+
+fn parse_host(text: &str) -> Option<Host> {
+    if text == "*" {
+        return Some(Host::Any);
+    }
+    if let Some(end) = text.strip_prefix("*.") {
+        return Some(Host::Subdomains(format!(".{}", parse_hostname(end)?)));
+    }
+    let (address, prefix) = text.split_once('/').unwrap_or((text, "32"));
+    match address.parse() {
+        Ok(address) => Some(Host::Network(
+            address,
+            prefix.parse().ok().filter(|length| *length <= 32)?,
+        )),
+        Err(_) => parse_hostname(text).map(Host::Name),
     }
 }
 
@@ -257,6 +280,7 @@ mod tests {
             ("10.1.2.0/24:5432", "10.1.2.0/24:5432"),
             ("10.1.2.3/32:1", "10.1.2.3:1"),
             ("0.0.0.0/0:443", "0.0.0.0/0:443"),
+            ("10.64.0.0/10:443", "10.64.0.0/10:443"),
             ("_srv.db-1:1", "_srv.db-1:1"),
         ] {
             let read = parse_egress(text).expect(text);
@@ -289,6 +313,12 @@ mod tests {
             "168.63.129.16:80",
             "0.0.0.0:1",
             "10.72.0.5:80",
+            "10.72.0.0/16:80",
+            "127.0.0.0/8:80",
+            "169.254.169.0/24:80",
+            "239.0.0.0/8:80",
+            "*.localhost:80",
+            "metadata.google.internal:80",
         ] {
             assert!(
                 matches!(parse_egress(text), Err(EgressError::Blocked(_))),
