@@ -1,4 +1,4 @@
-//! Grants: the host directories, devices and networks that services may use.
+//! Grants: the host directories, devices, networks and ports that services may use.
 
 use std::fmt;
 use std::path::Path;
@@ -49,13 +49,23 @@ pub fn is_valid_device_target(path: &str) -> bool {
     name.is_some_and(|name| !DEFAULT_DEV_ENTRIES.contains(&name))
 }
 
-/// Returns whether `grant` allows the service to use the requested resource.
-pub fn covers(grant: &Grant, spec: &ServiceSpec, requested: HostAccess<'_>) -> bool {
-    let matches_service = if grant.stack.is_empty() {
+/// Returns whether `grant` names the service or its stack.
+fn is_grantee(grant: &Grant, spec: &ServiceSpec) -> bool {
+    if grant.stack.is_empty() {
         grant.service == spec.name
     } else {
         grant.stack == spec.stack
-    };
+    }
+}
+
+/// Returns whether `grant` is for a host port that an egress rule of the service can use.
+pub fn covers_egress(grant: &Grant, spec: &ServiceSpec) -> bool {
+    let mut ports = spec.egress.iter().map(|rule| rule.port);
+    grant.host_port != 0 && is_grantee(grant, spec) && ports.any(|port| port == 0 || port == grant.host_port)
+}
+
+/// Returns whether `grant` allows the service to use the requested resource.
+pub fn covers(grant: &Grant, spec: &ServiceSpec, requested: HostAccess<'_>) -> bool {
     let matches_resource = match requested {
         HostAccess::Network => grant.host_network,
         HostAccess::Path(directory) => {
@@ -67,7 +77,7 @@ pub fn covers(grant: &Grant, spec: &ServiceSpec, requested: HostAccess<'_>) -> b
             is_enough && is_alike && is_below && !grant.host_path.is_empty()
         }
     };
-    matches_service && matches_resource
+    is_grantee(grant, spec) && matches_resource
 }
 
 /// Returns the first requested resource that no grant covers.
@@ -78,11 +88,7 @@ pub fn missing<'a>(grants: &[&Grant], spec: &'a ServiceSpec) -> Option<HostAcces
 
 /// Returns the command that grants the service exactly this resource.
 pub fn command(spec: &ServiceSpec, requested: HostAccess<'_>) -> String {
-    let scope_flag = if spec.stack.is_empty() {
-        format!("--service {}", spec.name)
-    } else {
-        format!("--stack {}", spec.stack)
-    };
+    let scope_flag = scope_flag(spec);
     let what = match requested {
         HostAccess::Network => "host-network".to_owned(),
         HostAccess::Path(mount) if is_device(&mount.source) => format!("device {}", mount.source),
@@ -91,6 +97,23 @@ pub fn command(spec: &ServiceSpec, requested: HostAccess<'_>) -> String {
     let is_read = matches!(requested, HostAccess::Path(mount) if mount.read_only);
     let read_only = if is_read { " --read-only" } else { "" };
     format!("bulkhead grant create {what} {scope_flag}{read_only}")
+}
+
+/// Returns the command that lets the service connect to a port on the host of `node`, or of every node.
+pub fn host_port_command(spec: &ServiceSpec, port: u32, node: Option<&str>) -> String {
+    let node_flag = node.map(|name| format!(" --node {name}")).unwrap_or_default();
+    format!(
+        "bulkhead grant create host-port {port} {}{node_flag}",
+        scope_flag(spec)
+    )
+}
+
+fn scope_flag(spec: &ServiceSpec) -> String {
+    if spec.stack.is_empty() {
+        format!("--service {}", spec.name)
+    } else {
+        format!("--stack {}", spec.stack)
+    }
 }
 
 #[cfg(test)]

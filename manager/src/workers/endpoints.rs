@@ -83,6 +83,7 @@ pub(crate) fn services_for_node(state: &State, node: NodeId) -> UpstreamServices
     }
     UpstreamServices {
         services: services.into_values().collect(),
+        host_ports: Vec::new(),
     }
 }
 
