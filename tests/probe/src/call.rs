@@ -14,8 +14,11 @@ pub fn dial(name: &str) -> String {
 }
 
 /// Sends an HTTP request to `NAME:PORT`, `NAME:PORT/PATH` or the path of a Unix socket. Returns the last line
-/// of the response, or the error.
+/// of the response, or the error. A target with the prefix `udp:` gets a datagram instead.
 pub fn call(method: &str, target: &str) -> String {
+    if let Some(target) = target.strip_prefix("udp:") {
+        return send_datagram(target);
+    }
     let response = if target.starts_with('/') {
         UnixStream::connect(target).and_then(|stream| send_request(stream, method, ""))
     } else {

@@ -10,7 +10,8 @@ use bulkhead_launcher_protocol::message::{
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
 use std::io::{Read as _, Write as _};
-use std::net::Ipv4Addr;
+use std::net::{Ipv4Addr, SocketAddr};
+use std::os::fd::OwnedFd;
 use support::{Layer, Node, is_root, rootless};
 
 /// A task under a rootless launcher is isolated from the host's users in the same way.
@@ -601,12 +602,12 @@ fn task_connects_only_to_allowed_destinations() {
     };
     let calls = [
         "call",
-        "api:80",
         "api:81",
-        "other:80",
-        "10.64.0.1:80",
-        "8.8.8.8:53",
-        "any:9",
+        "udp:api:81",
+        "udp:other:80",
+        "udp:api:80",
+        "udp:any:9",
+        "api:80",
         WORKLOAD_API_PATH,
     ];
     let mut spec = node.spec("caller", vec![Layer::scratch()], &calls);
@@ -624,49 +625,66 @@ fn task_connects_only_to_allowed_destinations() {
     node.start_task(&spec).unwrap();
     let task = spec.task.clone();
     let (_, sockets) = node.request(Request::MeshSockets { task: task.clone() }).unwrap();
-    let [listener, _questions, _answers, _answers_v6, workload_api] = <[_; 5]>::try_from(sockets).unwrap();
-    let listener = std::net::TcpListener::from(listener);
-    listener.set_nonblocking(false).unwrap();
-    // An accepted connection shows the original destination and the task's own address.
-    for destination in ["10.72.0.1:80", "10.72.0.2:9"] {
-        let (mut stream, from) = listener.accept().unwrap();
-        let local = stream.local_addr().unwrap();
-        assert_eq!(
-            format!("{}:{}", local.ip().to_canonical(), local.port()),
-            destination
-        );
-        assert_eq!(from.ip().to_canonical().to_string(), "10.64.0.7");
-        let bytes_read = stream.read(&mut [0; 64]).unwrap(); // closing with unread data would reset the connection
-        assert!(bytes_read > 0);
-        if destination == "10.72.0.2:9" {
-            let Reply::DeniedTraffic(denied) = node
-                .request(Request::DeniedTraffic { task: task.clone() })
-                .unwrap()
-                .0
-            else {
-                panic!("unexpected reply");
-            };
-            let mut entries: Vec<_> = denied
-                .iter()
-                .map(|entry| (entry.destination, entry.datagrams, entry.count))
-                .collect();
-            entries.sort();
-            let once = |address: [u8; 4], port| {
-                let address = address.into();
-                (NetworkDestination { address, port }, false, 1)
-            };
-            let expected = [
-                once([8, 8, 8, 8], 53),
-                once([10, 64, 0, 1], 80),
-                once([10, 72, 0, 1], 81),
-                once([10, 72, 0, 3], 80),
-            ];
-            assert_eq!(entries, expected);
-        }
-        stream.write_all(b"welcome\n").unwrap();
+    for socket in &sockets {
+        rustix::io::ioctl_fionbio(socket, false).unwrap();
     }
+    let [listener, datagrams, raw, _raw_v6, workload_api] = <[_; 5]>::try_from(sockets).unwrap();
+    // The test acts as the proxy. The handshake waits for its decision, even for an allowed destination.
+    let syn = receive_syn(&raw);
+    let (client, service, segment) = (&syn[12..16], &syn[16..20], &syn[20..]);
+    let acknowledged = u32::from_be_bytes(segment[4..8].try_into().unwrap()).wrapping_add(1);
+    let reset = [
+        &segment[2..4],
+        &segment[0..2],
+        &[0; 4],
+        &acknowledged.to_be_bytes(),
+        &[0x50, 0x14, 0, 0, 0, 0, 0, 0],
+    ];
+    send_packet(&raw, IPPROTO_TCP, service, client, reset.concat());
+    let datagrams = std::net::UdpSocket::from(datagrams);
+    for destination in [at(1, 80), at(2, 9)] {
+        let (_, from) = datagrams.recv_from(&mut [0; 64]).unwrap();
+        let header = [destination.port, from.port(), 10, 0]
+            .map(u16::to_be_bytes)
+            .concat();
+        send_packet(
+            &raw,
+            IPPROTO_UDP,
+            &destination.address.octets(),
+            client,
+            [&header[..], b"hi"].concat(),
+        );
+    }
+    let (reply, _) = node
+        .request(Request::DeniedTraffic { task: task.clone() })
+        .unwrap();
+    let Reply::DeniedTraffic(denied) = reply else {
+        panic!("unexpected reply");
+    };
+    let denied: BTreeSet<_> = denied
+        .iter()
+        .map(|entry| (entry.destination, entry.datagrams, entry.count))
+        .collect();
+    assert_eq!(
+        denied,
+        BTreeSet::from([(at(1, 81), true, 1), (at(3, 80), true, 1)])
+    );
+    // A SYN that the proxy sends again reaches the listener, with the original addresses.
+    let syn = std::iter::repeat_with(|| receive_syn(&raw))
+        .find(|syn| syn[22..24] == 80_u16.to_be_bytes())
+        .unwrap();
+    send_packet(&raw, IPPROTO_TCP, &syn[12..16], &syn[16..20], syn[20..].to_vec());
+    let (mut stream, from) = std::net::TcpListener::from(listener).accept().unwrap();
+    let local = stream.local_addr().unwrap();
+    assert_eq!(
+        (local.ip().to_canonical(), local.port()),
+        (at(1, 80).address.into(), 80)
+    );
+    assert_eq!(from.ip().to_canonical().to_string(), "10.64.0.7");
+    assert!(stream.read(&mut [0; 64]).unwrap() > 0); // closing with unread data would reset the connection
+    stream.write_all(b"welcome\n").unwrap();
+    drop(stream);
     let workload_api = std::os::unix::net::UnixListener::from(workload_api);
-    workload_api.set_nonblocking(false).unwrap();
     let (mut stream, _) = workload_api.accept().unwrap();
     assert!(stream.read(&mut [0; 64]).unwrap() > 0);
     stream.write_all(b"certified\n").unwrap();
@@ -674,13 +692,46 @@ fn task_connects_only_to_allowed_destinations() {
     node.wait_exit(&task);
     let (output, _) = node.log(&task);
     let expected = [
-        "api:80 welcome",
         "api:81 connection refused",
-        "other:80 connection refused",
-        "10.64.0.1:80 connection refused",
-        "8.8.8.8:53 connection refused",
-        "any:9 welcome",
+        "udp:api:81 connection refused",
+        "udp:other:80 connection refused",
+        "udp:api:80 hi",
+        "udp:any:9 hi",
+        "api:80 welcome",
         "/workload-api.sock certified",
     ];
     assert_eq!(output.lines().collect::<Vec<_>>(), expected);
+}
+
+const IPPROTO_TCP: u8 = 6;
+const IPPROTO_UDP: u8 = 17;
+
+/// Returns the next IPv4 packet from a task's raw socket.
+fn receive_syn(raw: &OwnedFd) -> Vec<u8> {
+    let mut packet = [0; 128];
+    let length = rustix::io::read(raw, &mut packet).unwrap();
+    packet[..length].to_vec()
+}
+
+/// Sends an IPv4 packet into a task's network. A TCP segment gets its checksum (RFC 1071), and UDP needs none.
+fn send_packet(raw: &OwnedFd, protocol: u8, from: &[u8], to: &[u8], mut segment: Vec<u8>) {
+    if protocol == IPPROTO_TCP {
+        segment[16..18].fill(0);
+        let pseudo_header = [from, to, &[0, protocol, 0, u8::try_from(segment.len()).unwrap()]].concat();
+        let words = pseudo_header.chunks(2).chain(segment.chunks(2));
+        let sum: u32 = words
+            .map(|word| u32::from(word[0]) << 8 | u32::from(word[1]))
+            .sum();
+        let checksum = !u16::try_from(sum % 0xffff).unwrap();
+        segment[16..18].copy_from_slice(&checksum.to_be_bytes());
+    }
+    let packet = [
+        &[0x45, 0, 0, 0, 0, 0, 0, 0, 64, protocol, 0, 0],
+        from,
+        to,
+        &segment,
+    ]
+    .concat();
+    let target = SocketAddr::from((<[u8; 4]>::try_from(to).unwrap(), 0));
+    rustix::net::sendto(raw, &packet, rustix::net::SendFlags::empty(), &target).unwrap();
 }

@@ -6,6 +6,7 @@
 
 use crate::balancer::{Backend, Balancer};
 use crate::handover::ListenerHandle;
+use crate::handshake::PendingClient;
 use crate::host_socket::bind_addresses;
 use crate::inbound::connect::ExternalClient;
 use crate::ipc::PortErrors;
@@ -99,6 +100,11 @@ impl IngressProxy {
                 }
             }
         }
+        let balancers = self
+            .ports
+            .iter()
+            .map(|(bind, open)| (*bind, open.balancer.clone()));
+        *lock(&self.mesh.published) = balancers.collect();
         failed
     }
 
@@ -226,7 +232,9 @@ async fn serve(
         let (balancer, mesh) = (balancer.clone(), mesh.clone());
         async move {
             let from = ConnectionOrigin::External(ExternalClient::new(from.ip(), at));
-            let _ = mesh.proxy_tcp(client, from, &balancer).await; // on failure the client's connection was reset
+            let _ = mesh
+                .proxy_tcp(PendingClient::Accepted(client), from, &balancer)
+                .await; // on failure the client's connection was reset
             drop(permit);
         }
     };
@@ -272,6 +280,7 @@ async fn serve_udp_port(socket: UdpSocket, at: SocketAddr, balancer: Arc<Mutex<B
                     &balancer,
                 )
                 .await
+                .map_err(io::Error::from)
             }
         });
     }

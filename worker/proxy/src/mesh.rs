@@ -14,6 +14,7 @@ use crate::balancer::Balancer;
 use crate::forward_proxy::ForwardProxy;
 use crate::handover::HostListeners;
 use crate::identity::WorkloadIdentityStore;
+use crate::ingress::BindAddress;
 use crate::ipc::WorkerClient;
 use crate::routing_table::{RoutingTable, VirtualAddressTarget};
 use crate::stats::TrafficCounters;
@@ -53,6 +54,8 @@ pub(crate) struct Mesh {
     /// issuing CA for task certificates.
     pub(crate) key_ring: watch::Sender<u32>,
     pub(crate) balancers: Mutex<BTreeMap<String, Arc<Mutex<Balancer>>>>,
+    /// The load balancers of the published ports that are open on this node.
+    pub(crate) published: Mutex<BTreeMap<BindAddress, Arc<Mutex<Balancer>>>>,
     pub(crate) pool: TunnelPool,
     pub(crate) stats: TrafficCounters,
     pub(crate) forward_proxy: ForwardProxy,
@@ -75,6 +78,7 @@ impl Mesh {
             discovery: DiscoveryCache::new(worker),
             key_ring: watch::Sender::default(),
             balancers: Mutex::default(),
+            published: Mutex::default(),
             pool: TunnelPool::default(),
             stats: TrafficCounters::default(),
             forward_proxy,
@@ -101,14 +105,16 @@ impl Mesh {
         self.table.borrow().clone()
     }
 
-    /// Collects the counts of connections that the kernel denied to this node's tasks.
+    /// Collects the counts of datagrams and connections that the kernel denied to this node's tasks.
     pub(crate) async fn collect_kernel_denials(&self) {
         let table = self.table();
         let requests = table.local_tasks.iter().map(async |(task, routes)| {
             // A task that has exited or has no network namespace has nothing to report. If a request fails,
             // keep the task's previous counters: they are cumulative, and would otherwise be counted twice.
             if let Ok(denied) = self.runtime.denied_connections(launcher_task_id(*task)).await {
-                self.stats.record_kernel_denials(*task, routes, &denied);
+                let is_allowed = |to| table.resolve_target(*task, to).is_some();
+                self.stats
+                    .record_kernel_denials(*task, routes, &denied, is_allowed);
             }
         });
         let _ = timeout(RESPONSE_TIMEOUT, join_all(requests)).await; // late counters are collected next time
@@ -154,10 +160,7 @@ pub(crate) async fn accept_loop<L: Listener, F: Future<Output = ()> + Send + 'st
                 Ok((client, from)) => {
                     drop(served.spawn(connections.track_future(serve(client, from, permit))))
                 }
-                Err(error) => {
-                    tracing::warn!(what, %error, "could not accept a connection");
-                    sleep(ACCEPT_RETRY_DELAY).await;
-                }
+                Err(error) => pause_after_accept_error(what, &error).await,
             }
         }
     };
@@ -166,4 +169,10 @@ pub(crate) async fn accept_loop<L: Listener, F: Future<Output = ()> + Send + 'st
         .track_future(listeners.draining.run_until_cancelled(accepting))
         .await;
     std::future::pending().await
+}
+
+/// Logs a failed `accept`, and waits before the next one.
+pub(crate) async fn pause_after_accept_error(what: &str, error: &std::io::Error) {
+    tracing::warn!(what, %error, "could not accept a connection");
+    sleep(ACCEPT_RETRY_DELAY).await;
 }

@@ -2,37 +2,49 @@
 //! destination address determines whether traffic goes to the discovery API, a service or an egress
 //! destination.
 
+mod cluster_host;
 mod discovery_api;
 mod egress;
 pub(crate) mod route;
 mod workload_api;
 
 use crate::address::{self, DNS_SERVER};
+use crate::balancer::Balancer;
 use crate::dns;
+use crate::handshake::{self, PendingClient};
 use crate::inbound::authorize::wait_for_table;
-use crate::inbound::connect::{self, StreamEndpoint as _};
-use crate::mesh::{Mesh, accept_loop};
-use crate::stats::ServiceGraphEdge;
+use crate::inbound::connect::{self, ExternalClient};
+use crate::mesh::Mesh;
+use crate::raw_socket::RawSockets;
+use crate::routing_table::{RoutingTable, TaskRoutes};
+use crate::stats::{ConnectError, ServiceGraphEdge};
 use crate::tunnel::ConnectionOrigin;
-use crate::udp::{self, FlowTable, ReplySockets, SharedSocketClient};
+use crate::udp::{self, FlowTable, SharedSocketClient};
 use bulkhead_launcher_client::register;
+use bulkhead_platform::sync::lock;
 use bulkhead_proto::TaskId;
-use egress::EgressResolver;
+use bulkhead_proto::port::HostPort;
+use cluster_host::{ClusterHosts, EgressRoute};
+use egress::{EgressResolver, EgressTarget};
 use rustix::net::AddressFamily;
 use rustix::net::sockopt::socket_domain;
 use std::io;
 use std::net::{Ipv4Addr, SocketAddrV4};
 use std::os::fd::OwnedFd;
-use std::sync::Arc;
-use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
-use tokio::task::JoinSet;
+use std::sync::{Arc, Mutex};
+use tokio::net::TcpListener;
+use tokio::sync::Semaphore;
 
-/// Maximum number of concurrent connections per task. Further ones wait in the listen backlog and use no
-/// proxy memory.
-const MAX_CONNECTIONS: usize = 10_000;
 /// Socket address of the DNS server.
 const DNS: SocketAddrV4 = SocketAddrV4::new(DNS_SERVER, 53);
+
+/// The way in which the proxy carries a connection or a UDP flow.
+enum Route {
+    /// To a replica of a service, through its virtual address or a published port.
+    Replicas(ConnectionOrigin, Arc<Mutex<Balancer>>),
+    /// From this node's own address.
+    Egress(EgressTarget),
+}
 
 /// A task on this node whose outbound traffic the proxy handles.
 pub(crate) struct LocalTask {
@@ -65,72 +77,151 @@ impl LocalTask {
                 bulkhead_launcher_client::RuntimeError::UnexpectedResponse,
             ));
         };
-        let v6 = sockets.next();
+        let raw = Arc::new(RawSockets::new(v4, sockets.next())?);
         let listener = TcpListener::from_std(listener.into())?;
-        let connect = |client, _, permit| self.clone().connect(client, permit);
-        let mut connections = JoinSet::new();
+        let connect = |client, to| self.clone().connect(client, to);
         tokio::select! {
-            result = self.serve_datagrams(datagrams, Arc::new(ReplySockets { v4, v6 })) => result,
+            result = self.serve_datagrams(datagrams, raw.clone()) => result,
             result = workload_api::serve(api, self.clone()) => result,
-            () = accept_loop(&self.mesh.listeners, listener, "a connection from a task", MAX_CONNECTIONS, &mut connections, connect) => Ok(()),
+            result = handshake::serve(&self.mesh.listeners, listener, raw.clone(), connect) => result,
         }
     }
 
-    /// Routes one connection that the task opened.
-    async fn connect(self: Arc<Self>, mut client: TcpStream, _permit: OwnedSemaphorePermit) {
-        let task = self.id;
+    /// Routes one connection that the task opens.
+    async fn connect(self: Arc<Self>, client: PendingClient, to: SocketAddrV4) {
         let mesh = &self.mesh;
-        let table = self.mesh.table();
-        let to = client.local_addr().ok().and_then(address::ipv4_destination);
-        let (Some(to), Some(routes)) = (to, table.local_tasks.get(&task)) else {
-            return client.reset();
+        let table = mesh.table();
+        let Some(routes) = table.local_tasks.get(&self.id) else {
+            return client.refuse();
         };
-        if table.is_discovery_api(task, to) {
-            let Ok(permit) = self.discovery_permits.clone().try_acquire_owned() else {
-                tracing::info!(task.id = %task, "task has too many connections to the discovery API");
-                return client.reset();
-            };
-            return tokio::select! {
-                () = discovery_api::serve(client, &self, Arc::new(permit)) => {}
-                () = wait_for_table(mesh.table.subscribe(), |table| !table.is_discovery_api(task, to)) => {}
-            };
+        if table.is_discovery_api(self.id, to) {
+            return self.serve_discovery_api(client, to).await;
         }
+        let (edge, route) = self.route(&table, routes, to, false).await;
+        let result = match route {
+            Ok(Route::Replicas(from, replicas)) => {
+                let proxied = mesh.proxy_tcp(client, from, &replicas).await;
+                proxied.map_err(ConnectError::of_replica)
+            }
+            Ok(Route::Egress(target)) => self.proxy_egress(client, target, &edge).await,
+            Err(error) => {
+                client.refuse();
+                Err(error)
+            }
+        };
+        if let Err(error) = result {
+            mesh.stats.record_error(&edge, &error);
+        }
+    }
+
+    async fn serve_discovery_api(self: &Arc<Self>, client: PendingClient, to: SocketAddrV4) {
+        let task = self.id;
+        let Ok(permit) = self.discovery_permits.clone().try_acquire_owned() else {
+            tracing::info!(task.id = %task, "task has too many connections to the discovery API");
+            return client.refuse();
+        };
+        let Some(client) = client.accept().await else {
+            return;
+        };
+        tokio::select! {
+            () = discovery_api::serve(client, self, Arc::new(permit)) => {}
+            () = wait_for_table(self.mesh.table.subscribe(), |table| !table.is_discovery_api(task, to)) => {}
+        }
+    }
+
+    async fn proxy_egress(
+        &self,
+        client: PendingClient,
+        target: EgressTarget,
+        edge: &ServiceGraphEdge,
+    ) -> Result<(), ConnectError> {
+        let revoked = self.grant_revoked(target.route.clone());
+        let mut server = match target.connect(&self.mesh.forward_proxy).await {
+            Ok(server) => server,
+            Err(error) => {
+                tracing::info!(task.id = %self.id, host = edge.destination, port = edge.port, %error, "egress connection failed");
+                client.refuse();
+                return Err(error.into());
+            }
+        };
+        if let Some(mut client) = client.accept().await {
+            let _open = self.mesh.stats.record_allowed(edge.clone(), true);
+            connect::relay(&mut client, &mut server, revoked).await;
+        }
+        Ok(())
+    }
+
+    /// Decides where the task's traffic to `to` goes. Also returns the edge under which it is counted.
+    async fn route(
+        &self,
+        table: &RoutingTable,
+        routes: &TaskRoutes,
+        to: SocketAddrV4,
+        is_udp: bool,
+    ) -> (ServiceGraphEdge, Result<Route, ConnectError>) {
+        let task = self.id;
         let edge = |destination: &str| ServiceGraphEdge::new(&routes.service, destination, to.port());
         if let Some(target) = table.resolve_target(task, to) {
-            let from = ConnectionOrigin::Task { task, to };
-            let replicas = mesh.balancer(&target);
-            if mesh.proxy_tcp(client, from, &replicas).await == Err(io::ErrorKind::PermissionDenied) {
-                mesh.stats.record_denied(&edge(target.service), 1, "");
-            }
-            return;
+            let route = Route::Replicas(ConnectionOrigin::Task { task, to }, self.mesh.balancer(&target));
+            return (edge(target.service), Ok(route));
         }
-        let host = self.egress.allowed_host(routes, to);
-        let port = to.port();
-        let connected = match &host {
-            Some(host) => egress::connect(host, port, &table.nodes, &mesh.forward_proxy).await,
-            None => Err(io::ErrorKind::PermissionDenied.into()),
+        let Some(host) = self.egress.allowed_host(routes, to) else {
+            let name = self.egress.name(routes, *to.ip());
+            return (
+                edge(&name.unwrap_or_else(|| to.ip().to_string())),
+                Err(ConnectError::NOT_ALLOWED),
+            );
         };
-        let host = host.or_else(|| self.egress.name(routes, *to.ip()));
-        let host = host.unwrap_or_else(|| to.ip().to_string());
-        match connected {
-            Ok(mut server) => {
-                let _open = mesh.stats.record_allowed(edge(&host), true);
-                connect::relay(&mut client, &mut server, std::future::pending()).await;
+        let route = self.route_egress(table, routes, &host, HostPort::new(to.port(), is_udp));
+        (edge(&host), route.await)
+    }
+
+    /// Decides how the task reaches a host that one of its egress rules allows.
+    async fn route_egress(
+        &self,
+        table: &RoutingTable,
+        routes: &TaskRoutes,
+        host: &str,
+        port: HostPort,
+    ) -> Result<Route, ConnectError> {
+        let cluster = ClusterHosts {
+            table,
+            service: &routes.service,
+            open_ports: lock(&self.mesh.published)
+                .keys()
+                .copied()
+                .filter(|bind| bind.port == port)
+                .collect(),
+        };
+        let target = EgressTarget::resolve(host, port, &cluster).await?;
+        let EgressRoute::Published(bind) = target.route else {
+            return Ok(Route::Egress(target));
+        };
+        let replicas = lock(&self.mesh.published).get(&bind).cloned();
+        let replicas = replicas.ok_or(io::Error::from(io::ErrorKind::ConnectionRefused))?;
+        // The task is an external client to that service. Like every client on this host, it has no visible address.
+        let client = ExternalClient {
+            address: Ipv4Addr::LOCALHOST.into(),
+            port: port.port(),
+        };
+        Ok(Route::Replicas(ConnectionOrigin::External(client), replicas))
+    }
+
+    /// Waits until the grant that a route depends on has been revoked or has expired.
+    async fn grant_revoked(&self, route: EgressRoute) {
+        match route {
+            EgressRoute::Granted(grant) => {
+                wait_for_table(self.mesh.table.subscribe(), |table| {
+                    !table.host_port_grants.contains(&grant)
+                })
+                .await
             }
-            Err(error) => {
-                mesh.stats.record_denied(&edge(&host), 1, "");
-                tracing::info!(task.id = %task, host, port, %error, "egress connection failed");
-                client.reset();
-            }
+            EgressRoute::External | EgressRoute::Published(_) => std::future::pending().await,
         }
     }
 
     /// Handles every datagram that the task sends. `socket` reports the original destination of each.
-    async fn serve_datagrams(
-        self: &Arc<Self>,
-        socket: OwnedFd,
-        reply_sockets: Arc<ReplySockets>,
-    ) -> io::Result<()> {
+    async fn serve_datagrams(self: &Arc<Self>, socket: OwnedFd, raw: Arc<RawSockets>) -> io::Result<()> {
         let socket = register(socket)?;
         let mut flows = FlowTable::new();
         loop {
@@ -146,9 +237,9 @@ impl LocalTask {
             let (datagram, Some((from, to))) = received? else {
                 continue;
             };
-            let has_v6 = reply_sockets.v6.is_some();
-            let reply_sockets = reply_sockets.clone();
-            let send_reply = move |datagram: &[u8]| reply_sockets.send(to, from, datagram);
+            let has_v6 = raw.has_v6();
+            let raw = raw.clone();
+            let send_reply = move |datagram: &[u8]| raw.send_udp(to, from, datagram);
             match address::ipv4_destination(to) {
                 Some(DNS) => {
                     if let Some(response) = dns::handle_query(&datagram, has_v6, |name| self.resolve(name)) {
@@ -187,23 +278,28 @@ impl LocalTask {
         mut client: impl udp::DatagramEndpoint,
         to: SocketAddrV4,
     ) -> io::Result<()> {
-        let task = self.id;
         let mesh = &self.mesh;
-        let table = self.mesh.table();
-        if let Some(target) = table.resolve_target(task, to) {
-            let replicas = mesh.balancer(&target);
-            return mesh
-                .proxy_udp(client, ConnectionOrigin::Task { task, to }, &replicas)
-                .await;
-        }
-        let task_routes = table.task_routes(task)?;
-        let host = self
-            .egress
-            .allowed_host(task_routes, to)
-            .ok_or(io::ErrorKind::PermissionDenied)?;
-        let edge = ServiceGraphEdge::new(&task_routes.service, &host, to.port()).with_request("UDP".into());
-        let mut server = egress::connect_udp(&host, to.port(), &table.nodes).await?;
-        let _open = mesh.stats.record_allowed(edge, true);
-        udp::relay(&mut client, &mut server, std::future::pending()).await
+        let table = mesh.table();
+        let (edge, route) = self.route(&table, table.task_routes(self.id)?, to, true).await;
+        let edge = edge.with_request("UDP".into());
+        let error = match route {
+            Ok(Route::Replicas(from, replicas)) => match mesh.proxy_udp(client, from, &replicas).await {
+                Ok(()) => return Ok(()),
+                Err(kind) => ConnectError::of_replica(kind),
+            },
+            Ok(Route::Egress(target)) => {
+                let revoked = self.grant_revoked(target.route.clone());
+                match target.connect_udp().await {
+                    Ok(mut server) => {
+                        let _open = mesh.stats.record_allowed(edge, true);
+                        return udp::relay(&mut client, &mut server, revoked).await;
+                    }
+                    Err(error) => error.into(),
+                }
+            }
+            Err(error) => error,
+        };
+        mesh.stats.record_error(&edge, &error);
+        Err(io::Error::other(error))
     }
 }

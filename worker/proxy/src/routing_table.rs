@@ -11,8 +11,8 @@ use bulkhead_proto::mutants::{Bug, is_injected};
 use bulkhead_proto::policy::{self, InboundPolicy, PortAccess};
 use bulkhead_proto::port::HostPort;
 use bulkhead_proto::wire::{
-    PortCertificate, ProxyConfig, ProxyTask, PublishMode, ServiceAliases, ServiceEndpoints, ServiceSpec,
-    TaskEndpoint, Upstream, UpstreamServices,
+    HostPortGrant, PortCertificate, ProxyConfig, ProxyTask, PublishMode, ServiceAliases, ServiceEndpoints,
+    ServiceSpec, TaskEndpoint, Upstream, UpstreamServices,
 };
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -231,13 +231,10 @@ impl TaskRoutes {
             .find(|upstream| names_of(upstream).any(|known| known == name))
     }
 
-    /// Returns the destinations that the kernel should currently let the task connect to. If an egress rule
-    /// matches many hosts, the kernel allows every address, and the proxy authorizes each connection instead.
+    /// Returns the destinations to which the kernel should currently let the task send datagrams. If an egress rule
+    /// matches many hosts, the kernel allows every address, and the proxy authorizes each flow instead.
     pub fn allowed_destinations(&self, services: &Services) -> Vec<NetworkDestination> {
         let at = |address, port| NetworkDestination { address, port };
-        let discovery = self
-            .has_discovery_access
-            .then(|| at(self.names[DISCOVERY_API.0], DISCOVERY_API.1));
         let egress = self.egress.iter().map(|rule| match &rule.host {
             Host::Name(name) => at(self.names[name], rule.port),
             Host::Network(address, 32) => at(*address, rule.port),
@@ -264,8 +261,7 @@ impl TaskRoutes {
             }
         }
         let mut known = BTreeSet::new();
-        let all = discovery.into_iter().chain(egress).chain(by_name);
-        let all = all.chain(tasks.into_iter().flatten());
+        let all = egress.chain(by_name).chain(tasks.into_iter().flatten());
         all.filter(|destination| known.insert(*destination))
             .take(MAX_DESTINATIONS)
             .collect()
@@ -319,8 +315,12 @@ pub(crate) struct VirtualAddressTarget<'a> {
 pub(crate) struct RoutingTable {
     /// The services that have tasks on this node, and the services that those tasks connect to.
     pub(crate) services: Services,
-    /// The addresses of the cluster's nodes, which are never valid egress destinations.
+    /// The addresses of the cluster's nodes. Egress reaches only their published and granted ports.
     pub(crate) nodes: BTreeSet<IpAddr>,
+    /// The ports that are published on every worker.
+    pub(crate) ingress_ports: BTreeSet<HostPort>,
+    /// The ports on cluster hosts that the services on this node may connect to.
+    pub(crate) host_port_grants: Vec<HostPortGrant>,
     /// The routes of each local task.
     pub(crate) local_tasks: BTreeMap<TaskId, TaskRoutes>,
     /// The tasks on other nodes to which the published ports of this node route.
@@ -374,10 +374,16 @@ impl RoutingTable {
         let routes_by_task: BTreeMap<_, _> = tasks.iter().filter_map(task_routes).collect();
         let nodes = published.iter().flat_map(|published| &published.nodes);
         let published = published.iter().flat_map(|published| &published.services);
+        let ingress_ports = published.clone().flat_map(|service| &service.ports);
+        let ingress_ports =
+            ingress_ports.filter_map(|port| Some(HostPort::new(port.host.try_into().ok()?, port.udp)));
+        let host_port_grants = upstreams.iter().flat_map(|upstreams| &upstreams.host_ports);
         let published = published.flat_map(|service| parse_endpoints(&service.tasks));
         Self {
             services,
             nodes: nodes.filter_map(|address| address.parse().ok()).collect(),
+            ingress_ports: ingress_ports.collect(),
+            host_port_grants: host_port_grants.cloned().collect(),
             ingress_tasks: published
                 .map(|(task, ..)| task)
                 .filter(|task| !routes_by_task.contains_key(task))
@@ -611,6 +617,7 @@ mod tests {
             ]
             .into(),
             ingress_tasks: BTreeSet::new(),
+            ..Default::default()
         }
     }
 

@@ -1,13 +1,14 @@
-//! Statistics of the traffic that this node has allowed or denied since the proxy started: source,
+//! Statistics of the traffic that this node has allowed, denied or failed to deliver since the proxy started: source,
 //! destination, count and duration.
 
 use crate::routing_table::TaskRoutes;
 use bulkhead_launcher_protocol::message::{DeniedTraffic, NetworkDestination};
 use bulkhead_platform::sync::lock;
-use bulkhead_proto::wire::TrafficStats;
+use bulkhead_proto::wire::{DenialReason, TrafficStats};
 use bulkhead_proto::{TaskId, limits, policy};
 use std::collections::BTreeMap;
-use std::net::Ipv4Addr;
+use std::io;
+use std::net::{Ipv4Addr, SocketAddrV4};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::time::Instant;
@@ -47,6 +48,29 @@ impl ServiceGraphEdge {
         Self {
             request,
             ..self.clone()
+        }
+    }
+}
+
+/// The reason why a task's connection or UDP flow did not reach its destination.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum ConnectError {
+    #[error("denied by policy")]
+    Denied(DenialReason),
+    /// The traffic is allowed, but the destination refused it or was unreachable.
+    #[error(transparent)]
+    Failed(#[from] io::Error),
+}
+
+impl ConnectError {
+    /// The error for traffic that no rule allows.
+    pub(crate) const NOT_ALLOWED: Self = Self::Denied(DenialReason::Unspecified);
+
+    /// Converts the error of a connection to a replica.
+    pub(crate) fn of_replica(kind: io::ErrorKind) -> Self {
+        match kind {
+            io::ErrorKind::PermissionDenied => Self::NOT_ALLOWED,
+            kind => Self::Failed(kind.into()),
         }
     }
 }
@@ -150,8 +174,34 @@ impl TrafficCounters {
         });
     }
 
-    /// Records the kernel's cumulative denial counters for a task.
-    pub(crate) fn record_kernel_denials(&self, task: TaskId, routes: &TaskRoutes, denials: &[DeniedTraffic]) {
+    /// Records connections or datagrams that were allowed, but did not reach their destination.
+    pub(crate) fn record_failed(&self, edge: &ServiceGraphEdge, failed: u64) {
+        self.update(edge, |count| {
+            count.stats.failed += failed;
+            count.last_seen = Some(Instant::now());
+        });
+    }
+
+    /// Records one connection or UDP flow as denied or failed.
+    pub(crate) fn record_error(&self, edge: &ServiceGraphEdge, error: &ConnectError) {
+        match error {
+            ConnectError::Denied(reason) => {
+                self.record_denied(edge, 1, "");
+                self.update(edge, |count| count.stats.set_denial_reason(*reason));
+            }
+            ConnectError::Failed(_) => self.record_failed(edge, 1),
+        }
+    }
+
+    /// Records the kernel's cumulative denial counters for a task. The kernel also rejects datagrams to a service
+    /// without replicas. These count as failed if `is_allowed` returns true for their destination.
+    pub(crate) fn record_kernel_denials(
+        &self,
+        task: TaskId,
+        routes: &TaskRoutes,
+        denials: &[DeniedTraffic],
+        is_allowed: impl Fn(SocketAddrV4) -> bool,
+    ) {
         let now = denials
             .iter()
             .map(|denial| ((denial.destination, denial.datagrams), denial.count));
@@ -176,7 +226,11 @@ impl TrafficCounters {
                         String::new()
                     },
                 };
-                self.record_denied(&edge, new, "");
+                if is_allowed(SocketAddrV4::new(denial.destination.address, edge.port)) {
+                    self.record_failed(&edge, new);
+                } else {
+                    self.record_denied(&edge, new, "");
+                }
             }
         }
     }
@@ -257,6 +311,24 @@ mod tests {
     }
 
     #[test]
+    fn refused_connection_counts_as_failed_and_not_as_denied() {
+        let counters = TrafficCounters::default();
+        for error in [
+            ConnectError::of_replica(io::ErrorKind::ConnectionRefused),
+            ConnectError::of_replica(io::ErrorKind::TimedOut),
+            ConnectError::of_replica(io::ErrorKind::PermissionDenied),
+            // The host's firewall is not a policy of the cluster.
+            io::Error::from(io::ErrorKind::PermissionDenied).into(),
+            ConnectError::Denied(DenialReason::ClusterHost),
+        ] {
+            counters.record_error(&edge(""), &error);
+        }
+        let stats = &counters.snapshot()[0];
+        assert_eq!((stats.allowed, stats.denied, stats.failed), (0, 2, 3));
+        assert_eq!(stats.denial_reason(), DenialReason::ClusterHost);
+    }
+
+    #[test]
     fn traffic_stats_limit_the_number_of_request_patterns_per_source() {
         let counters = TrafficCounters::default();
         for n in 0..10 * MAX_REQUEST_PATTERNS {
@@ -284,12 +356,14 @@ mod tests {
             count,
         };
         let task = TaskId::from_bytes([1; 16]);
-        counters.record_kernel_denials(task, &task_routes, &[denial(2)]);
-        counters.record_kernel_denials(task, &task_routes, &[denial(3)]);
+        counters.record_kernel_denials(task, &task_routes, &[denial(2)], |_| false);
+        counters.record_kernel_denials(task, &task_routes, &[denial(3)], |_| false);
+        counters.record_kernel_denials(task, &task_routes, &[denial(4)], |_| true);
         let snapshot = counters.snapshot();
         assert_eq!(
             (&*snapshot[0].destination, snapshot[0].port, snapshot[0].denied),
             ("8.8.8.8", 443, 3)
         );
+        assert_eq!(snapshot[0].failed, 1, "the last datagram was allowed");
     }
 }

@@ -5,10 +5,9 @@ use bytes::Bytes;
 use futures::FutureExt as _;
 use nix::libc;
 use nix::sys::socket::{ControlMessageOwned, MsgFlags, SockaddrIn, SockaddrIn6, SockaddrStorage, recvmsg};
-use rustix::net::{SendFlags, sendto};
 use std::collections::BTreeMap;
 use std::io::{self, IoSliceMut};
-use std::net::{SocketAddr, SocketAddrV4, SocketAddrV6};
+use std::net::SocketAddr;
 use std::ops::Bound;
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::sync::Arc;
@@ -33,8 +32,6 @@ const MAX_QUEUED_DATAGRAMS: usize = 64;
 const MAX_QUEUED_BYTES: usize = 8 << 20;
 /// Maximum UDP payload in bytes (over IPv6).
 const MAX_DATAGRAM_SIZE: usize = 65_527;
-/// IP protocol number of UDP.
-const UDP: u8 = 17;
 
 /// One side of a UDP flow.
 pub(crate) trait DatagramEndpoint: Send {
@@ -181,28 +178,6 @@ impl<K: Ord + Copy + Send + 'static> FlowTable<K> {
     }
 }
 
-/// Raw sockets that send replies with an arbitrary source address.
-pub(crate) struct ReplySockets {
-    pub(crate) v4: OwnedFd,
-    pub(crate) v6: Option<OwnedFd>,
-}
-
-impl ReplySockets {
-    /// Sends a UDP reply to an application, with the application's original destination as the source
-    /// address. The reply is dropped if the send buffer is full.
-    pub(crate) fn send(&self, from: SocketAddr, to: SocketAddr, datagram: &[u8]) {
-        let (socket, packet) = match (from, to, &self.v6) {
-            (SocketAddr::V4(from), SocketAddr::V4(to), _) => (&self.v4, packet_v4(from, to, datagram)),
-            (SocketAddr::V6(from), SocketAddr::V6(to), Some(v6)) => (v6, packet_v6(from, to, datagram)),
-            _ => return,
-        };
-        let target = SocketAddr::new(to.ip(), 0); // the header has the port
-        if let Err(error) = sendto(socket, &packet, SendFlags::empty(), &target) {
-            tracing::trace!(%error, "dropped a UDP reply");
-        }
-    }
-}
-
 type SourceAndDestination = Option<(SocketAddr, SocketAddr)>;
 
 /// Receives a task's next datagram, with its source and original destination.
@@ -226,48 +201,4 @@ fn receive_into(socket: i32, buffer: &mut [u8]) -> io::Result<(usize, SourceAndD
         _ => None,
     });
     Ok((received.bytes, from.zip(to)))
-}
-
-/// Builds an IPv4 UDP packet (RFC 791, RFC 768). The kernel fills in the IP checksum, and the UDP checksum is
-/// optional.
-fn packet_v4(from: SocketAddrV4, to: SocketAddrV4, content: &[u8]) -> Vec<u8> {
-    let mut packet = vec![0x45, 0, 0, 0, 0, 0, 0, 0, 64, UDP, 0, 0];
-    packet.extend(from.ip().octets());
-    packet.extend(to.ip().octets());
-    packet.extend(with_udp_header(from.port(), to.port(), content).1);
-    packet
-}
-
-/// Builds an IPv6 UDP packet (RFC 8200). IPv6 has no header checksum, so the UDP checksum is mandatory and
-/// covers the addresses.
-fn packet_v6(from: SocketAddrV6, to: SocketAddrV6, content: &[u8]) -> Vec<u8> {
-    const HEADER: usize = 40;
-    let (length, datagram) = with_udp_header(from.port(), to.port(), content);
-    let [high, low] = length.to_be_bytes();
-    let mut packet = vec![0x60, 0, 0, 0, high, low, UDP, 64];
-    packet.extend(from.ip().octets());
-    packet.extend(to.ip().octets());
-    packet.extend(datagram);
-    // RFC 8200, section 8.1: the sum of both addresses, the length, the protocol, and all of UDP.
-    let (words, rest) = packet[8..].as_chunks::<2>();
-    let last = rest.first().map_or(0, |byte| u32::from(*byte) << 8);
-    let sum = words.iter().map(|word| u32::from(u16::from_be_bytes(*word)));
-    let mut sum = sum.sum::<u32>() + last + u32::from(length) + u32::from(UDP);
-    while sum > 0xffff {
-        sum = (sum & 0xffff) + (sum >> 16);
-    }
-    // Zero would mean "no checksum" (RFC 768).
-    let checksum = match !u16::try_from(sum).expect("it was folded") {
-        0 => u16::MAX,
-        checksum => checksum,
-    };
-    packet[HEADER + 6..HEADER + 8].copy_from_slice(&checksum.to_be_bytes());
-    packet
-}
-
-/// Prepends a UDP header without a checksum to `content`. Returns the total length and the datagram.
-fn with_udp_header(from: u16, to: u16, content: &[u8]) -> (u16, Vec<u8>) {
-    let length = u16::try_from(8 + content.len()).unwrap_or(u16::MAX);
-    let header = [from, to, length, 0].map(u16::to_be_bytes).concat();
-    (length, [&header[..], content].concat())
 }

@@ -140,15 +140,15 @@ pub enum Request {
     },
     /// Requests the sockets through which the proxy handles the traffic of a task with a [`Network`]. Every
     /// request returns the same sockets. Reply: [`Reply::Sockets`], with these sockets in order: the listener
-    /// for outbound connections, the socket that receives DNS queries, and the socket that sends responses
-    /// over IPv4. Two more follow if they exist: the socket that sends responses over IPv6, and the Workload
+    /// for outbound connections, the socket that receives datagrams, and the raw IPv4 socket, which receives
+    /// SYNs and sends from any address. Two more follow if they exist: the raw IPv6 socket, and the Workload
     /// API's Unix listener.
     MeshSockets {
         /// The task's id.
         task: TaskId,
     },
-    /// Sets the destinations that the task may connect to. Connections to them are redirected to the proxy,
-    /// and all other connections are denied. Reply: [`Reply::Done`].
+    /// Sets the destinations to which the task may send datagrams. Those are redirected to the proxy, and all
+    /// other datagrams are denied. Every TCP connection reaches the proxy. Reply: [`Reply::Done`].
     SetDestinations {
         /// The task's id.
         task: TaskId,

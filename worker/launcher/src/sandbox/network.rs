@@ -1,12 +1,13 @@
 //! The network namespace of a task that uses the mesh.
 //!
 //! The namespace has only a loopback interface on which every address is local, so all of the task's traffic
-//! stays inside it. A BPF `sk_lookup` program steers traffic for allowed destinations to one listener, which
-//! is handed to the proxy. All other connections are refused as if nothing were listening. There is no packet
+//! stays inside it. A BPF `sk_lookup` program steers outbound traffic to a listener and a UDP socket, which are
+//! handed to the proxy. Socket filters let the proxy decide whether a TCP handshake completes. There is no packet
 //! filter, no other device and no route out. The setup is complete before the task's command runs.
 
 mod bpf;
 mod netlink;
+mod syn_filter;
 
 pub(crate) use netlink::bring_up_loopback;
 
@@ -16,6 +17,7 @@ use bulkhead_launcher_protocol::message::{DeniedTraffic, LauncherError, Network,
 use nix::sys::socket::setsockopt;
 use nix::sys::socket::sockopt::{Ipv4OrigDstAddr, Ipv6OrigDstAddr};
 use rustix::net::{AddressFamily, SocketFlags, SocketType, bind, ipproto, listen, socket_with, sockopt};
+use socket2::SockRef;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::os::fd::{AsFd, OwnedFd};
@@ -23,14 +25,16 @@ use std::os::fd::{AsFd, OwnedFd};
 /// The address of the listener that receives a task's outbound connections: a loopback address and port that no
 /// application uses.
 const LISTENER_ADDRESS: (Ipv4Addr, u16) = (Ipv4Addr::new(127, 0, 0, 2), 1);
-/// The listen backlog, which holds connections while the proxy restarts.
+/// The maximum number of connections that wait to be accepted.
 const LISTEN_BACKLOG: i32 = 1_024;
+/// The receive buffer of a raw socket, which holds a burst of about 2,000 SYNs.
+const RAW_BUFFER_BYTES: usize = 1 << 20;
 
 /// The mesh sockets and BPF state of a task, kept for as long as the task runs.
 #[derive(Debug)]
 pub(crate) struct TaskNetwork {
     /// The sockets for the proxy, in order: the listener for all outbound TCP connections; the UDP socket for
-    /// all datagrams, such as DNS queries; raw sockets that send responses from the original destination, for
+    /// all datagrams, such as DNS queries; raw sockets that receive SYNs and send from any address, for
     /// IPv4 and, if the kernel has it, IPv6; and the Workload API listener, if any.
     sockets: Vec<OwnedFd>,
     allowed: MappedBpfArray,
@@ -48,7 +52,7 @@ impl TaskNetwork {
         workload_api: Option<OwnedFd>,
     ) -> Result<TaskNetwork, LauncherError> {
         let families = netlink::make_all_local(config.address).step("configure the task's addresses")?;
-        let mut sockets = open_sockets(&families).step("open the task's mesh sockets")?;
+        let mut sockets = open_sockets(config, &families).step("open the task's mesh sockets")?;
         let (allowed, link) =
             attach_bpf_program(config.address, &sockets[..2]).step("attach the task's BPF program")?;
         sockets.extend(workload_api);
@@ -66,7 +70,7 @@ impl TaskNetwork {
         Ok(task_network)
     }
 
-    /// Replaces the set of allowed destinations.
+    /// Replaces the set of allowed UDP destinations.
     pub(crate) fn set_allowed(&self, destinations: &[NetworkDestination]) {
         self.allowed
             .set(&bpf::build_bitmap(destinations.iter().chain([&self.dns_server])));
@@ -95,7 +99,7 @@ pub(crate) fn supported() -> bool {
     loaded.is_ok()
 }
 
-fn open_sockets(families: &[AddressFamily]) -> io::Result<Vec<OwnedFd>> {
+fn open_sockets(config: &Network, families: &[AddressFamily]) -> io::Result<Vec<OwnedFd>> {
     let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
     // One IPv6 socket accepts both IPv4 and IPv6.
     let newest = *families.last().expect("IPv4 is always configured");
@@ -107,6 +111,7 @@ fn open_sockets(families: &[AddressFamily]) -> io::Result<Vec<OwnedFd>> {
     let listener = socket_with(newest, SocketType::STREAM, flags, None)?;
     // Accepted connections use the destination port. SO_REUSEADDR lets the task still listen on that port.
     sockopt::set_socket_reuseaddr(&listener, true)?;
+    SockRef::from(&listener).attach_filter(&syn_filter::for_listener())?;
     bind(&listener, &hidden)?;
     listen(&listener, LISTEN_BACKLOG)?;
     let datagrams = socket_with(newest, SocketType::DGRAM, flags, None)?;
@@ -118,9 +123,33 @@ fn open_sockets(families: &[AddressFamily]) -> io::Result<Vec<OwnedFd>> {
     bind(&datagrams, &hidden)?;
     let mut sockets = vec![listener, datagrams];
     for family in families {
-        sockets.push(socket_with(*family, SocketType::RAW, flags, Some(ipproto::RAW))?);
+        sockets.push(open_raw_socket(config, *family)?);
     }
     Ok(sockets)
+}
+
+/// Opens a raw socket that receives the task's outbound SYNs, and sends packets that include their IP header.
+fn open_raw_socket(config: &Network, family: AddressFamily) -> io::Result<OwnedFd> {
+    let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
+    let socket = socket_with(family, SocketType::RAW, flags, Some(ipproto::TCP))?;
+    let options = SockRef::from(&socket);
+    options.attach_filter(&syn_filter::for_raw_socket(
+        family,
+        config.address,
+        config.dns_server,
+    ))?;
+    options.set_mark(syn_filter::PROXY_MARK)?;
+    if family == AddressFamily::INET {
+        options.set_header_included_v4(true)?;
+        setsockopt(&socket, Ipv4OrigDstAddr, &true)?;
+    } else {
+        options.set_header_included_v6(true)?;
+        setsockopt(&socket, Ipv6OrigDstAddr, &true)?;
+    }
+    // Without CAP_NET_ADMIN on the host, `net.core.rmem_max` limits the size.
+    sockopt::set_socket_recv_buffer_size_force(&socket, RAW_BUFFER_BYTES)
+        .or_else(|_| sockopt::set_socket_recv_buffer_size(&socket, RAW_BUFFER_BYTES))?;
+    Ok(socket)
 }
 
 /// Attaches the BPF program that redirects a task's traffic to the proxy. TCP traffic goes to the first of

@@ -153,9 +153,12 @@ impl Mesh {
             ClientKind::External { port, .. } if !S::UDP => table.ingress_cert(destination_task, port)?,
             ClientKind::External { .. } | ClientKind::HealthCheck | ClientKind::Task(_) => None,
         };
-        let server = S::open(self, destination_task, port, client).await?;
+        let server = S::open(self, destination_task, port, client).await;
+        if server.is_err() && caller.is_none() {
+            self.stats.record_failed(&authorizer.edge, 1);
+        }
         Ok(InboundConnection {
-            server,
+            server: server?,
             authorizer,
             tls: site,
         })

@@ -2,17 +2,20 @@
 //! for each connection.
 //!
 //! Each name gets a virtual address in the task's network, so the destination address identifies the name.
-//! The egress rule applies to the name, whatever it resolves to, except that a name that resolves to a
-//! cluster node is denied.
+//! The egress rule applies to the name, whatever it resolves to, except that `cluster_host` decides about
+//! the addresses of the cluster's own hosts.
 
+use super::cluster_host::{ClusterHosts, EgressRoute, source_address, unspecified_address};
 use crate::address;
 use crate::forward_proxy::ForwardProxy;
 use crate::routing_table::TaskRoutes;
+use crate::stats::ConnectError;
 use bulkhead_platform::sync::lock;
 use bulkhead_proto::egress::{self, Egress, Host};
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use bulkhead_proto::port::HostPort;
+use std::collections::{BTreeMap, VecDeque};
 use std::io;
-use std::net::{IpAddr, Ipv4Addr, SocketAddr, SocketAddrV4, UdpSocket};
+use std::net::{IpAddr, Ipv4Addr, SocketAddrV4};
 use std::sync::Mutex;
 use std::time::Duration;
 use tokio::net::TcpStream;
@@ -88,32 +91,77 @@ impl EgressResolver {
     }
 }
 
-/// Connects to an external host, through the forward proxy if one applies. Never connects to one of the
-/// cluster's `nodes`.
-pub(super) async fn connect(
-    host: &str,
+/// An egress destination that the task may connect to.
+#[derive(Debug)]
+pub(super) struct EgressTarget {
+    host: String,
     port: u16,
-    nodes: &BTreeSet<IpAddr>,
-    forward_proxy: &ForwardProxy,
-) -> io::Result<TcpStream> {
-    let found = resolve_external(host, port, nodes).await;
-    // A name that does not resolve here is left to the forward proxy. A name that resolves to an internal
-    // address is denied.
-    let is_denied = |error: &io::Error| error.kind() == io::ErrorKind::PermissionDenied;
-    if !found.as_ref().is_err_and(is_denied)
-        && let Some(stream) = forward_proxy.connect(host, port).await?
-    {
-        return Ok(configure_stream(stream));
-    }
-    let mut last = io::Error::from(io::ErrorKind::NotFound);
-    for address in found? {
-        match timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await {
-            Ok(Ok(stream)) => return Ok(configure_stream(stream)),
-            Ok(Err(error)) => last = error,
-            Err(_elapsed) => last = io::ErrorKind::TimedOut.into(),
+    /// The addresses that this node has a route to. An error is not final, because a forward proxy may know the host.
+    addresses: io::Result<Vec<IpAddr>>,
+    pub(super) route: EgressRoute,
+}
+
+impl EgressTarget {
+    /// Resolves `host`. Fails if any of its addresses is denied.
+    pub(super) async fn resolve(
+        host: &str,
+        port: HostPort,
+        cluster: &ClusterHosts<'_>,
+    ) -> Result<Self, ConnectError> {
+        let resolved = if host == egress::OWN_HOST {
+            Ok(vec![cluster.own_address()?])
+        } else {
+            let found = bulkhead_platform::net::dial::resolve(&format!("{host}:{}", port.port())).await;
+            let found = found.map_err(io::Error::other);
+            found.map(|found| found.iter().map(|address| address.ip().to_canonical()).collect())
+        };
+        let mut route = EgressRoute::External;
+        let mut routable = Vec::new();
+        for &address in resolved.iter().flatten() {
+            let source = source_address(address).ok();
+            match cluster.route(address, port, source == Some(address)) {
+                Ok(EgressRoute::External) => {}
+                // One published address is enough, because the proxy then connects to none of them.
+                Ok(_) if matches!(route, EgressRoute::Published(_)) => {}
+                Ok(internal) => route = internal,
+                Err(reason) => return Err(ConnectError::Denied(reason)),
+            }
+            // If the kernel did not answer, the address could belong to this host.
+            routable.extend(source.map(|_| address));
         }
+        Ok(Self {
+            host: host.to_owned(),
+            port: port.port(),
+            addresses: resolved.map(|_| routable),
+            route,
+        })
     }
-    Err(last)
+
+    /// Opens a TCP connection. A connection to an external host uses the forward proxy, if one applies.
+    pub(super) async fn connect(self, forward_proxy: &ForwardProxy) -> io::Result<TcpStream> {
+        if self.route == EgressRoute::External
+            && let Some(stream) = forward_proxy.connect(&self.host, self.port).await?
+        {
+            return Ok(configure_stream(stream));
+        }
+        let mut last = io::Error::from(io::ErrorKind::NetworkUnreachable);
+        for address in self.addresses? {
+            match timeout(CONNECT_TIMEOUT, TcpStream::connect((address, self.port))).await {
+                Ok(Ok(stream)) => return Ok(configure_stream(stream)),
+                Ok(Err(error)) => last = error,
+                Err(_elapsed) => last = io::ErrorKind::TimedOut.into(),
+            }
+        }
+        Err(last)
+    }
+
+    /// Connects a UDP socket. Uses the first address, because UDP does not reveal whether an address is reachable.
+    pub(super) async fn connect_udp(self) -> io::Result<tokio::net::UdpSocket> {
+        let address = *self.addresses?.first().ok_or(io::ErrorKind::NetworkUnreachable)?;
+        let socket = tokio::net::UdpSocket::bind((unspecified_address(address), 0)).await?;
+        socket.connect((address, self.port)).await?;
+        Ok(socket)
+    }
 }
 
 /// Enables `TCP_NODELAY` and keepalive.
@@ -123,55 +171,11 @@ fn configure_stream(stream: TcpStream) -> TcpStream {
     stream
 }
 
-/// Connects a UDP socket to an external host. Uses the first address, because UDP does not reveal whether an
-/// address is reachable.
-pub(super) async fn connect_udp(
-    host: &str,
-    port: u16,
-    nodes: &BTreeSet<IpAddr>,
-) -> io::Result<tokio::net::UdpSocket> {
-    let address = resolve_external(host, port, nodes).await?[0];
-    let socket = tokio::net::UdpSocket::bind((unspecified_address(address), 0)).await?;
-    socket.connect(address).await?;
-    Ok(socket)
-}
-
-/// Resolves `host` to at least one external address. Fails if any of its addresses is internal.
-async fn resolve_external(host: &str, port: u16, nodes: &BTreeSet<IpAddr>) -> io::Result<Vec<SocketAddr>> {
-    let found = bulkhead_platform::net::dial::resolve(&format!("{host}:{port}")).await;
-    let found = found.map_err(io::Error::other)?;
-    let is_internal = |address: &SocketAddr| {
-        let ip = address.ip().to_canonical();
-        egress::is_blocked_address(ip) || nodes.contains(&ip) || is_local_address(*address)
-    };
-    let is_external = !found.is_empty() && !found.iter().any(is_internal);
-    let reason = "the host does not resolve to an external address";
-    let denied = || io::Error::new(io::ErrorKind::PermissionDenied, reason);
-    is_external.then_some(found).ok_or_else(denied)
-}
-
-fn unspecified_address(like: SocketAddr) -> IpAddr {
-    match like {
-        SocketAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
-        SocketAddr::V6(_) => std::net::Ipv6Addr::UNSPECIFIED.into(),
-    }
-}
-
-/// Returns whether `address` belongs to this host. The check asks the kernel which source address it would
-/// use to reach `address`, and sends no packet.
-fn is_local_address(address: SocketAddr) -> bool {
-    let from = UdpSocket::bind((unspecified_address(address), 0)).and_then(|socket| {
-        socket.connect(address)?;
-        socket.local_addr()
-    });
-    from.map_or(true, |from| from.ip() == address.ip()) // if unsure, assume that it is local
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::routing_table::Services;
-    use bulkhead_proto::wire::{ServiceSpec, Upstream};
+    use crate::routing_table::{RoutingTable, Services};
+    use bulkhead_proto::wire::{DenialReason, ServiceSpec, Upstream};
 
     fn routes_with_egress(rules: &[&str]) -> TaskRoutes {
         let parse_rule = |text: &&str| text.parse::<Egress>().expect("a valid egress rule").into();
@@ -246,19 +250,18 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn egress_to_node_address_is_denied() {
-        let local_listener = std::net::TcpListener::bind("127.0.0.1:0").expect("a port");
-        let port = local_listener.local_addr().expect("an address").port();
-        let forward_proxy = ForwardProxy::new(Some(&format!("127.0.0.1:{port}")), None);
-        let denial = connect("localhost", port, &BTreeSet::new(), &forward_proxy)
-            .await
-            .expect_err("an internal address");
-        assert_eq!(denial.kind(), io::ErrorKind::PermissionDenied);
-        let node: IpAddr = [192, 0, 2, 1].into();
-        let denial = connect("192.0.2.1", 80, &[node].into(), &forward_proxy)
-            .await
-            .expect_err("a node");
-        assert_eq!(denial.kind(), io::ErrorKind::PermissionDenied);
-        assert!(is_local_address("127.0.0.1:80".parse().expect("an address")));
+    async fn name_that_resolves_to_a_loopback_address_is_denied() {
+        let cluster = ClusterHosts {
+            table: &RoutingTable::default(),
+            service: "web",
+            open_ports: Vec::new(),
+        };
+        let resolved = EgressTarget::resolve("localhost", HostPort::new(80, false), &cluster).await;
+        assert!(
+            matches!(resolved, Err(ConnectError::Denied(DenialReason::BlockedAddress))),
+            "{resolved:?}"
+        );
+        let localhost = IpAddr::from(Ipv4Addr::LOCALHOST);
+        assert_eq!(source_address(localhost).ok(), Some(localhost));
     }
 }

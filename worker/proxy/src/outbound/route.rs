@@ -2,8 +2,9 @@
 
 use crate::address;
 use crate::balancer::{Backend, Balancer};
+use crate::handshake::PendingClient;
 use crate::inbound::authorize::{InboundConnection, TaskSocket, wait_for_table};
-use crate::inbound::connect::{self, ClientKind, StreamEndpoint as _};
+use crate::inbound::connect::{self, ClientKind};
 use crate::mesh::Mesh;
 use crate::tunnel::{CONNECT_TIMEOUT, ConnectionOrigin, LAUNCHER_RESTARTING, TunnelStream, frame_datagrams};
 use crate::udp;
@@ -36,18 +37,23 @@ enum ReplicaConnection<S> {
 
 impl Mesh {
     /// Connects a client to a replica and proxies the traffic until the connection closes or the policy
-    /// denies it. If no replica accepts, resets the client's connection and returns the last error.
+    /// denies it. If no replica accepts, refuses the client's connection and returns the last error.
     pub(crate) async fn proxy_tcp(
         &self,
-        mut client: TcpStream,
+        client: PendingClient,
         from: ConnectionOrigin,
         balancer: &Mutex<Balancer>,
     ) -> Result<(), io::ErrorKind> {
-        let _ = client.set_nodelay(true); // a failure only affects latency
-        let (_lease, connection) = self
-            .pick_replica::<TcpStream>(from, balancer)
-            .await
-            .inspect_err(|_| client.reset())?;
+        let (_lease, connection) = match self.pick_replica::<TcpStream>(from, balancer).await {
+            Ok(picked) => picked,
+            Err(error) => {
+                client.refuse();
+                return Err(error);
+            }
+        };
+        let Some(mut client) = client.accept().await else {
+            return Ok(());
+        };
         match connection {
             ReplicaConnection::Local(inbound) => inbound.proxy(client).await,
             ReplicaConnection::Remote(mut server) => {
@@ -57,20 +63,24 @@ impl Mesh {
         Ok(())
     }
 
-    /// Connects a UDP flow to a replica and relays its datagrams.
+    /// Connects a UDP flow to a replica and relays its datagrams. Fails only if no replica accepts the flow.
     pub(crate) async fn proxy_udp(
         &self,
         mut client: impl udp::DatagramEndpoint,
         from: ConnectionOrigin,
         balancer: &Mutex<Balancer>,
-    ) -> io::Result<()> {
+    ) -> Result<(), io::ErrorKind> {
         let (_lease, connection) = self.pick_replica(from, balancer).await?;
-        match connection {
+        let relayed = match connection {
             ReplicaConnection::Local(inbound) => inbound.relay(&mut client).await,
             ReplicaConnection::Remote(stream) => {
                 udp::relay(&mut client, &mut frame_datagrams(stream), self.revoked(from)).await
             }
+        };
+        if let Err(error) = relayed {
+            tracing::debug!(%error, "UDP flow closed");
         }
+        Ok(())
     }
 
     /// Waits until the policy no longer allows the source task to connect to the destination. This does not
@@ -160,7 +170,7 @@ impl Mesh {
             tried.push(backend);
             last = error.kind();
             match last {
-                io::ErrorKind::ConnectionRefused if replicas == 1 => break, // nothing listens on the port
+                io::ErrorKind::ConnectionRefused if tried.len() >= replicas => break, // no replica listens on the port
                 io::ErrorKind::ConnectionRefused => {}
                 // The replica's node may not have received the policy or the task's certificate yet.
                 _ => sleep(RETRY_DELAY).await,

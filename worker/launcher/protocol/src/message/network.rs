@@ -18,7 +18,7 @@ pub struct Network {
     pub dns_server: Ipv4Addr,
     /// The DNS names and addresses of the task's upstreams, which are the services that it connects to.
     pub names: Vec<(String, Ipv4Addr)>,
-    /// The destinations, in the cluster or external, that are reachable when the task starts.
+    /// The destinations, in the cluster or external, that accept datagrams when the task starts.
     pub open: Vec<NetworkDestination>,
     /// Whether the task needs the service mesh to start, for example because it connects to other services.
     /// The mesh needs a kernel with BPF. Without BPF, a task that does not need the mesh starts with only a

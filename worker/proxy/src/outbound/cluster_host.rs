@@ -1,0 +1,174 @@
+//! Decides how a task reaches an address that one of its egress rules allows. On the cluster's own hosts, a task
+//! reaches only published ports and the ports that an operator has granted.
+
+use crate::ingress::BindAddress;
+use crate::routing_table::RoutingTable;
+use bulkhead_proto::egress::is_blocked_address;
+use bulkhead_proto::port::HostPort;
+use bulkhead_proto::wire::{DenialReason, HostPortGrant};
+use std::io;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, UdpSocket};
+
+/// An address that no host has (RFC 5737), and for which the kernel therefore chooses the default route.
+const UNASSIGNED_ADDRESS: IpAddr = IpAddr::V4(Ipv4Addr::new(192, 0, 2, 0));
+
+/// The way in which a task reaches an egress destination.
+#[derive(Debug, Clone, PartialEq)]
+pub(super) enum EgressRoute {
+    /// The destination is not a host of the cluster.
+    External,
+    /// The destination is a port on a cluster host that this grant allows.
+    Granted(HostPortGrant),
+    /// The destination is a published port. The proxy connects to a replica itself, so that the task cannot reach
+    /// another process that has the port on that host.
+    Published(BindAddress),
+}
+
+/// The view of one service on the hosts of the cluster.
+pub(super) struct ClusterHosts<'a> {
+    pub(super) table: &'a RoutingTable,
+    pub(super) service: &'a str,
+    /// The published ports that are open on this node.
+    pub(super) open_ports: Vec<BindAddress>,
+}
+
+impl ClusterHosts<'_> {
+    /// Returns the route to a port at `address`. `is_own_host` says whether that address belongs to this host.
+    pub(super) fn route(
+        &self,
+        address: IpAddr,
+        port: HostPort,
+        is_own_host: bool,
+    ) -> Result<EgressRoute, DenialReason> {
+        if is_blocked_address(address) {
+            return Err(DenialReason::BlockedAddress);
+        }
+        if !is_own_host && !self.table.nodes.contains(&address) {
+            return Ok(EgressRoute::External);
+        }
+        // A port in host mode leads to other replicas on each host, and this node knows only its own.
+        let is_same_service = is_own_host || self.table.ingress_ports.contains(&port);
+        let listens = |bind: &&BindAddress| {
+            bind.port == port && bind.ip.is_none_or(|ip| ip.is_unspecified() || ip == address)
+        };
+        if is_same_service && let Some(bind) = self.open_ports.iter().find(listens) {
+            return Ok(EgressRoute::Published(*bind));
+        }
+        let allows = |grant: &&HostPortGrant| {
+            let is_granted_host = grant.address.is_empty()
+                || grant.address.parse() == Ok(address)
+                || (is_own_host && grant.is_own_host);
+            grant.service == self.service && grant.port == u32::from(port.port()) && is_granted_host
+        };
+        let grant = self.table.host_port_grants.iter().find(allows);
+        grant
+            .cloned()
+            .map(EgressRoute::Granted)
+            .ok_or(DenialReason::ClusterHost)
+    }
+
+    /// Returns the address at which the other nodes reach this host.
+    pub(super) fn own_address(&self) -> io::Result<IpAddr> {
+        let mut nodes = self.table.nodes.iter().copied();
+        let peer = nodes.find(|node| !is_blocked_address(*node));
+        source_address(peer.unwrap_or(UNASSIGNED_ADDRESS))
+    }
+}
+
+/// Returns the source address that the kernel would use to reach `destination`, which is `destination` itself if it
+/// belongs to this host. No packet is sent.
+pub(super) fn source_address(destination: IpAddr) -> io::Result<IpAddr> {
+    let socket = UdpSocket::bind((unspecified_address(destination), 0))?;
+    socket.connect((destination, 1))?; // the port does not matter
+    Ok(socket.local_addr()?.ip())
+}
+
+/// Returns the unspecified address of the family of `like`.
+pub(super) fn unspecified_address(like: IpAddr) -> IpAddr {
+    match like {
+        IpAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
+        IpAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const OWN_NODE: &str = "192.0.2.1";
+    const OWN_SECOND_ADDRESS: &str = "172.17.0.1";
+    const OTHER_NODE: &str = "192.0.2.2";
+
+    fn ip(text: &str) -> IpAddr {
+        text.parse().expect("an address")
+    }
+
+    /// Returns the kind of route that the service `web` has to a TCP port.
+    fn route(address: &str, port: u16) -> &'static str {
+        let tcp = |port| HostPort::new(port, false);
+        let grant = |service: &str, port, address: &str| HostPortGrant {
+            service: service.into(),
+            port,
+            address: address.into(),
+            is_own_host: address == OWN_NODE,
+        };
+        let table = RoutingTable {
+            nodes: [ip(OWN_NODE), ip(OTHER_NODE)].into(),
+            ingress_ports: [tcp(80), tcp(81)].into(),
+            host_port_grants: vec![
+                grant("web", 5432, ""),
+                grant("web", 6379, OTHER_NODE),
+                grant("web", 3306, OWN_NODE),
+                grant("admin", 22, ""),
+            ],
+            ..Default::default()
+        };
+        let open = [(80, None), (81, Some(ip("127.0.0.1"))), (9100, None)];
+        let hosts = ClusterHosts {
+            table: &table,
+            service: "web",
+            open_ports: open.map(|(port, ip)| BindAddress { port: tcp(port), ip }).into(),
+        };
+        let is_own_host = [OWN_NODE, OWN_SECOND_ADDRESS].contains(&address);
+        match hosts.route(ip(address), tcp(port), is_own_host) {
+            Ok(EgressRoute::External) => "external",
+            Ok(EgressRoute::Granted(_)) => "granted",
+            Ok(EgressRoute::Published(_)) => "published",
+            Err(DenialReason::BlockedAddress) => "blocked",
+            Err(DenialReason::ClusterHost | DenialReason::Unspecified) => "denied",
+        }
+    }
+
+    #[test]
+    fn port_on_a_cluster_host_needs_a_grant_for_that_service_port_and_host() {
+        for (address, port, expected) in [
+            ("198.51.100.7", 22, "external"),
+            (OWN_NODE, 5432, "granted"),
+            (OTHER_NODE, 5432, "granted"),
+            (OTHER_NODE, 6379, "granted"),
+            (OWN_NODE, 6379, "denied"),
+            (OWN_SECOND_ADDRESS, 3306, "granted"),
+            (OTHER_NODE, 3306, "denied"),
+            (OTHER_NODE, 22, "denied"),
+            (OWN_SECOND_ADDRESS, 22, "denied"),
+            ("127.0.0.1", 5432, "blocked"),
+            ("169.254.169.254", 5432, "blocked"),
+        ] {
+            assert_eq!(route(address, port), expected, "{address}:{port}");
+        }
+    }
+
+    #[test]
+    fn published_port_needs_no_grant_unless_it_is_local_to_a_host() {
+        for (address, port, expected) in [
+            (OWN_NODE, 80, "published"),
+            (OTHER_NODE, 80, "published"),
+            ("198.51.100.7", 80, "external"),
+            (OWN_NODE, 81, "denied"),
+            (OWN_NODE, 9100, "published"),
+            (OTHER_NODE, 9100, "denied"),
+        ] {
+            assert_eq!(route(address, port), expected, "{address}:{port}");
+        }
+    }
+}
