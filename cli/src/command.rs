@@ -80,7 +80,7 @@ enum RootCommand {
     /// Manage configuration files for services
     #[command(subcommand)]
     Config(config::ConfigCommand),
-    /// Grant services access to bind mounts, devices or the host network
+    /// Grant services access to bind mounts, devices, host ports or the host network
     #[command(subcommand)]
     Grant(grant::GrantCommand),
     /// Manage volumes

@@ -7,6 +7,7 @@ pub mod assignments;
 pub mod endpoints;
 pub mod execs;
 mod heartbeats;
+mod host_ports;
 pub(crate) mod liveness;
 pub(crate) mod ownership;
 pub(crate) mod published;

@@ -1,10 +1,12 @@
 //! `explain`: shows which scheduler filters reject each node, and suggests the smallest fix.
 
-use bulkhead_proto::wire::{ExplainRequest, ExplainResponse, Task, UpstreamCheck};
+use bulkhead_compose::value::service::egress_text;
+use bulkhead_proto::wire::{Egress, ExplainRequest, ExplainResponse, Task, UpstreamCheck};
 use serde_json::{Value, json};
 
 use crate::app::CliInvocation;
 use crate::client::connection::Control;
+use crate::commands::traffic::fetch_denial_hints;
 use crate::error::CliError;
 use crate::output::{lines, table, text};
 use crate::resource::PrintableObject as _;
@@ -18,9 +20,31 @@ pub(crate) async fn run(app: &mut CliInvocation<'_>, service: String, task: Stri
     } else {
         format!("service {service}")
     };
-    let request = ExplainRequest { service, task };
-    let response = app.connect()?.query(&subject, request, Control::explain).await?;
-    app.show(|| format_explanation(&response), || json(&response))
+    let request = ExplainRequest {
+        service: service.clone(),
+        task,
+    };
+    let mut connection = app.connect()?;
+    let response = connection.query(&subject, request, Control::explain).await?;
+    let mut traffic = Vec::new();
+    if !service.is_empty() {
+        traffic.push(format_egress(&response.egress));
+        traffic.extend(fetch_denial_hints(&mut connection, &service).await);
+    }
+    app.show(
+        || format_explanation(&response) + &lines(&traffic),
+        || json(&response),
+    )
+}
+
+fn format_egress(rules: &[Egress]) -> String {
+    if rules.is_empty() {
+        return "egress: blocked; to allow a destination, add `x-egress: [HOST:PORT]` to the stack file, or use --egress".into();
+    }
+    format!(
+        "egress: {}",
+        Vec::from_iter(rules.iter().map(egress_text)).join(", ")
+    )
 }
 
 /// Formats a scheduling explanation as text: whether the task can be placed, a table of nodes, and a
@@ -106,6 +130,7 @@ fn json(response: &ExplainResponse) -> Value {
             "service": check.service, "port": check.port, "ready_tasks": check.ready_tasks, "denial_reason": check.denial_reason, "fix": check.fix,
             "permissions": policy_file::json(&check.permissions),
         })).collect::<Vec<_>>(),
+        "egress": response.egress.iter().map(egress_text).collect::<Vec<_>>(),
         "pending": response.pending.iter().filter_map(|item| Some(item.of::<Task>()?.json(item))).collect::<Vec<_>>(),
     })
 }

@@ -1,5 +1,6 @@
-//! `grant`: gives services access to directories, devices or the network of their hosts.
+//! `grant`: gives services access to directories, devices, the network or single ports of the cluster's hosts.
 
+use std::num::NonZeroU16;
 use std::time::Duration;
 
 use bulkhead_proto::grant::is_device;
@@ -20,7 +21,9 @@ use crate::resource::{self, PrintableObject, RemovalOutput};
 #[command(
     after_help = "Host access requires two permissions: an entry in the host's /etc/bulkhead/allowlist, which the \
      launcher reads and which cannot be changed remotely, and a grant for the service. When a grant \
-     expires or is revoked, the service's tasks are stopped and do not restart without a new grant."
+     expires or is revoked, the service's tasks are stopped and do not restart without a new grant.\n\n\
+     A host port needs the grant and an egress rule, but no allowlist entry. When its grant ends, the \
+     connections are closed and the tasks keep running."
 )]
 pub(crate) enum GrantCommand {
     /// Grant host access to a service or to all services of a stack
@@ -52,16 +55,19 @@ enum GrantKind {
     Device,
     /// The host's network
     HostNetwork,
+    /// One TCP and UDP port on a host of the cluster, for the service's egress rules
+    HostPort,
 }
 
 /// Flags of `grant create`.
 #[derive(Debug, Args)]
 pub(crate) struct CreateGrantArgs {
     /// Kind of access to grant
-    #[arg(value_name = "bind-mount|device|host-network")]
+    #[arg(value_name = "bind-mount|device|host-network|host-port")]
     what: GrantKind,
-    /// Absolute path of a directory or device on the host, like /srv/media
-    path: Option<String>,
+    /// Absolute path of a directory or device on the host, like /srv/media, or a port, like 5432
+    #[arg(value_name = "PATH|PORT")]
+    resource: Option<String>,
     /// Grant access to all services of this stack
     #[arg(long, required_unless_present = "service", conflicts_with = "service")]
     stack: Option<String>,
@@ -71,7 +77,7 @@ pub(crate) struct CreateGrantArgs {
     /// Grant read-only access
     #[arg(long)]
     read_only: bool,
-    /// Limit the grant to this node [default: every node whose allowlist permits it]
+    /// Limit the grant to the host of this node [default: every node whose allowlist permits it]
     #[arg(long)]
     node: Option<String>,
     /// Reason for the grant, stored with it
@@ -100,28 +106,38 @@ pub(crate) async fn run(command: GrantCommand, app: &mut CliInvocation<'_>) -> R
     }
 }
 
-async fn create(args: CreateGrantArgs, app: &mut CliInvocation<'_>) -> Result<(), CliError> {
-    let host_network = matches!(args.what, GrantKind::HostNetwork);
-    let path = args.path.unwrap_or_default();
-    if path.is_empty() != host_network || matches!(args.what, GrantKind::Device) != is_device(&path) {
-        let reason =
-            "bind-mount needs a path, device needs a path under /dev/, and host-network takes no path";
-        let help = "use 'bind-mount /srv/media', 'device /dev/ttyUSB0' or 'host-network'";
-        return Err(CliError::new(Code::BadField, "grant", reason, help));
+/// Returns a grant in which only the resource is set, or `None` if the argument does not fit the kind.
+fn parse_resource(kind: GrantKind, argument: Option<String>) -> Option<Grant> {
+    let mut grant = Grant::default();
+    match kind {
+        GrantKind::BindMount => {
+            grant.host_path = argument.filter(|path| !path.is_empty() && !is_device(path))?
+        }
+        GrantKind::Device => grant.host_path = argument.filter(|path| is_device(path))?,
+        GrantKind::HostNetwork => grant.host_network = argument.is_none().then_some(true)?,
+        GrantKind::HostPort => grant.host_port = argument?.parse::<NonZeroU16>().ok()?.get().into(),
     }
+    Some(grant)
+}
+
+async fn create(args: CreateGrantArgs, app: &mut CliInvocation<'_>) -> Result<(), CliError> {
+    let Some(resource) = parse_resource(args.what, args.resource) else {
+        let reason = "bind-mount needs a path, device needs a path under /dev/, host-port needs a port, and \
+             host-network takes no path";
+        let help = "use 'bind-mount /srv/media', 'device /dev/ttyUSB0', 'host-port 5432' or 'host-network'";
+        return Err(CliError::new(Code::BadField, "grant", reason, help));
+    };
     let request = CreateGrantRequest {
         request_id: text::new_id().to_vec(),
         node: args.node.unwrap_or_default(),
         ttl_ms: args.ttl.map_or(0, quantity::in_millis),
         grant: Some(Grant {
             id: text::new_id().to_vec(),
-            host_path: path,
-            host_network,
             read_only: args.read_only,
             stack: args.stack.unwrap_or_default(),
             service: args.service.unwrap_or_default(),
             reason: args.reason,
-            ..Grant::default()
+            ..resource
         }),
     };
     let mut connection = app.connect()?;
@@ -139,6 +155,7 @@ impl PrintableObject for Grant {
         vec![
             app.id_cell(&text::id(&self.id)),
             match (self.host_network, is_device(&self.host_path)) {
+                _ if self.host_port != 0 => format!("host-port {}", self.host_port),
                 (true, _) => "host-network".to_owned(),
                 (false, true) => format!("device {}{read_only}", self.host_path),
                 (false, false) => format!("bind-mount {}{read_only}", self.host_path),
@@ -164,6 +181,7 @@ impl PrintableObject for Grant {
             "id": text::id(&self.id),
             "host_path": self.host_path,
             "host_network": self.host_network,
+            "host_port": (self.host_port != 0).then_some(self.host_port),
             "read_only": self.read_only,
             "stack": self.stack,
             "service": self.service,

@@ -1,4 +1,4 @@
-//! `traffic`: shows the traffic between services, including what was denied.
+//! `traffic`: shows the traffic between services, including what was denied and what failed.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -8,12 +8,17 @@ use clap::Args;
 use serde_json::{Value, json};
 
 use crate::app::CliInvocation;
-use crate::client::connection::Control;
+use crate::client::connection::{ApiConnection, Control};
 use crate::error::{CliError, Exit};
 use crate::output::{FilterArgs, ListingRow, ObjectListing, text};
+use crate::view::spec::format_service_port;
 
 /// Poll interval for `--live`.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
+/// Time limit for fetching the hints that another command prints in addition to its result.
+const HINTS_TIMEOUT: Duration = Duration::from_secs(3);
+/// Maximum number of hints that a command prints.
+const MAX_HINTS: usize = 10;
 /// The source label for external clients.
 const OUTSIDE: &str = "(outside)";
 
@@ -55,7 +60,12 @@ pub(crate) async fn run(options: TrafficOptions, app: &mut CliInvocation<'_>) ->
             app.print(&dot(&response.stats))?;
             return Ok(Exit::Done);
         }
-        let counts = |stats: &TrafficStats| (stats_key(stats), [stats.allowed, stats.denied, stats.unlisted]);
+        let counts = |stats: &TrafficStats| {
+            (
+                stats_key(stats),
+                [stats.allowed, stats.denied, stats.failed, stats.unlisted],
+            )
+        };
         let now = response.stats.iter().map(counts).collect();
         if options.live && !before.is_empty() {
             let new = response
@@ -73,6 +83,7 @@ pub(crate) async fn run(options: TrafficOptions, app: &mut CliInvocation<'_>) ->
                     "ALLOWED",
                     "OPEN",
                     "DENIED",
+                    "FAILED",
                     "DURATION",
                     "LAST SEEN",
                 ],
@@ -80,6 +91,9 @@ pub(crate) async fn run(options: TrafficOptions, app: &mut CliInvocation<'_>) ->
                 rows: response.stats.iter().map(row).collect(),
             };
             app.list(listing, &options.filters)?;
+            for hint in format_hints(response.stats) {
+                app.info(&hint);
+            }
         }
         if !options.live {
             return Ok(Exit::Done);
@@ -105,6 +119,34 @@ pub(crate) async fn fetch_stats(
         .await
 }
 
+/// Returns how to allow the traffic from `service` that was denied. Returns no hints if the statistics are unavailable.
+pub(crate) async fn fetch_denial_hints(connection: &mut ApiConnection, service: &str) -> Vec<String> {
+    let request = GetTrafficStatsRequest {
+        service: service.into(),
+    };
+    let response = connection.query("traffic", request, Control::get_traffic_stats);
+    let Ok(Ok(mut response)) = tokio::time::timeout(HINTS_TIMEOUT, response).await else {
+        return Vec::new();
+    };
+    response.stats.retain(|stats| stats.source == service);
+    format_hints(response.stats)
+}
+
+/// Formats the hints of the most recently denied traffic.
+fn format_hints(mut entries: Vec<TrafficStats>) -> Vec<String> {
+    entries.retain(|stats| !stats.hint.is_empty());
+    entries.sort_by_key(|stats| stats.last_ms_ago);
+    let format = |stats: &TrafficStats| {
+        format!(
+            "denied: {} -> {}: {}",
+            stats.source,
+            destination_label(stats),
+            stats.hint
+        )
+    };
+    entries.iter().take(MAX_HINTS).map(format).collect()
+}
+
 type StatsKey = (String, String, u32, String);
 
 fn stats_key(stats: &TrafficStats) -> StatsKey {
@@ -118,18 +160,28 @@ fn stats_key(stats: &TrafficStats) -> StatsKey {
 
 /// Returns the increase of an entry's counters since the previous poll, or `None` if there was no new
 /// traffic.
-fn delta_since(before: &BTreeMap<StatsKey, [u64; 3]>, mut stats: TrafficStats) -> Option<TrafficStats> {
+fn delta_since(before: &BTreeMap<StatsKey, [u64; 4]>, mut stats: TrafficStats) -> Option<TrafficStats> {
     let known = before.get(&stats_key(&stats)).copied().unwrap_or_default();
-    let counts = [&mut stats.allowed, &mut stats.denied, &mut stats.unlisted];
+    let counts = [
+        &mut stats.allowed,
+        &mut stats.denied,
+        &mut stats.failed,
+        &mut stats.unlisted,
+    ];
     for (count, known) in counts.into_iter().zip(known) {
         // A proxy restart resets its counters.
         *count = count.checked_sub(known).unwrap_or(*count);
     }
-    (stats.allowed + stats.denied > 0).then_some(stats)
+    (stats.allowed + stats.denied + stats.failed > 0).then_some(stats)
 }
 
 fn source_label(stats: &TrafficStats) -> &str {
     text::or(&stats.source, OUTSIDE)
+}
+
+/// Returns the destination with its port. A DNS query has none.
+fn destination_label(stats: &TrafficStats) -> String {
+    format_service_port(&stats.destination, stats.port)
 }
 
 fn row(stats: &TrafficStats) -> ListingRow {
@@ -139,14 +191,15 @@ fn row(stats: &TrafficStats) -> ListingRow {
     };
     let duration = mean_duration_ms(stats).map_or_else(|| "-".into(), |millis| format!("{millis} ms"));
     ListingRow {
-        id: format!("{} {}:{}", source_label(stats), stats.destination, stats.port),
+        id: format!("{} {}", source_label(stats), destination_label(stats)),
         cells: vec![
             source_label(stats).to_owned(),
-            format!("{}:{}", stats.destination, stats.port),
+            destination_label(stats),
             text::or_dash(&stats.request),
             stats.allowed.to_string(),
             stats.open.to_string(),
             denied,
+            stats.failed.to_string(),
             duration,
             format!(
                 "{} ago",
@@ -166,8 +219,9 @@ fn mean_duration_ms(stats: &TrafficStats) -> Option<u64> {
 fn json(stats: &TrafficStats) -> Value {
     json!({
         "from": source_label(stats), "to": stats.destination, "port": stats.port, "request": stats.request,
-        "allowed": stats.allowed, "denied": stats.denied, "would_be_denied": stats.unlisted, "open": stats.open,
+        "allowed": stats.allowed, "denied": stats.denied, "failed": stats.failed, "would_be_denied": stats.unlisted, "open": stats.open,
         "mean_ms": mean_duration_ms(stats), "last_ms_ago": stats.last_ms_ago, "reference": stats.reference,
+        "hint": stats.hint,
     })
 }
 
@@ -234,7 +288,7 @@ digraph traffic {
 
     #[test]
     fn live_traffic_view_shows_counter_increases_since_previous_poll() {
-        let before = [(stats_key(&entry("", "web", 0, 0)), [7, 1, 0])].into();
+        let before = [(stats_key(&entry("", "web", 0, 0)), [7, 1, 0, 0])].into();
         assert_eq!(delta_since(&before, entry("", "web", 7, 1)), None);
         assert_eq!(
             delta_since(&before, entry("", "web", 9, 1)).map(|stats| stats.allowed),
@@ -251,12 +305,13 @@ digraph traffic {
     fn traffic_table_row_shows_mean_duration() {
         let row = row(&TrafficStats {
             unlisted: 2,
+            failed: 5,
             open: 1,
             ..entry("web", "api", 4, 0)
         });
         assert_eq!(
-            row.cells[..7],
-            ["web", "api:80", "-", "4", "1", "0 (2 if enforced)", "10 ms"]
+            row.cells[..8],
+            ["web", "api:80", "-", "4", "1", "0 (2 if enforced)", "5", "10 ms"]
         );
     }
 }

@@ -13,6 +13,7 @@ mod commit;
 mod configs;
 mod create;
 mod discovery;
+mod egress;
 pub(crate) mod exec;
 mod exposure;
 mod grants;

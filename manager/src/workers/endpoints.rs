@@ -17,7 +17,7 @@ use bulkhead_proto::wire::{
 use bulkhead_proto::{NodeId, TaskId, limits, policy};
 use bulkhead_raft::state::{Key, ObjectDifference, State, StateObject as _, current_spec};
 
-use super::ownership;
+use super::{host_ports, ownership};
 use crate::queries;
 
 /// Maximum number of tasks to scan for a service's endpoints. Larger than the endpoint limit, because most
@@ -37,6 +37,8 @@ pub(crate) fn services_for_node(state: &State, node: NodeId) -> UpstreamServices
         let key = (&task.service_id, task.spec_version);
         specs.entry(key).or_insert(task);
     }
+    let task_specs = specs.values().filter_map(|task| queries::spec_of(state, task));
+    let host_ports = host_ports::for_node(state, node, task_specs);
     let mut services: BTreeMap<&str, ServiceEndpoints> = BTreeMap::new();
     for task in specs.into_values() {
         let (Some(spec), Some(local)) = (
@@ -83,7 +85,7 @@ pub(crate) fn services_for_node(state: &State, node: NodeId) -> UpstreamServices
     }
     UpstreamServices {
         services: services.into_values().collect(),
-        host_ports: Vec::new(),
+        host_ports,
     }
 }
 

@@ -1,5 +1,5 @@
 //! Builds the list that every worker receives: the published ports with their endpoints, and the node
-//! addresses, which tasks may not connect to.
+//! addresses, to which egress is restricted.
 //!
 //! The list is computed once for all workers, and not on every commit, because each task of a starting
 //! service changes it.
@@ -150,7 +150,7 @@ fn build_list(state: &State) -> Published {
     let mut specs = state.services().filter_map(current_spec);
     let has_egress = specs.any(|spec| PublishedPortSpecFields::from_spec(spec).has_egress);
     let nodes: BTreeSet<IpAddr> = if has_egress {
-        state.nodes().filter_map(egress_denied_address).collect()
+        state.nodes().filter_map(host_address).collect()
     } else {
         BTreeSet::new()
     };
@@ -182,9 +182,9 @@ fn entries(state: &State, service: &Service, share: usize) -> impl Iterator<Item
     })
 }
 
-/// Returns the address of a node that egress must not reach. For a worker, this is the source address of its session:
+/// Returns the address of a node's host, which egress reaches only on published and granted ports. For a worker, this is the source address of its session:
 /// with its advertised address, a worker could block every task's connections to a host of its choice.
-fn egress_denied_address(node: &Node) -> Option<IpAddr> {
+pub(crate) fn host_address(node: &Node) -> Option<IpAddr> {
     match &node.session {
         Some(session) => session.address.parse().ok(),
         None => node_ip(node).filter(|_| !node.role().runs_tasks()),
@@ -197,7 +197,7 @@ fn is_published(spec: &ServiceSpec) -> bool {
 
 fn affects_list(state: &State, difference: &ObjectDifference<'_>) -> bool {
     if let Some((old, new)) = difference.of::<Node>() {
-        let at = |node: &Node| (mesh_address(node), node.is_silent(), egress_denied_address(node));
+        let at = |node: &Node| (mesh_address(node), node.is_silent(), host_address(node));
         old.map(at) != new.map(at)
     } else if let Some((old, new)) = difference.of::<Service>() {
         let [old, new] = [old, new].map(|service| service.and_then(current_spec));

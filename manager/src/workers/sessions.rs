@@ -253,6 +253,7 @@ impl WorkerSessionTable {
                 .filter_map(|node| NodeId::try_from(node).ok())
                 .for_each(|node| wake(&node));
             affected.extend(endpoints::affected_services(state, &difference));
+            affected.extend(super::host_ports::affected_services(state, &difference));
             published_cache.observe(state, &difference);
         }
         endpoints::nodes_of(state, &affected).iter().for_each(wake);

@@ -1,7 +1,8 @@
 //! Services connect to each other by name, on one node and across nodes. A client that the upstream does not
 //! allow is denied.
 
-use std::net::UdpSocket;
+use std::io::{Read as _, Write as _};
+use std::net::{TcpListener, UdpSocket};
 use std::process::{Child, Command};
 use std::time::Duration;
 
@@ -35,6 +36,16 @@ fn wait_for_response(cluster: &TestCluster, target: &str, expected: &str) {
     });
 }
 
+/// Returns the numbers of denied and of failed connections from `web` to a destination.
+fn denied_and_failed(cluster: &TestCluster, destination: &str, port: u16) -> (u64, u64) {
+    let rows = cluster.list("traffic web");
+    let row = rows
+        .iter()
+        .find(|row| row["to"] == destination && row["port"] == port && row["request"] == "");
+    let count = |key: &str| row.and_then(|row| row[key].as_u64()).unwrap_or(0);
+    (count("denied"), count("failed"))
+}
+
 #[test]
 fn connections_between_services_require_permission_from_the_destination() {
     if !may_run() {
@@ -50,7 +61,7 @@ fn connections_between_services_require_permission_from_the_destination() {
         .collect();
     // Create the client first: names must resolve before their services run.
     cluster.ok(&format!(
-        "service create -d --name web --publish 8080:80 --upstream near,far:80,shut,nosuch --constraint node.id=={} web:1",
+        "service create -d --name web --publish 8080:80 --upstream near,far:80,far:82,shut,nosuch --constraint node.id=={} web:1",
         ids[0]
     ));
     cluster.until_running("web", 1);
@@ -67,16 +78,18 @@ fn connections_between_services_require_permission_from_the_destination() {
     for (target, why) in [
         ("far:81/health", "a port that the client did not declare"),
         ("near:81/health", "a port without a listener"),
+        ("far:82/health", "a port without a listener on another node"),
         ("shut:80/health", "a service that does not allow the client"),
         ("nosuch:80/health", "a service that does not exist"),
         ("10.72.9.9:80/health", "an unassigned address"),
     ] {
-        let response = call(&cluster, target);
-        assert!(
-            response == "connection refused" || response == "connection reset",
-            "{why}: {response}"
-        );
+        assert_eq!(call(&cluster, target), "connection refused", "{why}");
     }
+    assert_eq!(denied_and_failed(&cluster, "far", 81), (1, 0));
+    assert_eq!(denied_and_failed(&cluster, "far", 82), (0, 1));
+    assert_eq!(denied_and_failed(&cluster, "near", 81), (0, 1));
+    let explained = cluster.ok("service explain web");
+    assert!(explained.contains("denied: web -> shut:80"), "{explained}");
     // The upstream application sees the client's own address.
     let (near, far) = (call(&cluster, "near:80/caller"), call(&cluster, "far:80/caller"));
     assert!(near == far && near.starts_with("10."), "{near} and {far}");
@@ -91,6 +104,7 @@ fn connections_between_services_require_permission_from_the_destination() {
         send_udp(&cluster, &format!("{twin}:80/hi")),
         format!("hi from {near}")
     );
+    assert_eq!(call(&cluster, &format!("{twin}:82/")), "connection refused");
     let other = call(&cluster, "2001:db8::1:80/health");
     assert_eq!(other, "connection refused", "an undeclared external destination");
     assert_eq!(send_udp(&cluster, "shut:80/hi"), "connection refused");
@@ -429,8 +443,12 @@ fn egress_is_limited_to_declared_destinations() {
     let host = ExternalHost::create(&cluster);
     let at = &host.address;
     let own = cluster.address("worker-1");
+    // The other end of the veth pair belongs to the worker's host.
+    let own_host = format!("{}1", at.trim_end_matches('2'));
+    let server = TcpListener::bind((&*own_host, 0)).expect("a port");
+    let port = server.local_addr().expect("an address").port();
     cluster.ok(&format!(
-        "service create -d --name web --publish 8080:80 --egress {at}:80,*:81 web:1"
+        "service create -d --name web --publish 8080:80 --egress {at}:80,*:81,*:8080,*:{port} web:1"
     ));
     cluster.until_running("web", 1);
     wait_for_response(&cluster, &format!("{at}:80/health"), "ok");
@@ -439,15 +457,38 @@ fn egress_is_limited_to_declared_destinations() {
         (format!("{at}:443/"), "an undeclared port"),
         (format!("{at}:81/"), "a port without a listener"),
         (format!("{own}:81/"), "a node"),
+        (format!("{own_host}:{port}/"), "a host port without a grant"),
         ("169.254.169.254:81/".to_owned(), "the cloud metadata service"),
         ("localhost:8080/".to_owned(), "the task's own loopback"),
     ] {
-        let response = call(&cluster, &to);
-        assert!(
-            response == "connection refused" || response == "connection reset",
-            "{why}: {response}"
-        );
+        assert_eq!(call(&cluster, &to), "connection refused", "{why}");
     }
+    assert_eq!(denied_and_failed(&cluster, at, 443), (1, 0));
+    assert_eq!(denied_and_failed(&cluster, at, 81), (0, 1));
+    let explained = cluster.ok("service explain web");
+    for hint in [
+        format!("--egress-add {at}:443"),
+        format!("grant create host-port {port} --service web"),
+    ] {
+        assert!(explained.contains(&hint), "{explained}");
+    }
+
+    // A published port needs no grant, and any other port on the host does.
+    assert_eq!(call(&cluster, &format!("{own_host}:8080/health")), "ok");
+    std::thread::spawn(move || {
+        for mut stream in server.incoming().flatten() {
+            let _ = stream
+                .read(&mut [0; 1_024])
+                .and_then(|_| stream.write_all(b"host\n"));
+        }
+    });
+    let grant = cluster.ok(&format!(
+        "grant create host-port {port} --service web --node worker-1"
+    ));
+    wait_for_response(&cluster, &format!("{own_host}:{port}/"), "host");
+    cluster.ok(&format!("grant rm {}", grant.trim()));
+    wait_for_response(&cluster, &format!("{own_host}:{port}/"), "connection refused");
+
     cluster.ok(&format!("service update --egress-rm {at}:80 web"));
     wait_for_response(&cluster, &format!("{at}:80/health"), "connection refused");
 }

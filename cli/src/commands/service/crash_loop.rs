@@ -9,6 +9,7 @@ use bulkhead_proto::wire::{ListItem, LogsRequest, ServiceSpec, Task, TaskState};
 use tokio::time::timeout;
 
 use crate::client::connection::{ApiConnection, Control};
+use crate::commands::traffic::fetch_denial_hints;
 use crate::error::{CliError, Code};
 use crate::output::{ProgressDisplay, text};
 use crate::view::task;
@@ -113,6 +114,9 @@ impl LastReplicaExit<'_> {
         let _late = timeout(LOG_TAIL_TIMEOUT, last_lines(connection, &task.id, &mut lines)).await;
         if !lines.is_empty() {
             progress.note(&format!("last log lines of {title}:\n  {}", lines.join("\n  ")));
+        }
+        for hint in fetch_denial_hints(connection, service).await {
+            progress.note(&hint);
         }
         let subject = format!("service {service}");
         CliError::new(Code::CrashLoop, subject, self.reason(), self.help(service))

@@ -1,7 +1,7 @@
-//! Grants: each lets a stack or a service use a host path, a device or the host network, and records who
+//! Grants: each lets a stack or a service use a host path, a device, the host network or a host port, and records who
 //! allowed it, why and until when.
 
-use bulkhead_proto::grant::{HostAccess, command, covers, missing};
+use bulkhead_proto::grant::{HostAccess, command, covers, covers_egress, missing};
 use bulkhead_proto::text::is_printable;
 use bulkhead_proto::wire::{CreateGrantRequest, Grant, Node, Service, ServiceSpec};
 use bulkhead_proto::{Code, limits};
@@ -18,16 +18,11 @@ pub(super) fn id(request: &CreateGrantRequest) -> &[u8] {
     request.grant.as_ref().map_or(&[], |grant| &grant.id)
 }
 
-/// Plans the creation of a grant, which permits access to a host path or the host network. The caller becomes
+/// Plans the creation of a grant, which permits access to a host path, the host network or a host port. The caller becomes
 /// the owner of the grant.
 pub(super) fn create(state: &State, request: &CreateGrantRequest, now_ms: i64) -> Result<Plan, Status> {
     let requested = request.grant.clone().unwrap_or_default();
-    let is_network = requested.host_network && requested.host_path.is_empty() && !requested.read_only;
-    if !is_network && (requested.host_network || !is_host_path(&requested.host_path)) {
-        let why = "not a normalized absolute path such as /srv/media; a grant is either for one host path or for \
-         the host network";
-        return Err(check::invalid("host path", why));
-    }
+    check_resource(&requested)?;
     match (&*requested.stack, &*requested.service) {
         ("", "") => {
             return Err(check::invalid(
@@ -52,7 +47,7 @@ pub(super) fn create(state: &State, request: &CreateGrantRequest, now_ms: i64) -
         return Err(check::invalid("reason", &why));
     }
     let node = find_if_named::<Node>(state, &request.node)?;
-    if node.is_some_and(|node| !node.role().runs_tasks()) {
+    if requested.host_port == 0 && node.is_some_and(|node| !node.role().runs_tasks()) {
         return Err(check::invalid("node", "tasks run on workers only"));
     }
     let ttl = i64::try_from(request.ttl_ms).unwrap_or(i64::MAX);
@@ -64,9 +59,26 @@ pub(super) fn create(state: &State, request: &CreateGrantRequest, now_ms: i64) -
     Ok(Plan::about(&grant.id).create(grant.clone()))
 }
 
+/// Checks that a grant names exactly one valid resource.
+fn check_resource(grant: &Grant) -> Result<(), Status> {
+    let has_path = !grant.host_path.is_empty() || grant.read_only;
+    match (has_path, grant.host_network, grant.host_port) {
+        (false, true, 0) | (false, false, 1..=65_535) => Ok(()),
+        (false, false, 65_536..) => Err(check::invalid("host port", "not a port from 1 to 65535")),
+        (_, false, 0) if is_host_path(&grant.host_path) => Ok(()),
+        _ => {
+            let why = "not a normalized absolute path such as /srv/media; a grant is for one host path, one host \
+             port or the host network";
+            Err(check::invalid("host path", why))
+        }
+    }
+}
+
 /// Returns the services that use a grant.
 pub(super) fn services<'a>(state: &'a State, grant: &'a Grant) -> impl Iterator<Item = &'a Service> {
-    let uses = |spec: &ServiceSpec| HostAccess::of(spec).any(|resource| covers(grant, spec, resource));
+    let uses = |spec: &ServiceSpec| {
+        covers_egress(grant, spec) || HostAccess::of(spec).any(|resource| covers(grant, spec, resource))
+    };
     state
         .services()
         .filter(move |service| current_spec(service).is_some_and(uses))
@@ -166,6 +178,11 @@ mod tests {
         assert_rejected(
             |_, grant| grant.host_path = "/srv/../etc".into(),
             "not a normalized absolute path",
+        );
+        assert_rejected(|_, grant| grant.host_port = 5432, "one host path, one host port");
+        assert_rejected(
+            |_, grant| (grant.host_path, grant.read_only, grant.host_port) = (String::new(), false, 65_536),
+            "not a port",
         );
         assert_rejected(|_, grant| grant.service.clear(), "for a stack or a service");
         assert_rejected(|_, grant| grant.stack = "media".into(), "not for both");

@@ -14,7 +14,7 @@ use tonic::Status;
 
 use super::change::{Plan, conflict_error, new_id};
 use super::object::{StateObject, current_spec, find, label};
-use super::{check, grants, networks};
+use super::{check, egress, grants, networks};
 use crate::controllers::orchestrator::cron;
 use crate::controllers::orchestrator::revision::{self, ServiceRevisionError};
 use crate::queries::{find_port_conflict, is_on_down_node};
@@ -112,6 +112,8 @@ pub(super) struct SpecResolutionContext {
     pub(super) networks: Vec<Network>,
     /// Whether this is a dry run, in which a spec may refer to images and secrets that do not exist yet.
     pub(super) dry_run: bool,
+    /// The ports that the services in the same transaction publish.
+    pub(super) published_ports: BTreeSet<u32>,
 }
 
 /// Returns the spec with the names of its image, secrets and networks resolved to ids. `current` is the
@@ -193,6 +195,7 @@ pub(super) fn resolve(
     }
     check::spec(&spec)?;
     grants::check(state, &spec)?;
+    egress::check(state, &spec, current, &with.published_ports)?;
     Ok(spec)
 }
 

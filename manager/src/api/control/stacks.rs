@@ -58,6 +58,7 @@ pub(super) fn deploy(
     let with = SpecResolutionContext {
         networks: missing_networks(state, request)?,
         dry_run: request.dry_run,
+        published_ports: super::egress::published_ports(&request.services),
     };
     // Expensive to build, so all services share it.
     let cache = request.dry_run.then(|| SchedulerCache::of(state.clone()));

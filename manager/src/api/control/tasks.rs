@@ -106,6 +106,7 @@ pub(super) fn explain(state: &State, request: &ExplainRequest) -> Result<Explain
         nearest_fix: explanation.nearest_fix.unwrap_or_default(),
         schedulable_when_empty: explanation.schedulable_when_empty,
         upstreams: endpoints::check_upstreams(state, spec),
+        egress: spec.egress.clone(),
         subject,
         pending,
     })

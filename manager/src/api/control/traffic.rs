@@ -4,16 +4,18 @@ use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 use std::time::Duration;
 
-use bulkhead_proto::wire::{GetTrafficStatsResponse, LogRequest, Service, ServiceSpec, TrafficStats};
+use bulkhead_proto::wire::{
+    GetTrafficStatsResponse, LogRequest, Service, ServiceSpec, TaskState, TrafficStats,
+};
 use bulkhead_proto::{limits, policy};
 use bulkhead_raft::state::State;
 use futures::{FutureExt as _, StreamExt as _, stream};
 use tokio::time::timeout;
 use tonic::Status;
 
-use super::Control;
 use super::logs::{LogQuery, WORKER_UNREACHABLE, WorkerLogClient as _};
 use super::object::{StateObject, find_if_named};
+use super::{Control, egress};
 use crate::queries;
 
 /// Number of workers that are queried concurrently.
@@ -24,15 +26,19 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Returns whether workers count any of this service's network traffic.
 fn has_counted_traffic(spec: &ServiceSpec) -> bool {
     let declared = !spec.upstreams.is_empty() || !spec.egress.is_empty() || !spec.ports.is_empty();
-    declared || policy::callers(spec).next().is_some()
+    declared || !spec.networks.is_empty() || policy::callers(spec).next().is_some()
 }
 
 /// Returns one query for traffic statistics per node that proxies traffic. Each query names a task on its
-/// node, because queries are routed to nodes by task, like log requests.
-fn queries(state: &State) -> Vec<LogQuery> {
+/// node, because queries are routed to nodes by task, like log requests. The failed tasks of the service
+/// `only` count too, because denied traffic may be the reason why they failed.
+fn queries(state: &State, only: Option<&str>) -> Vec<LogQuery> {
     let proxied = state.tasks().filter(|task| {
-        let is_known = task.is_live() && queries::spec_of(state, task).is_some();
-        is_known && queries::newest_spec_of(state, task).is_some_and(has_counted_traffic)
+        let has_failed = |spec: &ServiceSpec| task.state() == TaskState::Failed && only == Some(&*spec.name);
+        let is_relevant =
+            |spec: &ServiceSpec| (task.is_live() || has_failed(spec)) && has_counted_traffic(spec);
+        queries::spec_of(state, task).is_some()
+            && queries::newest_spec_of(state, task).is_some_and(is_relevant)
     });
     let by_node: BTreeMap<_, _> = proxied.map(|task| (&task.node_id, task)).collect();
     let request = LogRequest {
@@ -65,7 +71,7 @@ pub(super) async fn list(
     workers: &Control,
 ) -> Result<GetTrafficStatsResponse, Status> {
     let only = find_if_named::<Service>(state, service)?.and_then(StateObject::name);
-    let responses = queries(state)
+    let responses = queries(state, only)
         .into_iter()
         .map(|query| query_node(query, workers).boxed());
     let mut responses = stream::iter(responses).buffer_unordered(MAX_CONCURRENT_QUERIES);
@@ -84,6 +90,9 @@ pub(super) async fn list(
         // Keep denied traffic first, then the busiest.
         calls.sort_by_key(|stats| std::cmp::Reverse((stats.denied > 0, stats.allowed)));
         calls.truncate(limits::MAX_TRAFFIC_ENTRIES_PER_RESPONSE);
+    }
+    for stats in &mut calls {
+        stats.hint = egress::denial_hint(state, stats).unwrap_or_default();
     }
     Ok(GetTrafficStatsResponse {
         index: state.index(),
@@ -107,7 +116,11 @@ fn add(all: &mut TrafficTotals, stats: TrafficStats, only: Option<&str>) {
         Entry::Occupied(mut known) => {
             let known = known.get_mut();
             known.allowed = known.allowed.saturating_add(stats.allowed);
+            if stats.denied > 0 && (known.denied == 0 || stats.last_ms_ago < known.last_ms_ago) {
+                known.denial_reason = stats.denial_reason;
+            }
             known.denied = known.denied.saturating_add(stats.denied);
+            known.failed = known.failed.saturating_add(stats.failed);
             known.unlisted = known.unlisted.saturating_add(stats.unlisted);
             known.open = known.open.saturating_add(stats.open);
             known.total_duration_ms = known.total_duration_ms.saturating_add(stats.total_duration_ms);
@@ -130,6 +143,7 @@ mod tests {
             destination: "api".into(),
             port: 80,
             allowed: passed,
+            failed: passed,
             last_ms_ago,
             reference: reference.into(),
             ..Default::default()
