@@ -5,6 +5,7 @@
 # BULKHEAD_BIN is the directory of the binaries. BULKHEAD_DEV_SUBNET is the cluster's loopback network, and APPLICATION_CACHE
 # is the directory in which image layers are cached.
 set -euo pipefail
+shopt -s inherit_errexit
 
 fail() { echo "FAILED: $*" >&2; exit 1; }
 step() { echo "$(basename "$0" .sh): $*"; }
@@ -88,12 +89,19 @@ build_layer() {
     rm -rf "$root" "$downloads"
 }
 
+# Prints the path of the layer with the files of the packages, and builds it unless it is cached: cached_layer PACKAGE...
+cached_layer() {
+    local layer
+    layer=$cache/$(echo "${BASE_PACKAGES[*]} $* - ${WITHOUT_PACKAGES:-}" | sha256sum | cut -c 1-16).tar
+    [ -e "$layer" ] || build_layer "$layer" "$@" >&2
+    echo "$layer"
+}
+
 # Builds the image NAME:1 from Debian packages and the files in `image_files NAME`, and loads it into the cluster. CONFIG is the
 # "config" object of the OCI image configuration: load_image NAME CONFIG PACKAGE...
 load_image() {
     local name=$1 config=$2 image=$work/image layer
-    layer=$cache/$(echo "${BASE_PACKAGES[*]} ${*:3} - ${WITHOUT_PACKAGES:-}" | sha256sum | cut -c 1-16).tar
-    [ -e "$layer" ] || build_layer "$layer" "${@:3}"
+    layer=$(cached_layer "${@:3}")
     mkdir "$image"
     ln -s "$layer" "$image/packages.tar"
     tar -C "$(image_files "$name")" --numeric-owner -cf "$image/files.tar" .
@@ -116,6 +124,7 @@ clean_up() {
         done >&2
     fi
     [ ! -d "$BULKHEAD_DEV_DIR" ] || bulkhead dev down >/dev/null 2>&1
+    jobs -p | xargs -r kill 2>/dev/null
     rm -rf "$work"
     [ $status != 0 ] || step passed
     exit $status
