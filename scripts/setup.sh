@@ -57,9 +57,10 @@ fi
 if [ "${1:-}" = applications ]; then
     [ "$(id -u)" = 0 ] || fail "these tests need root: sudo make test-applications"
     apt-get update -qq || fail "cannot update the package index"
-    for tool in curl jq; do
+    for tool in curl docker-registry jq skopeo; do
         command -v "$tool" >/dev/null || missing+=("$tool")
     done
+    command -v busybox >/dev/null || missing+=(busybox-static)
 fi
 [ ${#missing[@]} -eq 0 ] && exit 0
 

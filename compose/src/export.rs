@@ -240,6 +240,7 @@ services:
     x-cluster-api: true
     x-priority: -5
     x-pack: true
+    platform: linux/aarch64
     devices: ["/dev/ttyUSB0:/dev/stick:r", /dev/dri]
     deploy:
       replicas: 3

@@ -10,6 +10,7 @@ use serde::Serialize;
 use serde_json::{Map, Value};
 
 use crate::finding::StackFileFinding;
+use crate::value::pull_policy::PullPolicy;
 
 /// A map of strings.
 pub(crate) type StringMap = BTreeMap<String, String>;
@@ -66,6 +67,9 @@ pub struct ServiceDefinition {
     /// stack file, not by their cluster names.
     #[serde(skip)]
     pub spec: ServiceSpec,
+    /// The condition under which a deployment pulls the image, if the file specifies one.
+    #[serde(skip)]
+    pub pull_policy: Option<PullPolicy>,
     /// Local files and directories that are uploaded with the service.
     #[serde(skip)]
     pub(crate) local_files: Vec<LocalFile>,

@@ -4,5 +4,6 @@ pub mod file;
 pub mod keyword;
 pub mod mount;
 pub mod port;
+pub mod pull_policy;
 pub mod quantity;
 pub mod service;

@@ -89,8 +89,10 @@ impl DockerServiceSpecTranslator<'_> {
         } = self.translate(&requested)?;
         let mut spec = apply_differences(current, &before, &after);
         preserve_native_settings(current, &mut spec);
-        if after.image_name != before.image_name {
-            // The managers resolve the new name.
+        // To update a tag that has moved, a client sends the same name with a digest.
+        let image = "/TaskTemplate/ContainerSpec/Image";
+        if requested.pointer(image) != reported.pointer(image) {
+            // The managers resolve the name again.
             spec.image_name = after.image_name;
             spec.image_id.clear();
             spec.image_digest.clear();
@@ -130,7 +132,7 @@ fn apply_differences(current: &ServiceSpec, before: &ServiceSpec, after: &Servic
             image_name, image_id, image_digest,
             // Docker's API cannot express these.
             files_id, sandbox, upstreams, allow_from, egress, policy, workload_api, cluster_api, depends_on,
-            schedule, priority, pack,
+            schedule, priority, pack, platform,
         ],
     }
 }

@@ -374,7 +374,7 @@ fn image(image: &wire::Image) -> ImageSummary {
     let created_ms = image.meta.as_ref().map_or(0, |meta| meta.created_at);
     let repository = image.name.rsplit_once(':').map_or(&*image.name, |(name, _)| name);
     ImageSummary {
-        repo_tags: vec![image.name.clone()],
+        repo_tags: Vec::from_iter((!image.superseded).then(|| image.name.clone())),
         repo_digests: vec![format!("{repository}@{digest}")],
         id: digest,
         created: created_ms / 1_000,

@@ -6,6 +6,7 @@
 
 mod gc;
 mod image;
+mod index;
 pub(crate) mod registry_client;
 mod store;
 mod transfer;
@@ -16,6 +17,7 @@ use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
 use bulkhead_platform::sync::lock;
+use bulkhead_proto::platform::ARCHITECTURES;
 use bulkhead_proto::wire::peer_client::PeerClient;
 use bulkhead_proto::wire::{Image, ReplicateBlobRequest, ReplicateBlobResponse};
 use bulkhead_proto::{Code, Digest, MemberId};
@@ -82,20 +84,55 @@ impl Registry {
         Ok(ReplicateBlobResponse {})
     }
 
-    /// Reads and validates the image with this manifest digest, fetching missing blobs from peers.
-    pub(crate) async fn describe(&self, manifest: Digest, size: u64) -> Result<Image, ImageError> {
+    /// Reads and validates the image with this manifest or index, fetching missing blobs from peers. Of an index, it
+    /// reads the entries for `architectures`, or for all supported architectures if that list is empty.
+    pub(crate) async fn describe(
+        &self,
+        root: Digest,
+        size: u64,
+        architectures: &[String],
+    ) -> Result<Image, ImageError> {
         image::check_size("manifest", size)?;
-        let content = self.load_document(manifest, size).await?;
-        let (config, parsed) = image::parse(manifest, &content)?;
+        let content = self.load_document(root, size).await?;
+        let Some(index) = index::parse(&content)? else {
+            return self.describe_manifest(&content).await;
+        };
+        let mut image = Image {
+            manifest_digest: root.as_bytes().to_vec(),
+            manifest_size: size,
+            ..Image::default()
+        };
+        for architecture in ARCHITECTURES {
+            if !architectures.is_empty() && !architectures.iter().any(|wanted| wanted == architecture) {
+                continue;
+            }
+            let load = |digest, size| self.load_document(digest, size);
+            if let Some(manifest) = index::find_manifest(&index, architecture, load).await? {
+                let found = self.describe_manifest(&manifest).await?;
+                image
+                    .manifests
+                    .extend((found.architecture == architecture).then_some(found));
+            }
+        }
+        if image.manifests.is_empty() {
+            return Err(index::no_supported_platform(&index));
+        }
+        image.size = blobs(&image).values().sum();
+        Ok(image)
+    }
+
+    async fn describe_manifest(&self, content: &[u8]) -> Result<Image, ImageError> {
+        let manifest = Digest::of(content);
+        let (config, parsed) = image::parse(manifest, content)?;
         let config = self.load_document(config, parsed.config_size).await?;
-        let image = describe(manifest, &content, &config)?;
+        let image = describe(manifest, content, &config)?;
         for (digest, size) in blobs(&image) {
             self.ensure_with_size(digest, size).await?;
         }
         Ok(image)
     }
 
-    /// Reads a manifest or config.
+    /// Reads an index, a manifest or a config.
     async fn load_document(&self, digest: Digest, size: u64) -> Result<Vec<u8>, ImageError> {
         self.ensure_with_size(digest, size).await?;
         Ok(self.store.read_document(digest).await?)

@@ -30,6 +30,7 @@ impl<E> ImageConfig<E> {
         Platform {
             architecture: self.architecture.clone(),
             os: self.os.clone(),
+            variant: None,
         }
     }
 }

@@ -10,6 +10,8 @@ use crate::{Descriptor, Platform, SCHEMA_VERSION, media_type};
 const REF_NAME_ANNOTATION: &str = "org.opencontainers.image.ref.name";
 /// The annotation with the full name, including registry and repository. `docker save` and containerd write it.
 const FULL_NAME_ANNOTATION: &str = "io.containerd.image.name";
+/// The annotations with which BuildKit and containerd mark an attestation of another image.
+const ATTESTATION_ANNOTATIONS: [&str; 2] = ["vnd.docker.reference.type", "io.containerd.manifest.subject"];
 
 /// A list of manifests or nested indexes.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
@@ -19,6 +21,37 @@ pub struct Index {
 }
 
 impl Index {
+    /// Parses a document that is either an index or a manifest. Returns `None` for a manifest.
+    pub fn parse(content: &[u8]) -> serde_json::Result<Option<Self>> {
+        #[derive(Deserialize)]
+        struct IndexOrManifest {
+            manifests: Option<Vec<IndexEntry>>,
+        }
+        let document: IndexOrManifest = serde_json::from_slice(content)?;
+        Ok(document.manifests.map(|manifests| Self { manifests }))
+    }
+
+    /// Returns the entries that are not attestations.
+    pub fn images(&self) -> impl Iterator<Item = &IndexEntry> {
+        self.manifests.iter().filter(|entry| !entry.is_attestation())
+    }
+
+    /// Returns the entry for Linux on `architecture`. Of several CPU variants it returns the oldest, which runs on
+    /// every CPU. An index's only entry need not specify a platform, so callers must check the image config too.
+    pub fn entry_for(&self, architecture: &str) -> Option<&IndexEntry> {
+        let is_single = self.images().count() == 1;
+        let matching = self.images().filter(|entry| match &entry.platform {
+            Some(platform) => platform.linux_architecture() == Some(architecture),
+            None => is_single,
+        });
+        matching.min_by_key(|entry| {
+            entry
+                .platform
+                .as_ref()
+                .and_then(|platform| platform.variant.clone())
+        })
+    }
+
     /// Serializes the index as compact JSON with sorted keys.
     pub fn to_json(&self) -> String {
         crate::to_canonical_json(&serde_json::json!({
@@ -62,23 +95,62 @@ impl IndexEntry {
         });
         short_name.or_else(|| self.annotations.get(REF_NAME_ANNOTATION).map(String::as_str))
     }
+
+    fn is_attestation(&self) -> bool {
+        let has_unknown_platform = self
+            .platform
+            .as_ref()
+            .is_some_and(|platform| platform.os == "unknown");
+        has_unknown_platform
+            || ATTESTATION_ANNOTATIONS
+                .iter()
+                .any(|key| self.annotations.contains_key(*key))
+    }
 }
 
-/// The part of a registry's response that selects a platform.
-///
-/// A registry responds to a manifest request with either an index or a manifest. This type parses both, and
-/// requires only the fields that a pull needs.
-#[derive(Debug, Deserialize)]
-pub struct PlatformIndex {
-    /// The entries, or `None` if the document is a manifest.
-    pub manifests: Option<Vec<PlatformEntry>>,
-}
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
 
-/// An entry of a [`PlatformIndex`].
-#[derive(Debug, Deserialize)]
-pub struct PlatformEntry {
-    /// The digest of the manifest or nested index.
-    pub digest: String,
-    /// The platform, if the index specifies one.
-    pub platform: Option<Platform>,
+    use super::*;
+
+    /// Returns the entry for `architecture`, from an index whose entries have these platforms.
+    fn select(platforms: &[&str], architecture: &str) -> Option<String> {
+        let entry = |name: &&str| {
+            let parts: Vec<&str> = name.split('/').collect();
+            let platform = (parts.len() > 1)
+                .then(|| json!({ "os": parts[0], "architecture": parts[1], "variant": parts.get(2) }));
+            json!({ "digest": name, "size": 1, "platform": platform })
+        };
+        let content = json!({ "manifests": platforms.iter().map(entry).collect::<Vec<_>>() }).to_string();
+        let index = Index::parse(content.as_bytes())
+            .expect("valid JSON")
+            .expect("an index");
+        index
+            .entry_for(architecture)
+            .map(|entry| entry.descriptor.digest.clone())
+    }
+
+    #[test]
+    fn entry_for_architecture_is_the_oldest_linux_variant() {
+        let all = [
+            "windows/amd64",
+            "linux/amd64/v3",
+            "linux/amd64",
+            "linux/arm/v7",
+            "linux/arm64/v8",
+        ];
+        assert_eq!(select(&all, "amd64").as_deref(), Some("linux/amd64"));
+        assert_eq!(select(&all, "arm64").as_deref(), Some("linux/arm64/v8"));
+        assert_eq!(select(&all[..4], "arm64"), None);
+    }
+
+    #[test]
+    fn entry_without_platform_is_selected_only_if_it_is_the_only_image() {
+        assert_eq!(
+            select(&["one", "unknown/unknown"], "amd64").as_deref(),
+            Some("one")
+        );
+        assert_eq!(select(&["one", "two"], "amd64"), None);
+    }
 }

@@ -4,9 +4,15 @@
 mod archive;
 mod builder;
 #[cfg(feature = "reader")]
+mod catalog;
+#[cfg(feature = "reader")]
 mod error;
 #[cfg(feature = "reader")]
 mod reader;
+#[cfg(feature = "reader")]
+mod spool;
+#[cfg(all(test, feature = "reader"))]
+mod tests;
 
 use bulkhead_proto::Digest;
 
@@ -15,7 +21,7 @@ pub use builder::SingleLayerImage;
 pub use {
     archive::ArchiveEntry,
     error::{LayoutError, LayoutErrorKind},
-    reader::{BlobDescriptor, ImageLayer, ImageLayout, LayoutImage},
+    reader::{BlobDescriptor, ImageLayer, ImageLayout, LayoutImage, PlatformImage},
 };
 
 /// The name of the file that marks a directory as an OCI image layout.

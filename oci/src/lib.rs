@@ -18,7 +18,7 @@ mod tar_writer;
 pub use bulkhead_proto::Digest;
 pub use config::{ExecutionConfig, Healthcheck, ImageConfig, RootFs};
 pub use descriptor::Descriptor;
-pub use index::{Index, IndexEntry, PlatformEntry, PlatformIndex};
+pub use index::{Index, IndexEntry};
 pub use manifest::{Manifest, SCHEMA_VERSION};
 pub use platform::{HOST_ARCHITECTURE, Platform};
 pub use reference::{ImageReference, ImageReferenceError, registry_address};

@@ -25,6 +25,8 @@ pub const DOCKER_CONFIG: &str = "application/vnd.docker.container.image.v1+json"
 /// Docker's equivalent of [`LAYER_GZIP`].
 pub const DOCKER_LAYER_GZIP: &str = "application/vnd.docker.image.rootfs.diff.tar.gzip";
 
+/// The supported media types of an index.
+pub const INDEXES: [&str; 2] = [INDEX, DOCKER_MANIFEST_LIST];
 /// The supported media types of a manifest.
 pub const MANIFESTS: [&str; 2] = [MANIFEST, DOCKER_MANIFEST];
 /// The supported media types of an image config.

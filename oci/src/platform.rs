@@ -1,5 +1,8 @@
 //! The platform for which an image is built.
 
+use std::fmt;
+
+use bulkhead_proto::platform::{OS, normalize_architecture};
 use serde::{Deserialize, Serialize};
 
 /// The CPU architecture that this binary was built for, named as in OCI images and Go (such as `amd64`).
@@ -16,6 +19,9 @@ pub struct Platform {
     pub architecture: String,
     /// The operating system, such as `linux`.
     pub os: String,
+    /// The version of the instruction set, such as `v3`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub variant: Option<String>,
 }
 
 impl Platform {
@@ -23,12 +29,20 @@ impl Platform {
     pub fn linux(architecture: &str) -> Self {
         Self {
             architecture: architecture.to_owned(),
-            os: "linux".to_owned(),
+            os: OS.to_owned(),
+            variant: None,
         }
     }
 
-    /// Returns whether this platform is Linux on `architecture`.
-    pub fn is_linux_on(&self, architecture: &str) -> bool {
-        self.os == "linux" && self.architecture == architecture
+    /// Returns the OCI name of the architecture, or `None` if the operating system is not Linux.
+    pub fn linux_architecture(&self) -> Option<&str> {
+        (self.os == OS).then(|| normalize_architecture(&self.architecture))
+    }
+}
+
+/// Formats the platform as `OS/ARCHITECTURE`. Both come from an image, so they are truncated.
+impl fmt::Display for Platform {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:.40}/{:.40}", self.os, self.architecture)
     }
 }

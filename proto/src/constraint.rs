@@ -4,13 +4,13 @@
 //! Keys are case-sensitive. Ids and label values compare exactly; host names and roles ignore ASCII case, as
 //! DNS (RFC 4343) and our CLI do. `!=` also matches if the label is missing.
 //!
-//! A node chooses its own host name. For a service with secrets, a `node.hostname` constraint therefore
-//! matches no node, with any operator. Otherwise a worker could obtain a secret by renaming itself.
+//! A node reports its own host name and architecture. For a service with secrets, a constraint on `node.hostname` or
+//! `node.platform.arch` therefore matches no node, with any operator. Otherwise a worker could obtain a secret by lying.
 
 use std::fmt;
 use std::str::FromStr;
 
-use crate::{limits, wire};
+use crate::{limits, platform, wire};
 
 /// The node attribute that a constraint tests.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -22,6 +22,10 @@ pub enum NodeAttribute {
     Hostname,
     /// The node's role, written `node.role` in a constraint.
     Role,
+    /// `node.platform.arch`: the self-reported CPU architecture, as `amd64` or `x86_64`, `arm64` or `aarch64`.
+    Architecture,
+    /// `node.platform.os`, which is `linux` for every node.
+    OperatingSystem,
     /// `node.labels.<key>`: set only by join tokens and operators.
     Label(String),
 }
@@ -99,7 +103,7 @@ pub enum ConstraintError {
     Operator(String),
     /// The attribute is unknown.
     #[error(
-        "'{0}' is not an attribute of a node; known: node.id, node.name, node.hostname, node.role, node.labels.<key>"
+        "'{0}' is not an attribute of a node; known: node.id, node.name, node.hostname, node.role, node.platform.arch, node.platform.os, node.labels.<key>"
     )]
     Attribute(String),
     /// The operator requires a number.
@@ -132,6 +136,8 @@ impl Constraint {
             "node.id" => NodeAttribute::Id,
             "node.hostname" | "node.name" => NodeAttribute::Hostname,
             "node.role" => NodeAttribute::Role,
+            "node.platform.arch" => NodeAttribute::Architecture,
+            "node.platform.os" => NodeAttribute::OperatingSystem,
             _ => match key.strip_prefix(LABEL_PREFIX) {
                 Some(label) if !label.is_empty() => NodeAttribute::Label(label.to_owned()),
                 _ => return Err(ConstraintError::Attribute(key.to_owned())),
@@ -159,7 +165,11 @@ impl Constraint {
 
     /// Returns whether the node satisfies the constraint.
     pub fn is_satisfied_by(&self, node: &wire::Node, guards: SecretExposure) -> bool {
-        if self.attribute == NodeAttribute::Hostname && guards == SecretExposure::HasSecrets {
+        let is_self_reported = matches!(
+            self.attribute,
+            NodeAttribute::Hostname | NodeAttribute::Architecture
+        );
+        if is_self_reported && guards == SecretExposure::HasSecrets {
             return false;
         }
         let has = |value: &str| self.values(node).iter().any(|own| self.is_equal(own, value));
@@ -209,6 +219,8 @@ impl Constraint {
                     .map(ToString::to_string)
                     .collect()
             }
+            NodeAttribute::Architecture => vec![node.architecture().to_owned()],
+            NodeAttribute::OperatingSystem => vec![platform::OS.to_owned()],
             NodeAttribute::Label(key) => {
                 let labels = node.labels.iter().filter(|label| label.key == *key);
                 labels.map(|label| label.value.clone()).collect()
@@ -218,7 +230,10 @@ impl Constraint {
 
     fn is_equal(&self, own: &str, value: &str) -> bool {
         match &self.attribute {
-            NodeAttribute::Hostname | NodeAttribute::Role => own.eq_ignore_ascii_case(value),
+            NodeAttribute::Hostname | NodeAttribute::Role | NodeAttribute::OperatingSystem => {
+                own.eq_ignore_ascii_case(value)
+            }
+            NodeAttribute::Architecture => own == platform::normalize_architecture(value),
             NodeAttribute::Id | NodeAttribute::Label(_) => own == value,
         }
     }
@@ -286,6 +301,8 @@ impl fmt::Display for NodeAttribute {
             NodeAttribute::Id => f.write_str("node.id"),
             NodeAttribute::Hostname => f.write_str("node.hostname"),
             NodeAttribute::Role => f.write_str("node.role"),
+            NodeAttribute::Architecture => f.write_str("node.platform.arch"),
+            NodeAttribute::OperatingSystem => f.write_str("node.platform.os"),
             NodeAttribute::Label(key) => write!(f, "{LABEL_PREFIX}{key}"),
         }
     }
@@ -315,6 +332,7 @@ mod tests {
                 .to_vec(),
             description: Some(wire::NodeDescription {
                 hostname: "Box-1".into(),
+                architecture: "x86_64".into(),
                 ..Default::default()
             }),
             ..Default::default()
@@ -354,6 +372,22 @@ mod tests {
     fn hostname_constraint_never_matches_for_a_task_with_secrets() {
         check("node.hostname==box-1", SecretExposure::HasSecrets, false);
         check("node.hostname!=other", SecretExposure::HasSecrets, false);
+    }
+
+    #[test]
+    fn platform_constraint_accepts_kernel_and_oci_names() {
+        check("node.platform.arch==x86_64", SecretExposure::NoSecrets, true);
+        check("node.platform.arch==amd64", SecretExposure::NoSecrets, true);
+        check("node.platform.arch==aarch64", SecretExposure::NoSecrets, false);
+        check("node.platform.arch!=arm64", SecretExposure::NoSecrets, true);
+        check("node.platform.os==Linux", SecretExposure::HasSecrets, true);
+        check("node.platform.os==windows", SecretExposure::NoSecrets, false);
+    }
+
+    #[test]
+    fn architecture_constraint_never_matches_for_a_task_with_secrets() {
+        check("node.platform.arch==amd64", SecretExposure::HasSecrets, false);
+        check("node.platform.arch!=arm64", SecretExposure::HasSecrets, false);
     }
 
     #[test]

@@ -15,6 +15,7 @@ pub mod limits;
 pub mod method;
 pub mod mutants;
 pub mod object;
+pub mod platform;
 pub mod policy;
 pub mod port;
 pub mod restart;

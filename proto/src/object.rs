@@ -294,7 +294,7 @@ objects! {
         hides: |secret| secret.value = None
     }
     Image "image" "image ls" {
-        name: |image| Some(&image.name),
+        name: |image| (!image.superseded).then_some(&*image.name),
         refers: |_| Vec::new(),
         hides: |_| {}
     }

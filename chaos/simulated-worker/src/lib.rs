@@ -216,6 +216,7 @@ impl SimulatedWorker {
 fn description(name: &str) -> NodeDescription {
     NodeDescription {
         hostname: name.to_owned(),
+        architecture: std::env::consts::ARCH.to_owned(),
         cpu_millis: RESOURCES.0,
         memory_bytes: RESOURCES.1,
         binary_version: env!("CARGO_PKG_VERSION").into(),

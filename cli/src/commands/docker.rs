@@ -219,9 +219,14 @@ async fn distribution(operator: &OperatorBackend, path: &str) -> Result<Distribu
     let name = name.trim_start_matches("docker.io/");
     let name = name.trim_start_matches("library/");
     let mut connection = operator.connection.lock().await;
-    crate::commands::image::pull_if_missing_quietly(&mut connection, name).await?;
+    crate::commands::image::resolve_quietly(&mut connection, name, None).await?;
     let image: Image = connection.get(name).await?;
-    Ok(view::distribution(&image, bulkhead_oci::media_type::MANIFEST))
+    let media_type = if image.manifests.is_empty() {
+        bulkhead_oci::media_type::MANIFEST
+    } else {
+        bulkhead_oci::media_type::INDEX
+    };
+    Ok(view::distribution(&image, media_type))
 }
 
 #[cfg(test)]

@@ -4,8 +4,11 @@ mod command;
 mod elf;
 mod exchange;
 mod layout_error;
+mod load;
 mod pack;
+mod resolve;
 
-pub(crate) use command::{ImageCommand, run, store};
-pub(crate) use exchange::{pull_if_missing, pull_if_missing_quietly};
+pub(crate) use command::{ImageCommand, run};
+pub(crate) use load::store;
 pub(crate) use pack::pack_layer;
+pub(crate) use resolve::{PullArgs, describe_digest_change, preview, resolve, resolve_quietly};

@@ -139,6 +139,8 @@ pub(crate) struct UpdateServiceArgs {
     #[command(flatten)]
     changes: spec::SpecChangeArgs,
     #[command(flatten)]
+    pull: image::PullArgs,
+    #[command(flatten)]
     waiting: WaitOptions,
 }
 
@@ -179,9 +181,10 @@ async fn create(create: spec::CreateServiceArgs, app: &mut CliInvocation<'_>) ->
     for note in create.notes() {
         app.info(&note);
     }
+    let pull_policy = create.pull.policy();
     let spec = create.spec()?;
     let mut connection = app.connect()?;
-    image::pull_if_missing(&mut app.progress(), &mut connection, &spec.image_name).await?;
+    image::resolve(app, &mut connection, &spec.image_name, pull_policy).await?;
     let id = send_create(&mut connection, &spec).await?;
     // Print the id first, so that a user who interrupts the wait still has it.
     app.print(&format!("{}\n", text::id(&id)))?;
@@ -204,13 +207,20 @@ async fn update(update: UpdateServiceArgs, app: &mut CliInvocation<'_>) -> Resul
         }
         return roll_back(app, &service, None, update.waiting).await;
     }
+    let before = newest(&connection.get(&update.service).await?);
     if let Some(image) = &update.changes.image {
-        image::pull_if_missing(&mut app.progress(), &mut connection, image).await?;
+        image::resolve(app, &mut connection, image, update.pull.policy()).await?;
     }
     let spec = apply(&mut connection, &update.service, |spec| {
         update.changes.apply(spec)
     })
     .await?;
+    if update.changes.image.is_some() {
+        let after = newest(&connection.get(&update.service).await?);
+        if let Some(message) = image::describe_digest_change(&before, &after) {
+            app.info(&message);
+        }
+    }
     for caller in update.changes.still_permitted(&spec) {
         let command = format!("bulkhead policy show {}", spec.name);
         app.info(&format!(
@@ -393,12 +403,13 @@ async fn history(app: &mut CliInvocation<'_>, selector: &str, filters: &FilterAr
                 version.number.to_string(),
                 text::relative_time(version.created_at, now),
                 spec.image_name.clone(),
+                format!("sha256:{:.12}", text::hex(&spec.image_digest)),
             ],
             json: json!({ "number": version.number, "created_at": text::time(version.created_at), "image": spec.image_name, "spec": spec_json(&spec) }),
         }
     };
     let listing = ObjectListing {
-        headers: &["NUMBER", "CREATED", "IMAGE"],
+        headers: &["NUMBER", "CREATED", "IMAGE", "DIGEST"],
         keys: &["number", "image"],
         rows: service.versions.iter().rev().map(row).collect(),
     };

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
+use bulkhead_compose::value::pull_policy::PullPolicy;
 use bulkhead_compose::value::service::labels;
 use bulkhead_compose::{
     ComposeApplication, InterpolationVariables, LoadOptions, ResourceDefinition, StackSpecs, cluster_name,
@@ -127,6 +128,8 @@ pub(crate) struct DeployOptions {
     /// Fail if the stack has changed since this index, which 'plan' prints
     #[arg(long, value_name = "INDEX", default_value_t = 0, hide_default_value = true)]
     if_index: u64,
+    #[command(flatten)]
+    pull: image::PullArgs,
 }
 
 pub(crate) async fn run(command: StackCommand, app: &mut CliInvocation<'_>) -> Result<Exit, CliError> {
@@ -204,9 +207,8 @@ async fn deploy(
     let mut stack = LoadedStack::prepare(app, wanted)?;
     let mut connection = app.connect()?;
     stack.check_grants(app, &mut connection).await?;
-    let images: BTreeSet<&String> = stack.specs.services.iter().map(|spec| &spec.image_name).collect();
-    for image in images {
-        image::pull_if_missing(&mut app.progress(), &mut connection, image).await?;
+    for (name, policy) in stack.images_to_pull(wanted) {
+        image::resolve(app, &mut connection, &name, policy).await?;
     }
     stack.store_secrets(app, &mut connection).await?;
     stack.store_configs(&mut connection).await?;
@@ -218,6 +220,10 @@ async fn deploy(
         } else {
             app.print(&format!("{}\n", format_change(change)))?
         }
+        let specs = change.before.as_ref().zip(change.after.as_ref());
+        if let Some(message) = specs.and_then(|(old, new)| image::describe_digest_change(old, new)) {
+            app.info(&message);
+        }
     }
     let names: Vec<String> = stack.specs.services.into_iter().map(|spec| spec.name).collect();
     service::wait_for(app, &mut connection, &names, waiting).await
@@ -227,6 +233,16 @@ async fn plan(app: &mut CliInvocation<'_>, wanted: &DeployOptions) -> Result<Exi
     let mut stack = LoadedStack::prepare(app, wanted)?;
     let mut connection = app.connect()?;
     stack.check_grants(app, &mut connection).await?;
+    for (name, policy) in stack.images_to_pull(wanted) {
+        if let Some(digest) = image::preview(app, &mut connection, &name, policy).await? {
+            let users = stack
+                .specs
+                .services
+                .iter_mut()
+                .filter(|spec| spec.image_name == name);
+            users.for_each(|spec| spec.image_digest.clone_from(&digest));
+        }
+    }
     stack.attach_files(app, &mut connection, false).await?;
     let response = stack.send_deploy(&mut connection, wanted, true).await?;
     for change in &response.changes {
@@ -346,6 +362,19 @@ impl LoadedStack {
         let services = count(self.specs.services.len(), "service");
         app.info(&format!("{}: {services} can be deployed", self.file));
         Ok(())
+    }
+
+    /// Returns the images of the services with their pull policies. `--pull` overrides the policies in the file.
+    fn images_to_pull(&self, wanted: &DeployOptions) -> BTreeSet<(String, Option<PullPolicy>)> {
+        let services = self.specs.services.iter().zip(&self.application.services);
+        services
+            .map(|(spec, service)| {
+                (
+                    spec.image_name.clone(),
+                    wanted.pull.policy().or(service.pull_policy),
+                )
+            })
+            .collect()
     }
 
     async fn send_deploy(

@@ -70,6 +70,7 @@ pub(crate) fn spec_json(spec: &ServiceSpec) -> Value {
         "host_network": spec.host_network,
         "constraints": list(&spec.constraints, constraint::text),
         "resources": spec.resources.iter().map(|resource| (&*resource.name, resource.amount)).collect::<Value>(),
+        "platform": (!spec.platform.is_empty()).then_some(&spec.platform),
         "priority": spec.priority,
         "placement": if spec.pack { "pack" } else { "spread" },
         "spread": spec.spread,

@@ -22,6 +22,7 @@ use crate::schema::{environment, mount, port};
 use crate::syntax::yaml::YamlNode;
 use crate::value::keyword::RESTART_CONDITION;
 use crate::value::mount::ServiceMount;
+use crate::value::pull_policy::PullPolicy;
 use crate::value::quantity::nonzero;
 use crate::value::service as value;
 
@@ -44,7 +45,13 @@ const BASELINE_CAPABILITIES: &[&str] = &[
 
 pub(crate) const SERVICE: &[SchemaKey<ServiceBuilder>] = &[
     SchemaKey::<ServiceBuilder>::field("image", Text(|object| &mut object.spec.image_name))
-        .note("pulled once, and then the same for all replicas"),
+        .note("each deployment pins the tag to a digest, which all replicas run"),
+    SchemaKey::custom("pull_policy", pull_policy)
+        .note("by default, each deployment checks whether the tag of a pulled image has moved"),
+    SchemaKey::unread("pull_refresh_after").ignored_with_warning("write pull_policy: every_DURATION"),
+    SchemaKey::custom("platform", platform)
+        .note("its tasks run only on nodes of this platform, like linux/arm64")
+        .export(|object| json!(object.spec.platform)),
     SchemaKey::<ServiceBuilder>::custom("entrypoint", |reader, node, to| {
         to.spec.command = words(reader, "entrypoint", node).map_or_else(Vec::new, value::explicit_entrypoint)
     })
@@ -191,9 +198,6 @@ pub(crate) const SERVICE: &[SchemaKey<ServiceBuilder>] = &[
         .ignored_with_warning("services in the same network can reach all of each other's ports"),
     SchemaKey::unread("logging")
         .ignored_with_warning("use 'bulkhead service logs'; logs are limited in size"),
-    SchemaKey::unread("pull_policy")
-        .ignored_with_warning("an image is pulled when the cluster does not have it"),
-    SchemaKey::unread("platform").ignored_with_warning("images always use the cluster's platform"),
     SchemaKey::unread("develop").ignored_with_warning("it only applies to development machines"),
     SchemaKey::unread("domainname").ignored_with_warning("DNS names come from the service names"),
     SchemaKey::unread("mac_address").ignored_with_warning("a task has no network interface of its own"),
@@ -263,6 +267,23 @@ fn words(reader: &mut StackFileReader<'_>, name: &str, node: &YamlNode) -> Optio
     let shown = words.as_ref().map(|words| (name.to_owned(), json!(words)));
     reader.service.shown.extend(shown);
     words
+}
+
+fn pull_policy(reader: &mut StackFileReader<'_>, node: &YamlNode, _: &mut ServiceBuilder) {
+    reader.service.pull_policy = reader.parse(node, PullPolicy::EXPECTED, PullPolicy::parse);
+    reader.show("pull_policy", node.text());
+}
+
+fn platform(reader: &mut StackFileReader<'_>, node: &YamlNode, to: &mut ServiceBuilder) {
+    // An empty value usually comes from a variable that is not set.
+    let Some(text) = reader.text(node).filter(|text| !text.is_empty()) else {
+        return;
+    };
+    match bulkhead_proto::platform::parse(&text) {
+        Ok(platform) => to.spec.platform = platform,
+        Err(error) => reader.deploy_error(format!("platform: {error}")),
+    }
+    reader.show("platform", text);
 }
 
 fn privileged(reader: &mut StackFileReader<'_>, node: &YamlNode, _: &mut ServiceBuilder) {

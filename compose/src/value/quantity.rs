@@ -17,6 +17,7 @@ const DURATION_UNITS: &[(&str, u128)] = &[
     ("m", 60_000_000_000),
     ("h", 3_600_000_000_000),
     ("d", 86_400_000_000_000),
+    ("w", 604_800_000_000_000),
 ];
 
 /// Maximum duration: a century. A longer duration is a typo, and could overflow clock arithmetic.
@@ -52,7 +53,7 @@ pub fn duration(text: &str) -> Result<Duration, ComposeError> {
         let (number, after) = leading_number(rest).ok_or_else(|| invalid("lacks a number before a unit"))?;
         let end = after.find(is_number_char).unwrap_or(after.len());
         let (unit, next) = after.split_at(end);
-        let no_unit = || invalid("needs a unit after each number: ns, us, ms, s, m, h or d");
+        let no_unit = || invalid("needs a unit after each number: ns, us, ms, s, m, h, d or w");
         nanos = nanos.saturating_add(number.scaled(scale(DURATION_UNITS, unit).ok_or_else(no_unit)?));
         rest = next;
     }

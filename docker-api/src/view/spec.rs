@@ -59,6 +59,7 @@ pub(super) fn service_spec(spec: &wire::ServiceSpec) -> ServiceSpec {
         image_digest: _,
         files_id: _,
         // Docker has similar settings, but these are not reported.
+        platform: _,
         shm_bytes: _,
         spread: _,
         host_network: _,

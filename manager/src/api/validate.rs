@@ -87,6 +87,7 @@ pub fn validate_spec(spec: &ServiceSpec) -> Result<(), Vec<FieldError>> {
     check.check_labels("labels", &spec.labels);
     check.at_most("replicas", spec.replicas, limits::MAX_REPLICAS);
     check.check_image(&spec.image_name);
+    check.check_platform(&spec.platform);
     // A single empty word removes the image's entrypoint.
     if spec.command != [""] {
         check.check_command("command", &spec.command);
@@ -245,6 +246,13 @@ impl FieldValidator {
             self.add("image", problem, "use NAME:TAG, as shown by `image ls`");
         }
         self.at_most("image", name.chars().count(), limits::MAX_IMAGE_REFERENCE_CHARS);
+    }
+
+    fn check_platform(&mut self, name: &str) {
+        if !name.is_empty() && bulkhead_proto::platform::parse(name).as_deref() != Ok(name) {
+            let problem = format!("{} is not a valid platform", quoted(name));
+            self.add("platform", problem, "use linux/amd64 or linux/arm64");
+        }
     }
 
     fn check_command(&mut self, field: &str, words: &[String]) {

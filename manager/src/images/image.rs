@@ -3,12 +3,9 @@
 
 use std::collections::BTreeMap;
 
-use bulkhead_oci::{
-    ExecutionConfig, HOST_ARCHITECTURE, Healthcheck, Manifest, Platform, PlatformEntry, PlatformIndex,
-    RootFs, SCHEMA_VERSION, media_type,
-};
+use bulkhead_oci::{ExecutionConfig, Healthcheck, Manifest, RootFs, SCHEMA_VERSION, media_type};
 use bulkhead_proto::wire::{HealthCheck, Image, ImageConfig, ImageLayer};
-use bulkhead_proto::{Digest, limits, signal};
+use bulkhead_proto::{Digest, limits, platform, signal};
 
 use super::BlobError;
 
@@ -52,24 +49,8 @@ pub enum ImageError {
     Unsupported(String),
 }
 
-fn unsupported(reason: impl Into<String>) -> ImageError {
+pub(super) fn unsupported(reason: impl Into<String>) -> ImageError {
     ImageError::Unsupported(reason.into())
-}
-
-/// Returns a manifest's declared media type. Defaults to the OCI type, because older OCI tools omit it.
-pub(super) fn manifest_media_type(manifest: &[u8]) -> String {
-    let file = serde_json::from_slice::<Manifest>(manifest).ok();
-    let declared = file.and_then(|parsed| parsed.media_type);
-    declared.unwrap_or_else(|| media_type::MANIFEST.to_owned())
-}
-
-fn unsupported_platform<'a>(platforms: impl IntoIterator<Item = &'a Platform>) -> ImageError {
-    let name =
-        |platform: &Platform| format!("{}/{}", truncate(&platform.os), truncate(&platform.architecture));
-    let names = Vec::from_iter(platforms.into_iter().map(name)).join(", ");
-    unsupported(format!(
-        "it is built for {names}, but this cluster runs linux/{HOST_ARCHITECTURE}"
-    ))
 }
 
 /// Rejects a document that exceeds the size limit.
@@ -81,7 +62,7 @@ pub(super) fn check_size(what: &'static str, size: u64) -> Result<(), ImageError
     }
 }
 
-fn malformed(what: &'static str, error: impl ToString) -> ImageError {
+pub(super) fn malformed(what: &'static str, error: impl ToString) -> ImageError {
     let reason = error.to_string();
     ImageError::Malformed { what, reason }
 }
@@ -91,7 +72,7 @@ fn read<T: serde::de::DeserializeOwned>(what: &'static str, content: &[u8]) -> R
     serde_json::from_slice(content).map_err(|error| malformed(what, error))
 }
 
-fn digest(what: &'static str, text: &str) -> Result<Digest, ImageError> {
+pub(super) fn digest(what: &'static str, text: &str) -> Result<Digest, ImageError> {
     text.parse().map_err(|error| malformed(what, error))
 }
 
@@ -159,32 +140,18 @@ pub(super) fn parse(manifest: Digest, content: &[u8]) -> Result<(Digest, Image),
     Ok((config, image))
 }
 
-/// Returns the digests and sizes of an image's layers, config and manifest.
+/// Returns the digests and sizes of an image's index, manifests, configs and layers.
 pub fn blobs(image: &Image) -> BTreeMap<Digest, u64> {
-    let layers = image.layers.iter().map(|layer| (&layer.digest, layer.size));
-    let config = (&image.config_digest, image.config_size);
-    let all = layers.chain([config, (&image.manifest_digest, image.manifest_size)]);
+    let of_platforms = image.platform_images().iter().flat_map(|image| {
+        let layers = image.layers.iter().map(|layer| (&layer.digest, layer.size));
+        layers.chain([
+            (&image.config_digest, image.config_size),
+            (&image.manifest_digest, image.manifest_size),
+        ])
+    });
+    let all = of_platforms.chain([(&image.manifest_digest, image.manifest_size)]);
     all.filter_map(|(digest, size)| Some((Digest::from_bytes(digest[..].try_into().ok()?), size)))
         .collect()
-}
-
-/// Returns the digest of the manifest for this platform in a multi-platform index, or `None` if the document
-/// is itself a manifest (image specification, image-index.md).
-pub(super) fn select_platform_manifest(content: &[u8]) -> Result<Option<Digest>, ImageError> {
-    let index: PlatformIndex = read("index", content)?;
-    let Some(manifests) = index.manifests else {
-        return Ok(None);
-    };
-    let fits = |entry: &&PlatformEntry| match &entry.platform {
-        Some(platform) => platform.is_linux_on(HOST_ARCHITECTURE),
-        None => manifests.len() == 1,
-    };
-    match manifests.iter().find(fits) {
-        Some(found) => digest("index", &found.digest).map(Some),
-        None => Err(unsupported_platform(
-            manifests.iter().flat_map(|entry| &entry.platform),
-        )),
-    }
 }
 
 /// Truncates untrusted text from an image for an error message.
@@ -198,10 +165,20 @@ pub fn describe(manifest: Digest, content: &[u8], config: &[u8]) -> Result<Image
     let file: bulkhead_oci::ImageConfig = read("config", config)?;
     let rootfs_kind = file.rootfs.kind.as_deref();
     let rootfs_kind = rootfs_kind.ok_or_else(|| malformed("config", "missing field `type`"))?;
-    let platform = file.platform();
-    if !platform.is_linux_on(HOST_ARCHITECTURE) {
-        return Err(unsupported_platform([&platform]));
-    }
+    let built_for = file.platform();
+    let is_valid = |architecture: &&str| {
+        let name = platform::linux(architecture);
+        platform::parse(&name).is_ok_and(|parsed| parsed == name)
+    };
+    let architecture = built_for.linux_architecture().filter(is_valid);
+    let not_linux = || {
+        unsupported(format!(
+            "it is built for {built_for}, which is not a Linux platform"
+        ))
+    };
+    architecture
+        .ok_or_else(not_linux)?
+        .clone_into(&mut image.architecture);
     let named = file.rootfs.diff_ids.len();
     let layers = image.layers.len();
     if rootfs_kind != RootFs::LAYERS || named != layers {

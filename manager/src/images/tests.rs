@@ -372,7 +372,7 @@ async fn corrupt_blob_from_peer_is_rejected() {
 
 fn config(diff_ids: &[&str]) -> serde_json::Value {
     serde_json::json!({
-        "architecture": if cfg!(target_arch = "aarch64") { "arm64" } else { "amd64" },
+        "architecture": "amd64",
         "os": "linux",
         "config": { "Entrypoint": ["/bin/web"], "Env": ["A=b"], "User": "65532", "Cmd": null },
         "rootfs": { "type": "layers", "diff_ids": diff_ids },
@@ -399,12 +399,12 @@ async fn image_with_all_blobs_is_parsed_into_image_object() {
     }
     let missing = manager
         .registry
-        .describe(named, size)
+        .describe(named, size, &[])
         .await
         .expect_err("no layer yet");
     assert!(matches!(missing, ImageError::Blob(BlobError::NotFound(digest)) if digest == Digest::of(&layer)));
     stored(&manager.registry, &layer).await;
-    let described = manager.registry.describe(named, size).await.expect("whole");
+    let described = manager.registry.describe(named, size, &[]).await.expect("whole");
     assert_eq!(blobs(&described).len(), 3);
     assert_eq!(
         described.size,
@@ -412,7 +412,7 @@ async fn image_with_all_blobs_is_parsed_into_image_object() {
     );
     assert_eq!(described.config.expect("a config").entrypoint, ["/bin/web"]);
     assert!(
-        manager.registry.describe(named, size + 1).await.is_err(),
+        manager.registry.describe(named, size + 1, &[]).await.is_err(),
         "another size"
     );
 }
@@ -482,8 +482,8 @@ fn unsupported_image_is_rejected_with_reason() {
     );
     check(|_, c| c["os"] = "windows".into(), "it is built for windows/");
     check(
-        |_, c| c["architecture"] = "s390x".into(),
-        "it is built for linux/s390x",
+        |_, c| c["architecture"] = "amd64\n".into(),
+        "is not a Linux platform",
     );
     check(
         |_, c| c["rootfs"]["diff_ids"] = serde_json::json!([]),

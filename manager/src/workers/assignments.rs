@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bulkhead_proto::wire::{
-    AssignedSecret, AssignedTask, AssignedVolume, Assignments, DesiredState, Image, RestartPolicy,
+    AssignedSecret, AssignedTask, AssignedVolume, Assignments, DesiredState, Image, Node, RestartPolicy,
     ServiceSpec, Task, TaskStatus, UpstreamServices, Volume,
 };
 use bulkhead_proto::{Digest, ImageId, NodeId, SecretId, TaskId, VolumeId};
@@ -28,7 +28,8 @@ const ID_BYTES: usize = 20;
 pub struct SentAssignments {
     tasks: BTreeMap<TaskId, (TaskIntent, Option<RestartPolicy>)>,
     secrets: BTreeSet<SecretId>,
-    images: BTreeSet<ImageId>,
+    /// The manifest digest of each image. It changes if another machine with another architecture takes over the node.
+    images: BTreeMap<ImageId, Vec<u8>>,
     dropped_volumes: BTreeSet<VolumeId>,
     upstreams: UpstreamServices,
 }
@@ -68,7 +69,7 @@ impl AssignmentUpdate {
     pub fn is_empty(&self) -> bool {
         let tasks = self.put.is_empty() && self.remove.is_empty();
         let secrets = self.secrets.is_empty() && self.forget.is_empty();
-        tasks && secrets && self.drop.is_empty() && self.upstreams.is_none()
+        tasks && secrets && self.images.is_empty() && self.drop.is_empty() && self.upstreams.is_none()
     }
 
     /// Splits the update into ordered messages. `secrets` holds the secrets that could be decrypted. The other secrets
@@ -159,15 +160,20 @@ pub fn plan(state: &State, node: NodeId, sent: &SentAssignments) -> AssignmentUp
         let entry = (wanted, restart_policy(state, task));
         update.sent.tasks.insert(id, entry);
         if wanted.desired < i32::from(DesiredState::Shutdown) {
-            images.extend(images_of(state, spec));
+            images.extend(images_of(state, node, spec));
             update.sent.secrets.extend(secrets(state, task, spec));
         }
         if sent.tasks.get(&id) != Some(&entry) {
             update.put.extend(to_assigned_task(state, task));
         }
     }
-    update.sent.images = images.keys().copied().collect();
-    let new_images = images.iter().filter(|(id, _)| !sent.images.contains(id));
+    update.sent.images = images
+        .iter()
+        .map(|(id, image)| (*id, image.manifest_digest.clone()))
+        .collect();
+    let new_images = images
+        .iter()
+        .filter(|(id, image)| sent.images.get(id) != Some(&image.manifest_digest));
     update.images = new_images.map(|(_, image)| (*image).clone()).collect();
     let removed = sent.tasks.keys().filter(|id| !update.sent.tasks.contains_key(id));
     update.remove = removed.copied().collect();
@@ -188,11 +194,28 @@ pub fn plan(state: &State, node: NodeId, sent: &SentAssignments) -> AssignmentUp
     update
 }
 
-/// Returns the service's image and the image of the files that are overlaid on it.
-fn images_of<'a>(state: &'a State, spec: &'a ServiceSpec) -> impl Iterator<Item = (ImageId, &'a Image)> {
-    let ids = [&spec.image_id, &spec.files_id].into_iter();
-    let ids = ids.filter_map(|id| ImageId::try_from(id.as_slice()).ok());
-    ids.filter_map(|id| Some((id, state.image(id)?)))
+/// Returns the service's image for the architecture of the node.
+pub(crate) fn image_for_node<'a>(state: &'a State, node_id: &[u8], spec: &ServiceSpec) -> Option<&'a Image> {
+    let architecture = state.by_id::<Node>(node_id).map_or("", Node::architecture);
+    state
+        .by_id::<Image>(&spec.image_id)?
+        .for_architecture(architecture)
+}
+
+/// Returns the service's image and the image of the files that are overlaid on it. The files suit every architecture.
+fn images_of<'a>(
+    state: &'a State,
+    node: NodeId,
+    spec: &'a ServiceSpec,
+) -> impl Iterator<Item = (ImageId, &'a Image)> {
+    let images = [
+        image_for_node(state, node.as_bytes(), spec),
+        state.by_id::<Image>(&spec.files_id),
+    ];
+    images
+        .into_iter()
+        .flatten()
+        .filter_map(|image| Some((ImageId::try_from(image.id.as_slice()).ok()?, image)))
 }
 
 /// Returns the volumes of a task, in order.
@@ -279,9 +302,10 @@ pub fn may_still_run(task: &Task) -> bool {
     task_intent(task).desired < i32::from(DesiredState::Shutdown)
 }
 
-/// Returns whether the blob belongs to the image of a task on this node that may still run.
+/// Returns whether the blob belongs to the image of a task on this node that may still run. The blobs of the
+/// image's other platforms do not count.
 pub fn needs_blob(state: &State, node: NodeId, digest: &Digest) -> bool {
-    let mut images = runnable_tasks(state, node).flat_map(|(_, spec)| images_of(state, spec));
+    let mut images = runnable_tasks(state, node).flat_map(|(_, spec)| images_of(state, node, spec));
     images.any(|(_, image)| {
         let layers = image.layers.iter().map(|layer| &layer.digest);
         let mut blobs = layers.chain([&image.manifest_digest, &image.config_digest]);

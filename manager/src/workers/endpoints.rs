@@ -121,6 +121,7 @@ impl<'a> InboundRules<'a> {
             max_replicas_per_node: _,
             constraints: _,
             spread: _,
+            platform: _,
             priority: _,
             pack: _,
             reservation: _,

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use bulkhead_proto::wire::{
-    ExecCommand, ExecInput, ExecOutput, ExecRequest, Image, Task, Volume, session_down::Message as Down,
+    ExecCommand, ExecInput, ExecOutput, ExecRequest, Task, Volume, session_down::Message as Down,
 };
 use bulkhead_proto::{Code, NodeId};
 use bulkhead_raft::state::State;
@@ -16,7 +16,7 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 use tonic::{Status, Streaming};
 
 use super::WorkerSessionTable;
-use super::assignments::to_assigned_task;
+use super::assignments::{image_for_node, to_assigned_task};
 use super::secrets::load_value;
 use crate::keys::key_ring::KeyRing;
 
@@ -83,7 +83,7 @@ fn build_request(
         }
     };
     let assigned = to_assigned_task(state, task)?;
-    let image: &Image = state.by_id(&assigned.spec.as_ref()?.image_id)?;
+    let image = image_for_node(state, &task.node_id, assigned.spec.as_ref()?)?;
     Some(ExecRequest {
         image: Some(image.clone()),
         task: Some(assigned),

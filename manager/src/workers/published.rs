@@ -89,6 +89,7 @@ impl<'a> PublishedPortSpecFields<'a> {
             max_replicas_per_node: _,
             constraints: _,
             spread: _,
+            platform: _,
             priority: _,
             pack: _,
             reservation: _,

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 use std::fs::File;
-use std::io::{self, BufReader, Read, Seek, Write};
+use std::io::{self, BufReader, Read, Seek, SeekFrom, Write};
 use std::os::unix::fs::FileExt;
 use std::sync::Arc;
 
@@ -12,14 +12,15 @@ use serde::Deserialize;
 use serde::de::IgnoredAny;
 use sha2::Digest as _;
 
+use super::spool::{is_tar, read_block, spool};
 use super::{INDEX_FILE, MARKER_CONTENT, MARKER_FILE, blob_path};
 use crate::{Descriptor, ImageConfig, Index, IndexEntry, Manifest, media_type};
 
 /// Maximum number of entries in an image archive, which limits the memory for its index. A valid archive has
 /// only a few files besides the layers.
 const MAX_ENTRIES: usize = 4_096;
-/// Maximum decompressed size of an archive, which is written to a temporary file.
-const MAX_UNPACKED_BYTES: u64 = 64 << 30;
+/// Maximum total size of the tar headers, including long names, which the `tar` crate reads into memory.
+const MAX_HEADER_BYTES: u64 = 16 << 20;
 
 /// A reader for one file of an archive or a layout directory.
 #[derive(Debug, Clone)]
@@ -70,7 +71,19 @@ pub(super) type ArchiveEntries = BTreeMap<String, ArchiveEntry>;
 
 /// Opens an archive of any kind as an OCI layout.
 pub(super) fn open(file: File) -> io::Result<ArchiveEntries> {
-    let TarIndex { mut files, links } = index(decompress(file)?)?;
+    let metadata = file.metadata()?;
+    let file = Arc::new(file);
+    let whole = ArchiveEntry {
+        file: file.clone(),
+        offset: 0,
+        remaining: metadata.len(),
+    };
+    let tar = if metadata.is_file() && is_plain_tar(&whole) {
+        file
+    } else {
+        Arc::new(spool(&*file)?)
+    };
+    let TarIndex { mut files, links } = index(&tar)?;
     if files.contains_key(MARKER_FILE) || !files.contains_key("manifest.json") {
         return match links.first_key_value() {
             Some((link, _)) => invalid_archive(format!("'{link}' is a link, not a file or directory")),
@@ -90,28 +103,21 @@ fn invalid_archive<T>(reason: impl Into<String>) -> io::Result<T> {
     Err(io::Error::other(reason.into()))
 }
 
-/// Returns the uncompressed tar.
-fn decompress(mut file: File) -> io::Result<File> {
-    let mut magic = [0; 6];
-    let got = file.read_at(&mut magic, 0)?;
-    let source: Box<dyn Read + '_> = match &magic[..got] {
-        [0x1f, 0x8b, ..] => Box::new(flate2::read::MultiGzDecoder::new(&mut file)),
-        [0x28, 0xb5, 0x2f, 0xfd, ..] => Box::new(zstd::Decoder::new(&mut file)?),
-        [0xfd, b'7', b'z', b'X', b'Z', 0] => {
-            return invalid_archive("xz compression is not supported: decompress it with 'xz -d' first");
+/// A file from which at most [`MAX_HEADER_BYTES`] can be read. Seeking over an entry's content does not count.
+struct TarHeaderReader<'a>(io::Take<&'a File>);
+
+impl Read for TarHeaderReader<'_> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        if self.0.limit() == 0 {
+            return invalid_archive(format!("the tar headers exceed {} MiB", MAX_HEADER_BYTES >> 20));
         }
-        [b'B', b'Z', b'h', ..] => {
-            return invalid_archive(
-                "bzip2 compression is not supported: decompress it with 'bzip2 -d' first",
-            );
-        }
-        _ => return Ok(file),
-    };
-    let mut tar = tempfile::tempfile()?;
-    match io::copy(&mut source.take(MAX_UNPACKED_BYTES + 1), &mut tar) {
-        Ok(..=MAX_UNPACKED_BYTES) => tar.rewind().map(|()| tar),
-        Ok(_) => invalid_archive("the archive decompresses to more than 64 GiB"),
-        Err(cause) => invalid_archive(format!("cannot decompress the archive into $TMPDIR: {cause}")),
+        self.0.read(buffer)
+    }
+}
+
+impl Seek for TarHeaderReader<'_> {
+    fn seek(&mut self, position: SeekFrom) -> io::Result<u64> {
+        self.0.get_mut().seek(position)
     }
 }
 
@@ -123,9 +129,10 @@ struct TarIndex {
 
 /// Records the offset of each regular file in a tar. Devices and path traversal are rejected, since no valid
 /// layout has them.
-fn index(file: File) -> io::Result<TarIndex> {
-    let shared = Arc::new(file);
-    let mut archive = tar::Archive::new(&*shared);
+fn index(shared: &Arc<File>) -> io::Result<TarIndex> {
+    let mut file: &File = shared;
+    file.rewind()?;
+    let mut archive = tar::Archive::new(TarHeaderReader(file.take(MAX_HEADER_BYTES)));
     let (mut files, mut links) = (BTreeMap::new(), BTreeMap::new());
     for (count, entry) in archive.entries_with_seek()?.enumerate() {
         if count == MAX_ENTRIES {
@@ -241,10 +248,9 @@ fn diff_ids(config: &ArchiveEntry) -> Vec<Digest> {
     read.map_or_else(|_| Vec::new(), |config| config.rootfs.parse_diff_ids())
 }
 
-/// Returns whether a layer is uncompressed, in which case its digest equals its diff id.
-fn is_plain_tar(layer: &ArchiveEntry) -> bool {
-    let mut block = [0; 512];
-    layer.clone().read_exact(&mut block).is_ok() && block[257..262] == *b"ustar"
+/// Returns whether a file is an uncompressed tar. The digest of such a layer equals its diff id.
+fn is_plain_tar(file: &ArchiveEntry) -> bool {
+    read_block(file.clone()).is_ok_and(|start| is_tar(&start))
 }
 
 /// Adds a blob to the OCI layout and returns its descriptor. If `declared` gives a digest, the blob is not
@@ -271,7 +277,8 @@ fn detect_media_type(layer: &ArchiveEntry) -> io::Result<&'static str> {
     })
 }
 
-fn document(content: &str) -> io::Result<ArchiveEntry> {
+/// Returns a temporary file with this content.
+pub(super) fn document(content: &str) -> io::Result<ArchiveEntry> {
     let mut file = tempfile::tempfile()?;
     file.write_all(content.as_bytes())?;
     Ok(ArchiveEntry::whole(file, content.len() as u64))
@@ -315,7 +322,7 @@ mod tests {
         file.write_all(archive).expect("write the archive");
         let image = ImageLayout::open(file.path()).and_then(|layout| layout.verify(None));
         image
-            .map(|image| (image.reference, image.layers.len()))
+            .map(|image| (image.reference, image.platforms[0].layers.len()))
             .map_err(|error| error.kind)
     }
 
@@ -335,6 +342,35 @@ mod tests {
             read(&saved(&["three/layer.tar"])),
             Err(LayoutErrorKind::InvalidArchive(_))
         ));
+    }
+
+    #[test]
+    fn docker_archive_is_read_from_a_pipe() {
+        let (reader, mut writer) = io::pipe().expect("a pipe");
+        let writing = std::thread::spawn(move || writer.write_all(&saved(&["one/layer.tar"])));
+        let pipe = File::from(std::os::fd::OwnedFd::from(reader));
+        let image = ImageLayout::from_archive("stdin".into(), pipe).and_then(|layout| layout.verify(None));
+        assert_eq!(
+            image.expect("a valid archive").reference.as_deref(),
+            Some("shop/web:v1")
+        );
+        writing
+            .join()
+            .expect("no panic")
+            .expect("the whole archive is read");
+    }
+
+    #[test]
+    fn huge_file_name_is_rejected_instead_of_read_into_memory() {
+        let mut header = tar::Header::new_gnu();
+        header.set_entry_type(tar::EntryType::GNULongName);
+        header.set_size(1 << 32);
+        header.set_cksum();
+        let mut file = tempfile::tempfile().expect("a temporary file");
+        file.write_all(header.as_bytes()).expect("write the header");
+        file.set_len(2 * MAX_HEADER_BYTES).expect("extend the file");
+        let error = open(file).expect_err("the name is too long").to_string();
+        assert!(error.contains("tar headers exceed"), "{error}");
     }
 
     #[test]

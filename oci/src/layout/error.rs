@@ -28,7 +28,10 @@ pub enum LayoutErrorKind {
     /// The file is not a valid image archive.
     #[error(transparent)]
     InvalidArchive(io::Error),
-    /// A file of the layout is missing or malformed.
+    /// A file of the layout does not exist.
+    #[error("'{0}' is missing")]
+    MissingFile(String),
+    /// A file of the layout is malformed.
     #[error("{0}")]
     InvalidLayout(String),
     /// A file of the layout cannot be read.
@@ -83,11 +86,11 @@ pub enum LayoutErrorKind {
     /// A layer does not have a supported OCI media type.
     #[error("unsupported layer media type '{0}'")]
     UnsupportedLayerType(String),
-    /// The image is built for another platform.
-    #[error("the image is built for the unsupported platform {}/{}", .0.os, .0.architecture)]
+    /// The image is not built for Linux.
+    #[error("the image is built for the unsupported platform {0}")]
     UnsupportedPlatform(Platform),
-    /// A multi-platform image has no manifest for the supported platform.
-    #[error("the image has no manifest for linux/amd64")]
+    /// A multi-platform image has no manifest for a supported platform.
+    #[error("the image has no manifest for linux/amd64 or linux/arm64")]
     MissingPlatform,
     /// The diff ids are invalid, or their number differs from the number of layers.
     #[error("the image config does not list a SHA-256 diff id for each layer")]

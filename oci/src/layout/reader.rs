@@ -10,15 +10,16 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
 use bulkhead_layer::{ArchiveHashing, LayerCompression};
+use bulkhead_proto::platform::ARCHITECTURES;
 use bulkhead_proto::{Digest, limits};
+use nix::libc;
 use serde::de::{DeserializeOwned, IgnoredAny};
 
 use super::archive::{self, ArchiveEntries, ArchiveEntry};
+use super::catalog::{self, CatalogEntry};
 use super::{INDEX_FILE, LayoutError, LayoutErrorKind, MARKER_FILE, blob_path};
-use crate::{Descriptor, ImageConfig, Index, IndexEntry, Manifest, media_type};
+use crate::{Descriptor, ImageConfig, Index, Manifest, media_type};
 
-/// The architecture that the cluster can run.
-const ARCHITECTURE: &str = "amd64";
 /// Maximum size of an index, a manifest or a config.
 const MAX_DOCUMENT_BYTES: u64 = limits::MAX_MANIFEST_BYTES as u64;
 
@@ -53,20 +54,51 @@ impl ImageLayer {
     }
 }
 
-/// An image whose manifest and config have been verified.
+/// The part of an image for one platform. Its manifest and config have been verified.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct LayoutImage {
-    /// The image's name in the layout, if any.
-    pub reference: Option<String>,
-    /// The manifest itself.
+pub struct PlatformImage {
+    /// The CPU architecture, such as `amd64`.
+    pub architecture: String,
+    /// The manifest.
     pub manifest: BlobDescriptor,
     /// The configuration.
     pub config: BlobDescriptor,
     /// The layers, lowest first.
     pub layers: Vec<ImageLayer>,
+    /// The indexes that lead to the manifest.
+    indexes: Vec<BlobDescriptor>,
+}
+
+/// An image in a layout, with one or more platforms.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct LayoutImage {
+    /// The image's name in the layout, if any.
+    pub reference: Option<String>,
+    /// The index or manifest whose digest identifies the image.
+    pub root: BlobDescriptor,
+    /// The supported platforms that the layout contains. There is at least one.
+    pub platforms: Vec<PlatformImage>,
+    /// The supported architectures that the index lists, but whose blobs are not in the layout. Docker saves only the
+    /// platforms that it has pulled.
+    pub absent_architectures: Vec<&'static str>,
     /// Number of devices and FIFOs in the layers, which unpacking skips. `None` until the layers have been
     /// read.
     pub skipped_entries: Option<u64>,
+}
+
+impl LayoutImage {
+    /// Returns each blob of the image once.
+    pub fn blobs(&self) -> Vec<&BlobDescriptor> {
+        let mut blobs = Vec::new();
+        for image in &self.platforms {
+            blobs.extend(image.layers.iter().map(|layer| &layer.blob));
+            blobs.extend([&image.config, &image.manifest]);
+            blobs.extend(&image.indexes);
+        }
+        blobs.sort_by_key(|blob| blob.digest);
+        blobs.dedup();
+        blobs
+    }
 }
 
 /// An opened OCI image layout: a directory or an archive that contains images.
@@ -74,6 +106,7 @@ pub struct LayoutImage {
 pub struct ImageLayout {
     name: String,
     content: LayoutStorage,
+    catalog: Vec<CatalogEntry>,
 }
 
 #[derive(Debug)]
@@ -86,16 +119,56 @@ impl ImageLayout {
     /// Opens a layout directory or an archive.
     pub fn open(path: &Path) -> Result<Self, LayoutError> {
         let name = path.display().to_string();
-        match LayoutStorage::open(path) {
-            Ok(content) => Ok(Self { name, content }),
-            Err(kind) => Err(LayoutError { location: name, kind }),
+        if path.is_dir() {
+            return Self::new(name, Ok(LayoutStorage::Directory(path.to_owned())));
         }
+        match File::open(path) {
+            Ok(file) => Self::from_archive(name, file),
+            Err(cause) => Self::new(name, Err(LayoutErrorKind::Open(cause))),
+        }
+    }
+
+    /// Opens an archive, which may be compressed and may be a pipe. `name` identifies it in errors.
+    pub fn from_archive(name: String, file: File) -> Result<Self, LayoutError> {
+        let files = archive::open(file).map_err(LayoutErrorKind::InvalidArchive);
+        Self::new(name, files.map(LayoutStorage::Archive))
+    }
+
+    fn new(name: String, content: Result<LayoutStorage, LayoutErrorKind>) -> Result<Self, LayoutError> {
+        let content = content.map_err(|kind| LayoutError {
+            location: name.clone(),
+            kind,
+        })?;
+        let mut layout = Self {
+            name,
+            content,
+            catalog: Vec::new(),
+        };
+        let marker = layout.read_file(MARKER_FILE, MAX_DOCUMENT_BYTES)?;
+        let marker: serde_json::Value = layout.parse_json(MARKER_FILE, &marker)?;
+        if marker["imageLayoutVersion"] != "1.0.0" {
+            return Err(layout.invalid_layout("'oci-layout' is not of version 1.0.0".into()));
+        }
+        let index = layout.read_file(INDEX_FILE, MAX_DOCUMENT_BYTES)?;
+        layout.catalog = catalog::list(&layout.parse_json(INDEX_FILE, &index)?);
+        Ok(layout)
+    }
+
+    /// Returns the name of the directory or archive.
+    pub fn name(&self) -> &str {
+        &self.name
+    }
+
+    /// Returns the name of each image, or `None` for an image without one. An image with several tags is listed once
+    /// for each.
+    pub fn image_names(&self) -> impl Iterator<Item = Option<&str>> {
+        self.catalog.iter().map(|entry| entry.name.as_deref())
     }
 
     /// Finds the image called `wanted` (or the only one), and reads its layers to check them.
     pub fn verify(&self, wanted: Option<&str>) -> Result<LayoutImage, LayoutError> {
         let image = self.find(wanted)?;
-        for ImageLayer { blob, .. } in &image.layers {
+        for blob in image.blobs() {
             let digest = self.blob(blob)?.digest();
             if digest.map_err(|cause| self.read_error(&blob.digest.to_string(), cause))? != blob.digest {
                 return Err(self.error(LayoutErrorKind::CorruptBlob(blob.digest)));
@@ -110,20 +183,22 @@ impl ImageLayout {
     /// Validates the layers with the rules that a worker applies when it unpacks them. Returns the number of
     /// devices and FIFOs that will be skipped.
     pub fn check_layers(&self, image: &LayoutImage) -> Result<u64, LayoutError> {
-        let count = image.layers.len();
         let mut skipped_entries = 0;
-        for (number, layer) in (1..).zip(&image.layers) {
-            let layer_error = |kind| LayoutError {
-                location: format!("{}, layer {number} of {count}, {}", self.name, layer.blob.digest),
-                kind,
-            };
-            let summary = bulkhead_layer::check(self.blob(&layer.blob)?, layer.compression, layer.hash())
-                .map_err(|error| layer_error(LayoutErrorKind::InvalidLayer(error)))?;
-            let expected = layer.diff_id;
-            if let Some(found) = summary.digest.filter(|digest| *digest != expected.hex()) {
-                return Err(layer_error(LayoutErrorKind::DiffIdMismatch { found, expected }));
+        for PlatformImage { layers, .. } in &image.platforms {
+            let count = layers.len();
+            for (number, layer) in (1..).zip(layers) {
+                let layer_error = |kind| LayoutError {
+                    location: format!("{}, layer {number} of {count}, {}", self.name, layer.blob.digest),
+                    kind,
+                };
+                let summary = bulkhead_layer::check(self.blob(&layer.blob)?, layer.compression, layer.hash())
+                    .map_err(|error| layer_error(LayoutErrorKind::InvalidLayer(error)))?;
+                let expected = layer.diff_id;
+                if let Some(found) = summary.digest.filter(|digest| *digest != expected.hex()) {
+                    return Err(layer_error(LayoutErrorKind::DiffIdMismatch { found, expected }));
+                }
+                skipped_entries += summary.skipped;
             }
-            skipped_entries += summary.skipped;
         }
         Ok(skipped_entries)
     }
@@ -131,19 +206,76 @@ impl ImageLayout {
     /// Finds the image named `wanted` in the OCI layout, or the layout's only image if no name is given.
     /// Checks that the image's layers exist and have the declared sizes.
     pub fn find(&self, wanted: Option<&str>) -> Result<LayoutImage, LayoutError> {
-        let marker = self.read_file(MARKER_FILE, MAX_DOCUMENT_BYTES)?;
-        let marker: serde_json::Value = self.parse_json(MARKER_FILE, &marker)?;
-        if marker["imageLayoutVersion"] != "1.0.0" {
-            return Err(self.invalid_layout("'oci-layout' is not of version 1.0.0".into()));
+        let CatalogEntry { name, root, .. } =
+            catalog::select(&self.catalog, wanted).map_err(|kind| self.error(kind))?;
+        let mut image = LayoutImage {
+            reference: name.clone(),
+            root: self.parse_descriptor(root)?,
+            platforms: Vec::new(),
+            absent_architectures: Vec::new(),
+            skipped_entries: None,
+        };
+        if !media_type::INDEXES.contains(&&*root.media_type) {
+            image.platforms.push(self.read_manifest(root, Vec::new())?);
+            return Ok(image);
         }
-        let index = self.read_file(INDEX_FILE, MAX_DOCUMENT_BYTES)?;
-        let index: Index = self.parse_json(INDEX_FILE, &index)?;
-        let entry = select_image(&index.manifests, wanted).map_err(|kind| self.error(kind))?;
-        let descriptor = self.resolve_manifest(entry.descriptor.clone(), limits::MAX_INDEX_DEPTH)?;
+        let mut first_missing_file = None;
+        for architecture in ARCHITECTURES {
+            match self.follow_index(root, architecture) {
+                Ok(found) => image.platforms.extend(found),
+                Err(error) if matches!(error.kind, LayoutErrorKind::MissingFile(_)) => {
+                    image.absent_architectures.push(architecture);
+                    first_missing_file.get_or_insert(error);
+                }
+                Err(error) => return Err(error),
+            }
+        }
+        if image.platforms.is_empty() {
+            return Err(first_missing_file.unwrap_or_else(|| self.error(LayoutErrorKind::MissingPlatform)));
+        }
+        Ok(image)
+    }
 
-        let (manifest_blob, bytes) = self.read_document(&descriptor)?;
+    /// Opens a blob for reading.
+    pub fn blob(&self, blob: &BlobDescriptor) -> Result<ArchiveEntry, LayoutError> {
+        self.open_file(&blob_path(blob.digest))
+    }
+
+    /// Follows an index, and the indexes nested in it, to the image for `architecture`.
+    fn follow_index(
+        &self,
+        root: &Descriptor,
+        architecture: &str,
+    ) -> Result<Option<PlatformImage>, LayoutError> {
+        let (mut descriptor, mut indexes) = (root.clone(), Vec::new());
+        while media_type::INDEXES.contains(&&*descriptor.media_type)
+            && indexes.len() < limits::MAX_INDEX_DEPTH
+        {
+            let (blob, bytes) = self.read_document(&descriptor)?;
+            let index: Index = self.parse_json("index", &bytes)?;
+            let Some(entry) = index.entry_for(architecture) else {
+                return Ok(None);
+            };
+            descriptor = entry.descriptor.clone();
+            indexes.push(blob);
+        }
+        let image = self.read_manifest(&descriptor, indexes)?;
+        Ok((image.architecture == architecture).then_some(image))
+    }
+
+    fn read_manifest(
+        &self,
+        descriptor: &Descriptor,
+        indexes: Vec<BlobDescriptor>,
+    ) -> Result<PlatformImage, LayoutError> {
+        if !media_type::MANIFESTS.contains(&&*descriptor.media_type) {
+            return Err(self.error(LayoutErrorKind::UnsupportedManifestType(
+                descriptor.media_type.clone(),
+            )));
+        }
+        let (manifest_blob, bytes) = self.read_document(descriptor)?;
         let manifest: Manifest = self.parse_json("manifest", &bytes)?;
-        if manifest.config.media_type != media_type::CONFIG {
+        if !media_type::CONFIGS.contains(&&*manifest.config.media_type) {
             return Err(self.error(LayoutErrorKind::UnsupportedConfigType(manifest.config.media_type)));
         }
         if manifest.layers.len() > limits::MAX_IMAGE_LAYERS {
@@ -153,44 +285,22 @@ impl ImageLayout {
         let (config_blob, bytes) = self.read_document(&manifest.config)?;
         let config: ImageConfig<IgnoredAny> = self.parse_json("config", &bytes)?;
         let platform = config.platform();
-        if !platform.is_linux_on(ARCHITECTURE) {
+        let Some(architecture) = platform.linux_architecture().map(str::to_owned) else {
             return Err(self.error(LayoutErrorKind::UnsupportedPlatform(platform)));
-        }
+        };
         let diff_ids = config.rootfs.parse_diff_ids();
         if diff_ids.len() != manifest.layers.len() {
             return Err(self.error(LayoutErrorKind::MissingDiffIds));
         }
         let layers = manifest.layers.iter().zip(diff_ids);
         let layers = layers.map(|(descriptor, diff_id)| self.find_layer(descriptor, diff_id));
-        Ok(LayoutImage {
-            reference: entry.name().map(str::to_owned),
+        Ok(PlatformImage {
+            architecture,
             manifest: manifest_blob,
             config: config_blob,
             layers: layers.collect::<Result<_, _>>()?,
-            skipped_entries: None,
+            indexes,
         })
-    }
-
-    /// Opens a blob for reading.
-    pub fn blob(&self, blob: &BlobDescriptor) -> Result<ArchiveEntry, LayoutError> {
-        self.open_file(&blob_path(blob.digest))
-    }
-
-    /// Follows at most `depth` multi-platform indexes to the manifest for the cluster's platform.
-    fn resolve_manifest(&self, descriptor: Descriptor, depth: usize) -> Result<Descriptor, LayoutError> {
-        match descriptor.media_type.as_str() {
-            media_type::MANIFEST => Ok(descriptor),
-            media_type::INDEX if depth > 0 => {
-                let (_, bytes) = self.read_document(&descriptor)?;
-                let index: Index = self.parse_json("index", &bytes)?;
-                let is_match = |entry: &IndexEntry| entry.platform.is_some() && is_supported(entry);
-                match index.manifests.into_iter().find(is_match) {
-                    Some(entry) => self.resolve_manifest(entry.descriptor, depth - 1),
-                    None => Err(self.error(LayoutErrorKind::MissingPlatform)),
-                }
-            }
-            other => Err(self.error(LayoutErrorKind::UnsupportedManifestType(other.to_owned()))),
-        }
     }
 
     /// Reads an index, a manifest or a config into memory, and verifies its size and digest.
@@ -206,16 +316,13 @@ impl ImageLayout {
         Ok((blob, bytes))
     }
 
-    /// Checks that a layer has an OCI media type and that its blob exists with the right size.
+    /// Checks that a layer has a supported media type and that its blob exists with the right size.
     fn find_layer(&self, descriptor: &Descriptor, diff_id: Digest) -> Result<ImageLayer, LayoutError> {
-        // A layout may use only OCI media types, as for its manifest and config.
-        let compression = media_type::layer_compression(&descriptor.media_type)
-            .filter(|_| descriptor.media_type != media_type::DOCKER_LAYER_GZIP)
-            .ok_or_else(|| {
-                self.error(LayoutErrorKind::UnsupportedLayerType(
-                    descriptor.media_type.clone(),
-                ))
-            })?;
+        let compression = media_type::layer_compression(&descriptor.media_type).ok_or_else(|| {
+            self.error(LayoutErrorKind::UnsupportedLayerType(
+                descriptor.media_type.clone(),
+            ))
+        })?;
         let blob @ BlobDescriptor { digest, size } = self.parse_descriptor(descriptor)?;
         if size > limits::MAX_BLOB_BYTES {
             return Err(self.error(LayoutErrorKind::LayerTooLarge { digest, size }));
@@ -257,7 +364,18 @@ impl ImageLayout {
     /// Opens a regular file in the OCI layout. Callers build `path` only from digests and constants, never
     /// from untrusted text in the layout.
     fn open_file(&self, path: &str) -> Result<ArchiveEntry, LayoutError> {
-        let missing = |cause: io::Error| self.invalid_layout(format!("'{path}': {cause}"));
+        let is_requested = |content: &&String| blob_path(Digest::of(content.as_bytes())) == path;
+        let mut generated = self
+            .catalog
+            .iter()
+            .filter_map(|entry| entry.generated_index.as_ref());
+        if let Some(content) = generated.find(is_requested) {
+            return archive::document(content).map_err(|cause| self.read_error(path, cause));
+        }
+        let missing = |cause: io::Error| match cause.kind() {
+            io::ErrorKind::NotFound => self.error(LayoutErrorKind::MissingFile(path.to_owned())),
+            _ => self.invalid_layout(format!("'{path}': {cause}")),
+        };
         let root = match &self.content {
             LayoutStorage::Directory(root) => root,
             LayoutStorage::Archive(files) => {
@@ -295,80 +413,5 @@ impl ImageLayout {
     fn error(&self, kind: LayoutErrorKind) -> LayoutError {
         let location = self.name.clone();
         LayoutError { location, kind }
-    }
-}
-
-impl LayoutStorage {
-    fn open(path: &Path) -> Result<Self, LayoutErrorKind> {
-        if path.metadata().map_err(LayoutErrorKind::Open)?.is_dir() {
-            return Ok(Self::Directory(path.to_owned()));
-        }
-        let file = File::open(path).map_err(LayoutErrorKind::Open)?;
-        archive::open(file)
-            .map(Self::Archive)
-            .map_err(LayoutErrorKind::InvalidArchive)
-    }
-}
-
-/// Returns whether the platform of an entry is the cluster's platform, or is unspecified.
-fn is_supported(entry: &IndexEntry) -> bool {
-    entry
-        .platform
-        .as_ref()
-        .is_none_or(|platform| platform.is_linux_on(ARCHITECTURE))
-}
-
-/// Selects the image named `wanted`, or the layout's only image if no name is given. If the image exists for
-/// several platforms, selects the platform that the cluster runs.
-fn select_image<'a>(
-    entries: &'a [IndexEntry],
-    wanted: Option<&str>,
-) -> Result<&'a IndexEntry, LayoutErrorKind> {
-    let has_name = |entry: &&IndexEntry| wanted.is_none_or(|wanted| entry.name() == Some(wanted));
-    let named: Vec<&IndexEntry> = entries.iter().filter(has_name).collect();
-    let supported: Vec<&IndexEntry> = named
-        .iter()
-        .copied()
-        .filter(|entry| is_supported(entry))
-        .collect();
-    let reason = match (named.as_slice(), supported.as_slice(), wanted) {
-        (_, [entry], _) | ([entry], _, _) => return Ok(entry),
-        ([], _, Some(wanted)) => format!("the layout contains no image '{wanted}'"),
-        ([], _, None) => "the layout contains no image".into(),
-        (_, [], _) => "the layout contains no image for linux/amd64".into(),
-        (_, several, _) => format!("the layout contains {} images", several.len()),
-    };
-    let names = entries
-        .iter()
-        .filter_map(IndexEntry::name)
-        .map(str::to_owned)
-        .collect();
-    Err(LayoutErrorKind::AmbiguousImage { reason, names })
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn supported_platform_is_selected_from_multi_platform_image() {
-        let select = |architectures: &[&str]| {
-            let entries = architectures.iter().map(|architecture| {
-                let platform = serde_json::json!({ "architecture": architecture, "os": "linux" });
-                serde_json::json!({ "digest": architecture, "size": 1, "platform": platform })
-            });
-            let entries: Vec<IndexEntry> = serde_json::from_value(entries.collect()).expect("index entries");
-            select_image(&entries, None).map(|entry| entry.descriptor.digest.clone())
-        };
-        assert_eq!(
-            select(&["arm64", "amd64", "unknown"]).expect("one entry matches"),
-            "amd64"
-        );
-        for architectures in [["arm64", "unknown"], ["amd64", "amd64"]] {
-            assert!(matches!(
-                select(&architectures),
-                Err(LayoutErrorKind::AmbiguousImage { .. })
-            ));
-        }
     }
 }

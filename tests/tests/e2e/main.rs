@@ -30,6 +30,7 @@ mod exec;
 mod external_signer;
 mod host_access;
 mod hosts;
+mod image_updates;
 mod interop_image;
 mod interop_registry;
 mod join_tokens;

@@ -146,6 +146,7 @@ impl TaskRoutes {
             max_replicas_per_node: _,
             constraints: _,
             spread: _,
+            platform: _,
             priority: _,
             pack: _,
             reservation: _,

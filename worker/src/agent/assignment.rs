@@ -114,6 +114,7 @@ impl Assignment {
             max_replicas_per_node: _,
             constraints: _,
             spread: _,
+            platform: _,
             priority: _,
             pack: _,
             reservation: _,

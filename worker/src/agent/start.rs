@@ -68,6 +68,7 @@ pub fn task_spec(assignment: &Assignment, image: &Image, services: &Services) ->
         max_replicas_per_node: _,
         constraints: _,
         spread: _,
+        platform: _,
         priority: _,
         pack: _,
         reservation: _,

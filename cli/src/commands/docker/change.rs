@@ -1,5 +1,6 @@
 //! Handlers for the Docker API requests that change the cluster. They are served only with `--allow-changes`.
 
+use bulkhead_compose::value::pull_policy::PullPolicy;
 use bulkhead_docker_api::request::{
     self, Annotations, ConfigSpec, NetworkCreateRequest, NodeSpec, SecretSpec, VolumeCreateOptions,
 };
@@ -100,7 +101,7 @@ async fn create_service(operator: &OperatorBackend, body: &Value) -> HandlerResu
     let networks = operator.list(Kind::Network).await?;
     let TranslatedSpec { spec, warnings } = translator(&networks).translate(body)?;
     let mut connection = operator.connection.lock().await;
-    image::pull_if_missing_quietly(&mut connection, &spec.image_name).await?;
+    image::resolve_quietly(&mut connection, &spec.image_name, Some(PullPolicy::Missing)).await?;
     let id = match spec.stack.is_empty() {
         true => service::send_create(&mut connection, &spec).await?,
         // Create a stack's service the way 'bulkhead stack deploy' does, so that all clients see it as part
@@ -150,7 +151,7 @@ async fn update_service(
         translator(&networks).translate_update(&current, &reported.spec, body)?
     };
     if spec.image_name != current.image_name {
-        image::pull_if_missing_quietly(&mut connection, &spec.image_name).await?;
+        image::resolve_quietly(&mut connection, &spec.image_name, Some(PullPolicy::Missing)).await?;
     }
     let version = query.option("version").parse();
     let request = UpdateServiceRequest {

@@ -171,4 +171,25 @@ mod tests {
         });
         assert_eq!(spec, expected);
     }
+
+    #[test]
+    fn docker_update_unpins_the_image_only_if_the_client_resolved_the_tag_again() {
+        let current = ServiceSpec {
+            name: "web".into(),
+            image_name: "web:1".into(),
+            image_id: vec![1; 16],
+            ..Default::default()
+        };
+        let reported = reported_spec(&current);
+        for (image, is_pinned) in [("web:1", true), ("web:1@sha256:ab", false)] {
+            let mut requested = serde_json::to_value(&reported).expect("all keys are strings");
+            requested["TaskTemplate"]["ContainerSpec"]["Image"] = image.into();
+            let translated = translator(&[]).translate_update(&current, &reported, &requested);
+            let spec = translated.expect("the spec is valid").spec;
+            assert_eq!(
+                (&*spec.image_name, !spec.image_id.is_empty()),
+                ("web:1", is_pinned)
+            );
+        }
+    }
 }

@@ -5,27 +5,89 @@ use std::path::Path;
 use bulkhead_proto::wire::{Image, PullImageRequest, PullImageResponse, PulledBlob, PushImageRequest};
 use tonic::{Response, Status, Streaming};
 
-use super::command::{MAX_PUSH_ATTEMPTS, digest};
 use crate::app::CliInvocation;
 use crate::client::connection::{ApiConnection, Control, RequestSideEffect, RequestTimeouts};
 use crate::error::{CliError, Code, from_status};
-use crate::output::{ProgressDisplay, ProgressKind, text};
+use crate::output::{ProgressDisplay, text};
 
-/// Requests that a manager pull an image from its registry. Returns the image's id.
+/// Maximum number of attempts to transfer an image's blobs, in case the manager that handles them becomes unreachable.
+pub(super) const MAX_PUSH_ATTEMPTS: usize = 5;
+
+/// The result of a pull or a push.
+pub(super) struct TransferredImage {
+    id: Vec<u8>,
+    /// The image's digest in the registry.
+    pub(super) digest: Vec<u8>,
+}
+
+/// Formats a digest as `sha256:HEX`.
+pub(super) fn digest(bytes: &[u8]) -> String {
+    format!("sha256:{}", text::hex(bytes))
+}
+
+/// Returns the stored image with this name or id.
+pub(super) async fn find_stored(
+    connection: &mut ApiConnection,
+    selector: &str,
+) -> Result<Option<Image>, CliError> {
+    match connection.get(selector).await {
+        Err(error) if error.code() == Code::NotFound => Ok(None),
+        found => found.map(Some),
+    }
+}
+
+/// Returns a message with both digests if the name of `previous` now refers to other content.
+pub(super) fn describe_move(previous: &Image, new_digest: &[u8]) -> Option<String> {
+    let (old, new) = (digest(&previous.manifest_digest), digest(new_digest));
+    (old != new).then(|| format!("tag {} has moved: {old} → {new}", previous.name))
+}
+
+/// Runs `image pull`.
+pub(super) async fn pull_from_registry(
+    app: &mut CliInvocation<'_>,
+    reference: &str,
+    tag: Option<String>,
+    force: bool,
+) -> Result<(), CliError> {
+    let mut connection = app.connect()?;
+    let name = tag.as_deref().unwrap_or(reference);
+    let previous = find_stored(&mut connection, name).await?;
+    let request = PullImageRequest {
+        reference: reference.to_owned(),
+        name: name.to_owned(),
+        force,
+        ..Default::default()
+    };
+    let pulled = pull(&mut app.progress(), &mut connection, request).await?;
+    app.info(&match previous.map(|previous| describe_move(&previous, &pulled.digest)) {
+        None => format!("pulled image {name}: {}", digest(&pulled.digest)),
+        Some(None) => format!("image {name} is up to date: {}", digest(&pulled.digest)),
+        Some(Some(moved)) => format!(
+            "{moved}\nservices keep their image until 'bulkhead stack deploy' or 'bulkhead service update --image'"
+        ),
+    });
+    app.print_id(&pulled.id)
+}
+
+/// Requests that a manager pull an image from its registry. Generates the ids of the request.
 pub(super) async fn pull(
     progress: &mut ProgressDisplay<'_>,
     connection: &mut ApiConnection,
-    image: &str,
-    tag: Option<String>,
-) -> Result<Vec<u8>, CliError> {
+    request: PullImageRequest,
+) -> Result<TransferredImage, CliError> {
     let request = PullImageRequest {
         request_id: text::new_id().to_vec(),
         image_id: text::new_id().to_vec(),
-        reference: image.to_owned(),
-        name: tag.unwrap_or_default(),
+        ..request
     };
     let call = async |mut control: Control| control.pull_image(request.clone()).await;
-    follow_transfer(progress, connection, &format!("image {image}"), call).await
+    follow_transfer(
+        progress,
+        connection,
+        &format!("image {}", request.reference),
+        call,
+    )
+    .await
 }
 
 /// Requests that a manager push an image to a registry.
@@ -55,18 +117,24 @@ pub(super) async fn push_to_registry(
         reference: to.clone(),
     };
     let call = async |mut control: Control| control.push_image(request.clone()).await;
-    follow_transfer(&mut app.progress(), &mut connection, &format!("image {to}"), call).await?;
+    let pushed = follow_transfer(&mut app.progress(), &mut connection, &format!("image {to}"), call).await?;
+    if pushed.digest != found.manifest_digest {
+        let platforms = found.platforms().join(" and ");
+        app.info(&format!(
+            "the pushed index has a new digest, because it lists only the stored manifests: {platforms}"
+        ));
+    }
     let name = to.split('@').next().unwrap_or_default();
-    app.print(&format!("{name}@{}\n", digest(&found.manifest_digest)))
+    app.print(&format!("{name}@{}\n", digest(&pushed.digest)))
 }
 
-/// Shows a transfer's progress until it completes, and returns the id from the final response.
+/// Shows a transfer's progress until it completes.
 async fn follow_transfer(
     progress: &mut ProgressDisplay<'_>,
     connection: &mut ApiConnection,
     subject: &str,
     call: impl AsyncFn(Control) -> Result<Response<Streaming<PullImageResponse>>, Status>,
-) -> Result<Vec<u8>, CliError> {
+) -> Result<TransferredImage, CliError> {
     let mut tries = 0;
     loop {
         let started = connection.call(RequestSideEffect::Change, RequestTimeouts::BLOBS, subject, &call);
@@ -76,7 +144,10 @@ async fn follow_transfer(
                 Ok(Some(part)) => {
                     part.blobs.iter().for_each(|blob| show(progress, blob));
                     if let Some(done) = part.done {
-                        return Ok(done.id);
+                        return Ok(TransferredImage {
+                            id: done.id,
+                            digest: part.digest,
+                        });
                     }
                 }
                 Ok(None) => {
@@ -109,39 +180,4 @@ fn show(progress: &mut ProgressDisplay<'_>, blob: &PulledBlob) {
         format!("{} % of {size}", tenths * 10)
     };
     progress.set(&short, &state);
-}
-
-/// Pulls a service's image from its registry if the cluster does not have it.
-pub(crate) async fn pull_if_missing(
-    progress: &mut ProgressDisplay<'_>,
-    connection: &mut ApiConnection,
-    name: &str,
-) -> Result<(), CliError> {
-    let found: Result<Image, CliError> = connection.get(name).await;
-    // Any other problem with the name is reported when the service is created.
-    if !found.is_err_and(|error| error.code() == Code::NotFound) {
-        return Ok(());
-    }
-    progress.note(&format!(
-        "image {name} not found in the cluster; pulling it from its registry"
-    ));
-    let pulled = pull(progress, connection, name, None).await;
-    pulled.map(drop).map_err(|error| match error.code() {
-        Code::RegistryFailed => {
-            let why = format!("the image is not in the cluster, and {}", error.reason());
-            let help = "correct the image name, or load the image from an archive with 'bulkhead image load'";
-            CliError::new(Code::UnknownReference, format!("image {name}"), why, help)
-        }
-        _ => error,
-    })
-}
-
-/// Like [`pull_if_missing`], without progress output.
-pub(crate) async fn pull_if_missing_quietly(
-    connection: &mut ApiConnection,
-    name: &str,
-) -> Result<(), CliError> {
-    let mut discarded = std::io::sink();
-    let mut progress = ProgressDisplay::new(ProgressKind::None, false, &mut discarded);
-    pull_if_missing(&mut progress, connection, name).await
 }

@@ -16,7 +16,7 @@ pub(super) fn to_cli_error(error: LayoutError) -> CliError {
             "specify the output of 'docker save', or a directory or tar in OCI layout: skopeo copy … \
                  oci-archive:FILE:NAME",
         ),
-        Kind::InvalidLayout(_) => (
+        Kind::InvalidLayout(_) | Kind::MissingFile(_) => (
             Code::NotOciLayout,
             "specify a directory or tar in OCI layout: skopeo copy … oci-archive:FILE:NAME",
         ),
@@ -48,8 +48,10 @@ pub(super) fn to_cli_error(error: LayoutError) -> CliError {
             Code::UnsupportedImage,
             "use an image whose layers are tar, tar+gzip or tar+zstd",
         ),
-        Kind::UnsupportedPlatform(_) => (Code::UnsupportedImage, "load an image for linux/amd64"),
-        Kind::MissingPlatform => (Code::UnsupportedImage, "build the image for linux/amd64"),
+        Kind::UnsupportedPlatform(_) | Kind::MissingPlatform => (
+            Code::UnsupportedImage,
+            "build the image for linux/amd64 or linux/arm64",
+        ),
         Kind::MissingDiffIds | Kind::DocumentTooLarge { .. } => {
             (Code::UnsupportedImage, "build the image again")
         }
@@ -62,8 +64,6 @@ pub(super) fn to_cli_error(error: LayoutError) -> CliError {
 #[cfg(test)]
 mod tests {
     use bulkhead_oci::layout::{ImageLayout, LayoutImage};
-    use bulkhead_oci::media_type;
-    use bulkhead_proto::{Digest, limits};
 
     use super::*;
     use crate::commands::image::elf::tests::elf_binary;
@@ -93,7 +93,7 @@ mod tests {
     fn image_built_by_image_pack_can_be_read_from_a_tar_file_or_a_directory() {
         let image = read(&packed(), None).expect("the packed image is valid");
         assert_eq!(image.reference.as_deref(), Some("web:1"));
-        assert_eq!(image.layers.len(), 1);
+        assert_eq!(image.platforms[0].layers.len(), 1);
         let directory = tempfile::tempdir().expect("a temporary directory");
         tar::Archive::new(packed().as_slice())
             .unpack(directory.path())
@@ -172,52 +172,15 @@ mod tests {
         );
     }
 
-    /// Builds an OCI image layout with nested indexes. Its `index.json` refers to a multi-platform index,
-    /// whose entries all refer to the same test manifest.
-    fn nested(platforms: &[&str], depth: usize) -> Result<LayoutImage, Code> {
-        let directory = tempfile::tempdir().expect("a temporary directory");
-        tar::Archive::new(packed().as_slice())
-            .unpack(directory.path())
-            .expect("the packed archive is valid");
-        let path = directory.path().join("index.json");
-        let top = std::fs::read(&path).expect("it was packed");
-        let mut top: serde_json::Value = serde_json::from_slice(&top).expect("it was packed");
-        let manifest = top["manifests"][0].clone();
-        let mut listed: Vec<_> = platforms
-            .iter()
-            .map(|architecture| {
-                let mut entry = manifest.clone();
-                entry["platform"]["architecture"] = (*architecture).into();
-                entry
-            })
-            .collect();
-        for _ in 0..depth {
-            let index = serde_json::json!({ "schemaVersion": 2, "manifests": listed }).to_string();
-            let digest = Digest::of(index.as_bytes());
-            std::fs::write(directory.path().join("blobs/sha256").join(digest.hex()), &index)
-                .expect("writable");
-            listed = vec![serde_json::json!({
-                "mediaType": media_type::INDEX,
-                "digest": digest.to_string(),
-                "size": index.len(),
-                "platform": { "architecture": "amd64", "os": "linux" },
-            })];
-        }
-        top["manifests"] = listed.into();
-        std::fs::write(&path, top.to_string()).expect("writable");
-        ImageLayout::open(directory.path())
-            .and_then(|layout| layout.verify(None))
-            .map_err(|error| to_cli_error(error).code())
-    }
-
     #[test]
-    fn nested_image_index_resolves_to_the_supported_platform_unless_nested_too_deeply() {
-        assert!(nested(&["arm64", "amd64"], 1).is_ok());
-        assert!(nested(&["amd64"], limits::MAX_INDEX_DEPTH).is_ok());
-        assert_eq!(
-            nested(&["amd64"], limits::MAX_INDEX_DEPTH + 1),
-            Err(Code::UnsupportedImage)
-        );
-        assert_eq!(nested(&["arm64"], 1), Err(Code::UnsupportedImage));
+    fn arm64_binary_is_packed_into_a_readable_arm64_image() {
+        let mut binary = elf_binary(&[1]);
+        binary[18] = 183; // EM_AARCH64
+        let options = PackOptions {
+            binary_name: "web".into(),
+            ..Default::default()
+        };
+        let image = read(&pack(&binary, &options).expect("a static binary").archive, None);
+        assert_eq!(image.expect("a valid image").platforms[0].architecture, "arm64");
     }
 }

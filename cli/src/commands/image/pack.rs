@@ -17,6 +17,9 @@ use crate::error::{CliError, CliResultExt as _, Code};
 /// The unprivileged user that a packed image runs as by default. Unlike the ID of `nobody`, this ID is not
 /// shared with other software.
 const DEFAULT_USER: &str = "65532:65532";
+/// The architecture of an image that contains only a service's files. Workers of every architecture use such an image,
+/// and its digest must not depend on the machine that deploys the stack.
+const FILES_ARCHITECTURE: &str = "any";
 /// The binary's directory in the image.
 const BINARY_DIR: &str = "bin";
 
@@ -82,11 +85,7 @@ pub(crate) fn pack(binary: &[u8], options: &PackOptions) -> Result<PackedImage, 
 
 /// Packs one layer into an image that has no entry point.
 pub(crate) fn pack_layer(layer: &[u8]) -> Result<PackedImage, CliError> {
-    let architecture = match std::env::consts::ARCH {
-        "aarch64" => "arm64",
-        _ => "amd64",
-    };
-    layout(layer, architecture, &json!({}), None)
+    layout(layer, FILES_ARCHITECTURE, &json!({}), None)
 }
 
 /// Builds a single-layer image with the runtime configuration `run`.

@@ -245,6 +245,9 @@ struct ResourceFlags {
     /// priority are preempted
     #[arg(long, value_name = "NUMBER", allow_negative_numbers = true, value_parser = clap::value_parser!(i32).range(-1_000..=1_000))]
     priority: Option<i32>,
+    /// Run only on nodes of this platform, like linux/arm64; 'linux' allows all [default: any platform of the image]
+    #[arg(long, value_parser = bulkhead_proto::platform::parse)]
+    platform: Option<String>,
     /// Bin-pack replicas onto as few nodes as possible, instead of spreading them
     #[arg(long, value_name = "true|false", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     pack: Option<bool>,
@@ -269,6 +272,9 @@ impl ResourceFlags {
                 .extend((resource.amount > 0).then(|| resource.clone()));
         }
         spec.priority = self.priority.unwrap_or(spec.priority);
+        if let Some(platform) = &self.platform {
+            spec.platform.clone_from(platform);
+        }
         spec.pack = self.pack.unwrap_or(spec.pack);
         spec.host_network = self.host_network.unwrap_or(spec.host_network);
     }

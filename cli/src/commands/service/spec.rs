@@ -20,6 +20,7 @@ use crate::args::input;
 use crate::args::mount::{self, ServiceMount};
 use crate::args::parsers::name;
 use crate::args::parsers::{image_name, variable};
+use crate::commands::image::PullArgs;
 use crate::error::{CliError, Code};
 use crate::view::spec::{format_service_port, upstream_text};
 
@@ -27,7 +28,7 @@ use crate::view::spec::{format_service_port, upstream_text};
 #[derive(Debug, Args)]
 pub(crate) struct CreateServiceArgs {
     /// The image to run, and arguments for its entrypoint, which replace the image's command. Everything after
-    /// IMAGE belongs to the command. The image is pulled unless 'bulkhead image ls' lists it
+    /// IMAGE belongs to the command. The service is pinned to the digest that the tag has now
     // This is one argument, because clap would look for flags between two positional arguments.
     #[arg(required = true, trailing_var_arg = true, num_args = 1.., value_names = ["IMAGE", "COMMAND"])]
     image_and_command: Vec<String>,
@@ -109,6 +110,8 @@ pub(crate) struct CreateServiceArgs {
     #[arg(long, value_name = "PATH", value_parser = clap_parser(mount::tmpfs))]
     tmpfs: Vec<ServiceMount>,
     #[command(flatten)]
+    pub(super) pull: PullArgs,
+    #[command(flatten)]
     pub(super) waiting: WaitOptions,
     #[command(flatten)]
     docker: DockerOnlyFlags,
@@ -117,7 +120,7 @@ pub(crate) struct CreateServiceArgs {
 /// Flags of `service update` that change the spec.
 #[derive(Debug, Args)]
 pub(crate) struct SpecChangeArgs {
-    /// Change the image
+    /// Change the image, or update it if its tag has moved
     #[arg(long, value_parser = image_name)]
     pub(super) image: Option<String>,
     /// Change the arguments of the entrypoint, like '--port 80'. An empty value restores the image's command

@@ -1,55 +1,100 @@
-//! Images. A name is bound to its content once, because a mutable tag could make two replicas of a service
-//! differ.
+//! Images. An image's content never changes, so all replicas of a spec run the same code. Storing other content under
+//! an existing name creates a new image, and marks the old one as superseded.
 
-use bulkhead_proto::Code;
 use bulkhead_proto::selector::{self, NameError};
 use bulkhead_proto::wire::{ChangeResponse, CreateImageRequest, Image};
+use bulkhead_proto::{Code, Digest};
 use bulkhead_raft::state::State;
 use tonic::Status;
 
-use super::change::{Plan, conflict_error, new_id};
+use super::change::{Plan, new_id, plan_if_retry};
 use super::object::{StateObject, untagged};
 use super::{Control, check};
 use crate::images::{self, ImageError};
 use crate::status_error::error_status;
 
-/// Returns the plan for an image that already exists under this id or name, or `None` if the name is free. Storing an
-/// image again restarts its retention period, and a loaded image is never again treated as pulled.
-pub(super) fn find_existing(
+/// Checks that the content with this digest may be stored under `name`. A pull must not replace a loaded image by
+/// accident: anyone may own the registry repository that happens to have its name.
+pub(super) fn check_name(
     state: &State,
-    request: &CreateImageRequest,
+    name: &str,
+    digest: Digest,
     origin: ImageOrigin,
-) -> Result<Option<Plan>, Status> {
-    let id = new_id(&request.image_id)?;
-    let name = check::image_name(&request.name)?;
-    if let Some(created) = state
-        .by_id::<Image>(&id)
-        .filter(|image| image.was_last_changed_by(&request.request_id))
-    {
-        return Ok(Some(Plan::done(created)));
-    }
-    let Some(taken) = state.named::<Image>(&name) else {
-        return if selector::is_id(untagged(Image::KIND, &name)) {
-            Err(check::bad_name(&NameError::Id(name)))
+) -> Result<(), Status> {
+    let Some(current) = state.named::<Image>(name) else {
+        return if selector::is_id(untagged(Image::KIND, name)) {
+            Err(check::bad_name(&NameError::Id(name.to_owned())))
         } else {
-            Ok(None)
+            Ok(())
         };
     };
-    if taken.manifest_digest == request.manifest_digest {
-        return Ok(Some(Plan::edit(taken, |image| {
-            image.pulled &= origin == ImageOrigin::Pulled;
-            image.unused_since = 0;
-        })));
+    if origin != ImageOrigin::Pulled || current.pulled || current.manifest_digest == digest.as_bytes() {
+        return Ok(());
     }
-    let digest = images::parse_digest(&taken.manifest_digest)?;
+    let loaded = images::parse_digest(&current.manifest_digest)?;
     Err(error_status(
         Code::NameTaken,
         tonic::Code::AlreadyExists,
-        format!("image '{name}' already exists with different content ({digest})"),
+        format!("image '{name}' was loaded as {loaded}, and its registry has different content ({digest})"),
         format!(
-            "use another tag for the new content, or remove the old image with `bulkhead image rm {name}`"
+            "replace it with `bulkhead image pull --force {name}`, or keep it with the pull policy 'missing'"
         ),
     ))
+}
+
+/// Plans to store `image` under its name. An image that already has this content and name is reused, so that the
+/// services that are pinned to it are not restarted. Storing an image again restarts its retention period.
+fn plan_store(state: &State, image: &Image, origin: ImageOrigin, now_ms: i64) -> Result<Plan, Status> {
+    check_name(
+        state,
+        &image.name,
+        images::parse_digest(&image.manifest_digest)?,
+        origin,
+    )?;
+    let current = state.named::<Image>(&image.name);
+    let is_same = |stored: &&Image| {
+        let has_platform = |wanted: &Image| stored.for_architecture(&wanted.architecture).is_some();
+        (&stored.name, &stored.manifest_digest) == (&image.name, &image.manifest_digest)
+            && image.platform_images().iter().all(has_platform)
+    };
+    let reused = current
+        .filter(is_same)
+        .or_else(|| state.all::<Image>().find(is_same));
+    let mut new = Image {
+        superseded: false,
+        unused_since: 0,
+        ..reused.unwrap_or(image).clone()
+    };
+    (new.pulled, new.pulled_at) = match origin {
+        ImageOrigin::Loaded => (false, 0),
+        ImageOrigin::Pulled => (current.is_none_or(|current| current.pulled), now_ms),
+        ImageOrigin::ForcePulled => (true, now_ms),
+    };
+    let mut plan = Plan::about(&new.id);
+    if let Some(old) = current.filter(|current| current.id != new.id) {
+        plan = plan.unless_changed(old).replace(Image {
+            superseded: true,
+            unused_since: 0,
+            ..old.clone()
+        });
+    }
+    Ok(match reused {
+        Some(reused) if *reused == new => plan,
+        Some(reused) => plan.unless_changed(reused).replace(new),
+        None => plan.create(new),
+    })
+}
+
+/// Returns the architectures to read from the image's index. They include those that the cluster already stores for
+/// the same index, because an archive may contain only some platforms.
+fn architectures(state: &State, name: &str, request: &CreateImageRequest) -> Vec<String> {
+    let is_same_index = |stored: &&Image| stored.manifest_digest == request.manifest_digest;
+    let stored = state.named::<Image>(name).filter(is_same_index);
+    let mut architectures = request.architectures.clone();
+    if let Some(stored) = stored.filter(|_| !architectures.is_empty()) {
+        architectures.extend(stored.manifests.iter().map(|image| image.architecture.clone()));
+    }
+    architectures
 }
 
 /// Converts an image error to a gRPC status for the client.
@@ -72,6 +117,8 @@ pub(super) fn image_error_status(image: impl std::fmt::Display, error: ImageErro
 pub(super) enum ImageOrigin {
     /// The image's name refers to the registry that it was pulled from.
     Pulled,
+    /// Like [`ImageOrigin::Pulled`], and the image may replace one that was loaded.
+    ForcePulled,
     /// The cluster cannot obtain the image again by its name.
     Loaded,
 }
@@ -84,25 +131,28 @@ impl Control {
         request: &CreateImageRequest,
         origin: ImageOrigin,
     ) -> Result<ChangeResponse, Status> {
-        let manifest = images::parse_digest(&request.manifest_digest)?;
-        // Check for a name conflict before replicating anything.
-        let described = match find_existing(&self.state(), request, origin)? {
-            Some(_) => None,
-            None => {
-                let described = self.registry.describe(manifest, request.manifest_size).await;
-                let mut image = described.map_err(|error| image_error_status(manifest, error))?;
-                let blobs = Vec::from_iter(images::blobs(&image).into_keys());
-                self.registry.replicate(&blobs).await?;
-                image.id = new_id(&request.image_id)?.to_vec();
-                image.name = check::image_name(&request.name)?;
-                image.pulled = origin == ImageOrigin::Pulled;
-                Some(image)
-            }
-        };
-        let decide = |state: &State| match (find_existing(state, request, origin)?, &described) {
-            (Some(existing), _) => Ok(existing),
-            (None, Some(image)) => Ok(Plan::about(&image.id).create(image.clone())),
-            (None, None) => Err(conflict_error("the image")),
+        let root = images::parse_digest(&request.manifest_digest)?;
+        let (id, name) = (
+            new_id(&request.image_id)?.to_vec(),
+            check::image_name(&request.name)?,
+        );
+        let architectures = architectures(&self.state(), &name, request);
+        let described = self
+            .registry
+            .describe(root, request.manifest_size, &architectures)
+            .await;
+        let mut image = described.map_err(|error| image_error_status(root, error))?;
+        self.registry
+            .replicate(&Vec::from_iter(images::blobs(&image).into_keys()))
+            .await?;
+        for manifest in &mut image.manifests {
+            (manifest.id, manifest.name) = (id.clone(), name.clone());
+        }
+        (image.id, image.name) = (id, name);
+        let decide = |state: &State| match plan_if_retry(state, Image::KIND, &image.id, &request.request_id)?
+        {
+            Some(done) => Ok(done),
+            None => plan_store(state, &image, origin, self.context.now_ms()),
         };
         let decide = |state| std::future::ready(decide(&state));
         self.plan_and_commit(actor, &request.request_id, Image::KIND, decide)
@@ -120,51 +170,67 @@ mod tests {
     use super::super::testing::{apply_plan, assert_error, image, service, state};
     use super::*;
 
-    fn request(name: &str, digest: u8) -> CreateImageRequest {
-        CreateImageRequest {
-            request_id: vec![5; 16],
-            image_id: vec![9; 16],
-            name: name.into(),
+    /// Stores the content `digest` as `web:1` with the id `id`, and returns the image that then has this name.
+    fn store(state: &mut State, id: u8, digest: u8, origin: ImageOrigin) -> Result<Image, Status> {
+        let image = Image {
+            id: vec![id; 16],
+            name: "web:1".into(),
             manifest_digest: vec![digest; 32],
-            manifest_size: 3,
+            ..Default::default()
+        };
+        let plan = plan_store(state, &image, origin, id.into())?;
+        apply_plan(state, &[id; 16], plan);
+        Ok(find::<Image>(state, "web:1")?.clone())
+    }
+
+    #[test]
+    fn storing_other_content_moves_the_name_and_keeps_the_old_image() {
+        for origin in [ImageOrigin::Pulled, ImageOrigin::Loaded] {
+            let mut state = state([]);
+            store(&mut state, 1, 1, origin).expect("the name is free");
+            assert_eq!(
+                store(&mut state, 2, 2, origin).expect("the name moves").id,
+                [2; 16]
+            );
+            assert!(state.by_id::<Image>(&[1; 16]).expect("the old image").superseded);
         }
     }
 
     #[test]
-    fn image_name_cannot_be_reused_for_different_content() {
-        let state = state([image(1, "web:1")]);
-        assert!(
-            find_existing(&state, &request("web:2", 1), ImageOrigin::Loaded)
-                .expect("free")
-                .is_none()
-        );
-        assert!(
-            find_existing(&state, &request("web", 1), ImageOrigin::Loaded)
-                .expect("free")
-                .is_none(),
-            "latest is another tag"
-        );
-        let same = find_existing(&state, &request("web:1", 1), ImageOrigin::Loaded).expect("the same again");
-        assert!(matches!(same, Some(Plan { id, changes, .. }) if id == [1; 16] && changes.is_empty()));
-        let status =
-            find_existing(&state, &request("web:1", 2), ImageOrigin::Loaded).expect_err("other content");
-        assert_error(&status, Code::NameTaken, "different content", "image rm web:1");
+    fn name_that_moves_back_reuses_the_superseded_image() {
+        let mut state = state([]);
+        store(&mut state, 1, 1, ImageOrigin::Pulled).expect("the name is free");
+        store(&mut state, 2, 2, ImageOrigin::Pulled).expect("the name moves");
+        let image = store(&mut state, 3, 1, ImageOrigin::Pulled).expect("the name moves back");
+        assert_eq!((image.id, image.pulled_at), (vec![1; 16], 3));
+        assert_eq!(state.all::<Image>().count(), 2);
+    }
+
+    #[test]
+    fn pull_replaces_a_loaded_image_only_with_force() {
+        let mut state = state([image(1, "web:1")]);
+        let same = store(&mut state, 2, 1, ImageOrigin::Pulled).expect("the same content");
+        assert_eq!((same.id, same.pulled), (vec![1; 16], false));
+        let status = store(&mut state, 3, 2, ImageOrigin::Pulled).expect_err("other content");
+        assert_error(&status, Code::NameTaken, "was loaded", "image pull --force web:1");
+        let forced = store(&mut state, 4, 2, ImageOrigin::ForcePulled).expect("forced");
+        assert_eq!((forced.id, forced.pulled), (vec![4; 16], true));
     }
 
     #[test]
     fn loading_a_pulled_image_protects_it_from_the_retention_of_pulled_images() {
-        let mut state = state([image(1, "web:1")]);
-        let loaded = state.named::<Image>("web:1").expect("the image").clone();
+        let mut state = state([]);
+        let pulled = store(&mut state, 1, 1, ImageOrigin::Pulled).expect("the name is free");
         apply_plan(
             &mut state,
-            &[1; 16],
-            Plan::edit(&loaded, |image| (image.pulled, image.unused_since) = (true, 7)),
+            &[7; 16],
+            Plan::edit(&pulled, |image| image.unused_since = 7),
         );
-        let plan =
-            find_existing(&state, &request("web:1", 1), ImageOrigin::Loaded).expect("the same content");
-        apply_plan(&mut state, &[2; 16], plan.expect("the image exists"));
-        let image = state.named::<Image>("web:1").expect("the image");
-        assert_eq!((image.pulled, image.unused_since), (false, 0));
+        let image = store(&mut state, 2, 1, ImageOrigin::Loaded).expect("the same content");
+        assert_eq!(
+            (image.id, image.pulled, image.unused_since),
+            (vec![1; 16], false, 0)
+        );
     }
 
     #[test]
@@ -185,10 +251,10 @@ mod tests {
         assert_eq!(found.expect("an id"), "db:1");
         let status = find::<Image>(&state_with_name(id.short()), &id.short()).map(|_| ());
         assert_error(&status.expect_err("either"), Code::Ambiguous, "db:1", "whole id");
-        let status = find_existing(&state([]), &request(&id.to_string(), 1), ImageOrigin::Loaded)
-            .expect_err("no name");
+        let check = |name: String| check_name(&state([]), &name, Digest::of(b""), ImageOrigin::Loaded);
+        let status = check(format!("{id}:latest")).expect_err("no name");
         assert_error(&status, Code::BadField, "the format of an id", "add a '-'");
-        assert!(find_existing(&state([]), &request(&format!("{id}:1"), 1), ImageOrigin::Loaded).is_ok());
+        assert!(check(format!("{id}:1")).is_ok());
     }
 
     #[test]

@@ -142,7 +142,7 @@ fn not_found_hint(state: &State, what: KindInfo, selector: &str) -> String {
 /// object was replaced by a newer object with the same name.
 fn selectable_name(object: &Any) -> Option<&str> {
     match (object.name(), object.kind()) {
-        (None, Kind::Secret | Kind::Config | Kind::Node) => Some(""),
+        (None, Kind::Secret | Kind::Config | Kind::Image | Kind::Node) => Some(""),
         (name, _) => name,
     }
 }

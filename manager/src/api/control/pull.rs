@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use bulkhead_oci::ImageReference;
+use bulkhead_proto::Digest;
 use bulkhead_proto::wire::{
     ChangeResponse, CreateImageRequest, Image, PullImageRequest, PullImageResponse, PushImageRequest,
 };
@@ -15,13 +16,12 @@ use super::change::request_id;
 use super::images::ImageOrigin;
 use super::object::find;
 use super::{Control, check, cluster, images, registries};
-use crate::images::parse_digest;
 use crate::images::registry_client::{ImageTransfer, RemoteRegistryError, TransferProgress};
 
 /// Interval between progress reports.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(200);
 
-/// A stream of progress reports that ends with the image's id. Dropping it cancels the transfer.
+/// A stream of progress reports that ends with the image's id and digest. Dropping it cancels the transfer.
 type ProgressStream = BoxStream<'static, Result<PullImageResponse, Status>>;
 
 /// Pulls an image from its registry and stores it.
@@ -32,22 +32,32 @@ pub(super) fn pull(
 ) -> Result<ProgressStream, Status> {
     request_id(&request.request_id)?;
     let exchange = exchange(&control, &request.reference)?;
-    let (name, origin) = if request.name.is_empty() || request.name == request.reference {
-        (check::image_name(&request.reference)?, ImageOrigin::Pulled)
+    let (name, origin) = if !request.name.is_empty() && request.name != request.reference {
+        (&request.name, ImageOrigin::Loaded)
+    } else if request.force {
+        (&request.reference, ImageOrigin::ForcePulled)
     } else {
-        (check::image_name(&request.name)?, ImageOrigin::Loaded)
+        (&request.reference, ImageOrigin::Pulled)
     };
+    let name = check::image_name(name)?;
     Ok(stream_progress(exchange.progress.clone(), async move {
-        let taken = exchange.import().await;
-        let (manifest, size) = taken.map_err(|error| transfer_error(&exchange, &name, error))?;
+        let root = exchange.resolve().await;
+        let root = root.map_err(|error| transfer_error(&exchange, &name, error))?;
+        let digest = Digest::of(&root);
+        images::check_name(&control.state(), &name, digest, origin)?;
+        if request.dry_run {
+            return Ok((ChangeResponse::default(), digest));
+        }
+        let imported = exchange.import(&root).await;
         let create_request = CreateImageRequest {
+            architectures: imported.map_err(|error| transfer_error(&exchange, &name, error))?,
             request_id: request.request_id,
             image_id: request.image_id,
             name,
-            manifest_digest: manifest.as_bytes().to_vec(),
-            manifest_size: size,
+            manifest_digest: digest.as_bytes().to_vec(),
+            manifest_size: root.len() as u64,
         };
-        control.add_image(&actor, &create_request, origin).await
+        Ok((control.add_image(&actor, &create_request, origin).await?, digest))
     }))
 }
 
@@ -59,14 +69,14 @@ pub(super) fn push(control: Control, request: &PushImageRequest) -> Result<Progr
     } else {
         exchange(&control, &request.reference)?
     };
-    let manifest = parse_digest(&image.manifest_digest)?;
     Ok(stream_progress(exchange.progress.clone(), async move {
-        let pushed = exchange.export(&image, manifest).await;
-        pushed.map_err(|error| transfer_error(&exchange, &image.name, error))?;
-        Ok(ChangeResponse {
+        let pushed = exchange.export(&image).await;
+        let digest = pushed.map_err(|error| transfer_error(&exchange, &image.name, error))?;
+        let response = ChangeResponse {
             id: image.id,
             ..ChangeResponse::default()
-        })
+        };
+        Ok((response, digest))
     }))
 }
 
@@ -99,7 +109,7 @@ fn transfer_error(exchange: &ImageTransfer, name: &str, error: RemoteRegistryErr
 /// Runs an image pull or push, and streams a progress report whenever more blob data has been transferred.
 fn stream_progress(
     seen: TransferProgress,
-    job: impl Future<Output = Result<ChangeResponse, Status>> + Send + 'static,
+    job: impl Future<Output = Result<(ChangeResponse, Digest), Status>> + Send + 'static,
 ) -> ProgressStream {
     let running = Some((Box::pin(job), interval(PROGRESS_INTERVAL), seen, Vec::new()));
     let reports = try_unfold(running, |running| async move {
@@ -116,7 +126,9 @@ fn stream_progress(
             let blobs = seen.snapshot();
             if done.is_some() || blobs != shown {
                 let running = done.is_none().then(|| (job, ticks, seen, blobs.clone()));
-                return Ok(Some((PullImageResponse { blobs, done }, running)));
+                let (done, digest) = done.unzip();
+                let digest = digest.map_or_else(Vec::new, |digest| digest.as_bytes().to_vec());
+                return Ok(Some((PullImageResponse { blobs, done, digest }, running)));
             }
         }
     });

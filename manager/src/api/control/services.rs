@@ -13,7 +13,7 @@ use bulkhead_raft::state::{Key, State};
 use tonic::Status;
 
 use super::change::{Plan, conflict_error, new_id};
-use super::object::{StateObject, current_spec, find, label};
+use super::object::{StateObject, current_spec, find, label, untagged};
 use super::{check, egress, grants, networks};
 use crate::controllers::orchestrator::cron;
 use crate::controllers::orchestrator::revision::{self, ServiceRevisionError};
@@ -117,7 +117,7 @@ pub(super) struct SpecResolutionContext {
 }
 
 /// Returns the spec with the names of its image, secrets and networks resolved to ids. `current` is the
-/// service's existing spec. If the request does not change the image, the existing image id is kept.
+/// service's existing spec.
 pub(super) fn resolve(
     state: &State,
     requested: &ServiceSpec,
@@ -143,15 +143,7 @@ pub(super) fn resolve(
         membership.network_id.clone_from(&found.id);
         membership.name.clone_from(&found.name);
     }
-    let pinned = current.filter(|old| old.image_name == spec.image_name && old.image_id == spec.image_id);
-    let image = match pinned.and_then(|old| state.by_id::<Image>(&old.image_id)) {
-        Some(image) => Some(image),
-        None => find_reference(state, &spec.image_name, with)?,
-    };
-    if let Some(image) = image {
-        spec.image_id.clone_from(&image.id);
-        spec.image_digest.clone_from(&image.manifest_digest);
-    }
+    pin_image(state, &mut spec, with)?;
     for secret in &mut spec.secrets {
         if secret.secret_id.is_empty() {
             let is_renamed = !secret.source.is_empty();
@@ -197,6 +189,25 @@ pub(super) fn resolve(
     grants::check(state, &spec)?;
     egress::check(state, &spec, current, &with.published_ports)?;
     Ok(spec)
+}
+
+/// Pins a spec to the image that its image name refers to. A spec that is already pinned to an image of that name keeps
+/// it, even if the name has moved since. Scaling a service or rolling it back therefore never runs new code.
+fn pin_image(state: &State, spec: &mut ServiceSpec, with: &SpecResolutionContext) -> Result<(), Status> {
+    let has_name =
+        |image: &&Image| untagged(Image::KIND, &image.name) == untagged(Image::KIND, &spec.image_name);
+    let image = match state.by_id::<Image>(&spec.image_id).filter(has_name) {
+        Some(image) => Some(image),
+        None => find_reference(state, &spec.image_name, with)?,
+    };
+    if let Some(image) = image {
+        spec.image_id.clone_from(&image.id);
+        // A dry run may specify the digest that the deployment will pull.
+        if !with.dry_run || spec.image_digest.is_empty() {
+            spec.image_digest.clone_from(&image.manifest_digest);
+        }
+    }
+    Ok(())
 }
 
 /// Checks that no other service publishes a port of this service. A port that is published on every worker
@@ -406,6 +417,26 @@ mod tests {
         stale.version -= 1;
         let status = update(&state, &stale, 9).expect_err("overtaken");
         assert_error(&status, Code::Conflict, "service shop", "inspect it again");
+    }
+
+    #[test]
+    fn moved_tag_changes_only_specs_that_are_not_pinned() {
+        let mut old = Image::of(&image(1, "web:1")).expect("an image").clone();
+        old.superseded = true;
+        let state = state([old.into_object(), image(3, "web:1"), secret(2, "db")]);
+        let with = SpecResolutionContext::default();
+        let deployed = resolve(&state, &spec(), None, &with).expect("a valid spec");
+        assert_eq!(deployed.image_digest, [3; 32]);
+
+        let previous = ServiceSpec {
+            image_id: vec![1; 16],
+            ..deployed.clone()
+        };
+        let rolled_back = resolve(&state, &previous, Some(&deployed), &with).expect("a valid spec");
+        assert_eq!(
+            (rolled_back.image_id, rolled_back.image_digest),
+            (vec![1; 16], vec![1; 32])
+        );
     }
 
     #[test]

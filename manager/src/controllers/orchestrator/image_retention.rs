@@ -31,9 +31,9 @@ pub(crate) fn plan(state: &State, now_ms: i64) -> Plan {
 }
 
 /// Returns how long an image is kept while it is unused, or `None` if it is kept forever. By default, only an
-/// image that can be pulled again is deleted.
+/// image that can be pulled again, or whose name has moved to another image, is deleted.
 fn retention_ms(image: &Image, settings: &ClusterSettings) -> Option<u64> {
-    let (configured, default) = if image.pulled {
+    let (configured, default) = if image.pulled || image.superseded {
         (
             settings.pulled_image_retention_ms,
             Some(as_millis(limits::PULLED_IMAGE_RETENTION)),
@@ -107,7 +107,11 @@ mod tests {
             versions: vec![version(1), version(2)],
             ..Default::default()
         };
-        let images = [image(1, true, 1), image(2, true, 0)].map(create);
+        let superseded = Image {
+            superseded: true,
+            ..image(1, true, 1)
+        };
+        let images = [superseded, image(2, true, 0)].map(create);
         let state = state(images.into_iter().chain([create(service)]));
         let reset = Step::editing(stored(&state, 1), |image| image.unused_since = 0);
         assert_eq!(plan(&state, 2 * WEEK_MS).steps, [reset]);
@@ -122,5 +126,10 @@ mod tests {
         };
         assert_eq!(retention_ms(&image(1, true, 0), &settings), None);
         assert_eq!(retention_ms(&image(1, false, 0), &settings), Some(5));
+        let superseded = Image {
+            superseded: true,
+            ..image(1, false, 0)
+        };
+        assert_eq!(retention_ms(&superseded, &settings), None);
     }
 }

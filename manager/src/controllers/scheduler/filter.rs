@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bulkhead_proto::constraint::{Constraint, NodeAttribute, SecretExposure};
-use bulkhead_proto::{policy, wire};
+use bulkhead_proto::{platform, policy, wire};
 use bulkhead_raft::state::State;
 
 use super::cache;
@@ -21,6 +21,8 @@ pub(crate) struct PlacementRequest<'a> {
     pub(super) spec: &'a wire::ServiceSpec,
     /// The task's volumes that already exist.
     pub(super) volumes: Vec<VolumeConstraint>,
+    /// The platforms for which the image is built. Empty if they are unknown, as for an image that a dry run has not pulled.
+    image_platforms: Arc<[String]>,
     conditions: Vec<ParsedConstraint>,
     secret_exposure: SecretExposure,
     host_access: Vec<HostAccessRequest<'a>>,
@@ -45,6 +47,11 @@ impl<'a> PlacementRequest<'a> {
             service: cache::id(service)?,
             spec,
             volumes: Vec::new(),
+            image_platforms: state
+                .by_id(&spec.image_id)
+                .map(wire::Image::platforms)
+                .unwrap_or_default()
+                .into(),
             conditions: spec.constraints.iter().map(ParsedConstraint::of).collect(),
             secret_exposure,
             host_access: grants::host_access_requests(state, spec),
@@ -73,10 +80,11 @@ impl<'a> PlacementRequest<'a> {
         static_reasons(node, self).next().is_none()
     }
 
-    /// Returns whether the service's placement constraints and host access grants allow its tasks on the node.
+    /// Returns whether the service's platform, placement constraints and host access grants allow its tasks on the node.
     pub(crate) fn allows(&self, node: &wire::Node) -> bool {
         let mut conditions = self.conditions.iter();
         conditions.all(|condition| condition.check(node, self.secret_exposure).is_none())
+            && platform_reasons(node, self).next().is_none()
             && self
                 .host_access
                 .iter()
@@ -212,7 +220,24 @@ fn static_reasons<'r>(
                 .iter()
                 .filter_map(|access| access.filter_reason(node)),
         )
+        .chain(platform_reasons(node, request))
         .chain(missing_features(node, request.spec))
+}
+
+/// Returns the reasons why the node's platform does not suit the service or its image.
+fn platform_reasons(node: &wire::Node, request: &PlacementRequest<'_>) -> impl Iterator<Item = FilterReason> {
+    let actual = platform::linux(node.architecture());
+    let (wanted, available) = (&request.spec.platform, &request.image_platforms);
+    let other_platform = (!wanted.is_empty() && *wanted != actual).then(|| FilterReason::Platform {
+        wanted: wanted.clone(),
+        actual: actual.clone(),
+    });
+    let no_image =
+        (!available.is_empty() && !available.contains(&actual)).then(|| FilterReason::ImagePlatform {
+            available: available.clone(),
+            actual,
+        });
+    other_platform.into_iter().chain(no_image)
 }
 
 /// Returns the features that the service needs and that a rootless worker lacks. A default resource limit

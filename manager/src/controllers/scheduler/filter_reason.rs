@@ -89,8 +89,18 @@ filter_reasons! {
     SelfReported { text: Arc<str> } in "constraint" {
         reason: format!("{text} is self-reported by the node and cannot place a service with secrets; use node.id or \
          node.labels"),
-        advice: "use node.id or node.labels",
+        advice: "use node.id or node.labels; to select an architecture, use --platform or the key 'platform'",
         fix: change_spec(format!("the constraint {text} selects the node by node.id or a label")),
+    }
+    Platform { wanted: String, actual: String } in "platform" {
+        reason: format!("the service needs the platform {wanted}, but the node is {actual}"),
+        advice: format!("add a {wanted} node, or change --platform or the key 'platform'"),
+        fix: change_spec(format!("the service's platform is {actual}")),
+    }
+    ImagePlatform { available: Arc<[String]>, actual: String } in "platform" {
+        reason: format!("the image is built for {}, but the node is {actual}", available.join(" and ")),
+        advice: format!("add a {} node, or use an image for {actual}", available.join(" or ")),
+        fix: change_spec(format!("the image is built for {actual}")),
     }
     // The service has reached its maximum number of replicas on the node.
     ReplicaLimit { max_replicas: u32 } in "replicas" {
@@ -187,6 +197,7 @@ impl FilterReason {
             Self::HostPort { .. } | Self::LowPort { .. } | Self::NoLimit { .. } | Self::NoMesh => false,
             Self::VolumeElsewhere { .. } | Self::NoVolumeSize { .. } | Self::VolumeLost { .. } => false,
             Self::NotGranted { .. } | Self::NotAllowlisted { .. } => false,
+            Self::Platform { .. } | Self::ImagePlatform { .. } => false,
         }
     }
 

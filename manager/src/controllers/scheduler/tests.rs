@@ -1,3 +1,4 @@
+mod platforms;
 mod priorities;
 
 use bulkhead_proto::wire::{self, change, object};

@@ -7,9 +7,11 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use ::http::header::HeaderName;
 use ::http::{Method, StatusCode};
 use bulkhead_oci::{ImageReference, media_type};
 use bulkhead_platform::sync::lock;
+use bulkhead_proto::platform::ARCHITECTURES;
 use bulkhead_proto::wire::{Image, PulledBlob};
 use bulkhead_proto::{Digest, limits};
 use futures::{StreamExt as _, TryFutureExt as _, TryStreamExt as _};
@@ -18,7 +20,7 @@ use tokio::time::timeout;
 use super::http::{HttpUrl, RegistryResponse, RequestBody, RequestOptions};
 use super::{MIN_BYTES_PER_SECOND, RemoteRegistry, RemoteRegistryError};
 use crate::images::store::IncomingBlob;
-use crate::images::{BlobError, Registry, image};
+use crate::images::{BlobError, ImageError, Registry, image, index};
 
 /// The media types in the `Accept` header of a manifest request.
 const ACCEPTED_MANIFEST_TYPES: [&str; 4] = [
@@ -27,6 +29,8 @@ const ACCEPTED_MANIFEST_TYPES: [&str; 4] = [
     media_type::DOCKER_MANIFEST_LIST,
     media_type::DOCKER_MANIFEST,
 ];
+/// The response header with the digest of a manifest.
+const CONTENT_DIGEST: HeaderName = HeaderName::from_static("docker-content-digest");
 /// Number of concurrent blob transfers per image, to limit the load on the registry and the disk.
 const MAX_CONCURRENT_BLOBS: usize = 3;
 
@@ -62,72 +66,167 @@ pub(crate) struct ImageTransfer {
 }
 
 impl ImageTransfer {
-    /// Pulls the image into the store, skipping blobs that a manager already has. Returns the digest and size
-    /// of its manifest. The tag is resolved only once.
-    pub(crate) async fn import(&self) -> Result<(Digest, u64), RemoteRegistryError> {
-        let (digest, manifest) = self.manifest().await?;
-        let (_, image) = image::parse(digest, &manifest)?;
-        let incoming = self
-            .local
-            .store
-            .receive(digest, Some(image.manifest_size))
-            .await?;
-        incoming.write(manifest).await?;
-        incoming.finish().await?;
-        let take = |digest, size| async move {
-            let taken = timeout(
-                Duration::from_secs(60 + size / MIN_BYTES_PER_SECOND),
-                self.pull_blob(digest, size),
-            );
-            taken.await.unwrap_or(Err(RemoteRegistryError::Slow))
+    /// Returns the index or manifest to which the reference points.
+    pub(crate) async fn resolve(&self) -> Result<Vec<u8>, RemoteRegistryError> {
+        let digest = match self.reference.digest {
+            Some(digest) => Some(digest),
+            None => self.look_up_tag().await?,
         };
-        self.each_blob(&image, digest, take).await?;
-        Ok((digest, image.manifest_size))
+        match digest {
+            Some(digest) => self.fetch_manifest(digest).await,
+            None => self.download_manifest(&self.reference.tag).await,
+        }
     }
 
-    /// Fetches the manifest for this platform, following image indexes.
-    async fn manifest(&self) -> Result<(Digest, Vec<u8>), RemoteRegistryError> {
+    /// Returns the digest of the tag, if the registry reports it for a `HEAD` request. Unlike a download, such a
+    /// request does not count toward Docker Hub's rate limit.
+    async fn look_up_tag(&self) -> Result<Option<Digest>, RemoteRegistryError> {
+        match self.request_manifest(Method::HEAD, &self.reference.tag).await {
+            Ok(reply) => Ok(reply
+                .header(CONTENT_DIGEST)
+                .and_then(|digest| digest.parse().ok())),
+            // The response has no body. The download that follows gets the registry's error message.
+            Err(RemoteRegistryError::HttpStatus { .. }) => Ok(None),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Returns an index or manifest from this manager's store, or else from the registry.
+    async fn fetch_manifest(&self, digest: Digest) -> Result<Vec<u8>, RemoteRegistryError> {
+        if let Ok(content) = self.local.store.read_document(digest).await {
+            return Ok(content);
+        }
+        let content = self.download_manifest(&digest.to_string()).await?;
+        if Digest::of(&content) != digest {
+            return Err(BlobError::Corrupt(digest).into());
+        }
+        Ok(content)
+    }
+
+    async fn download_manifest(&self, tag_or_digest: &str) -> Result<Vec<u8>, RemoteRegistryError> {
+        let mut reply = self.request_manifest(Method::GET, tag_or_digest).await?;
+        reply.read_to_end(limits::MAX_MANIFEST_BYTES).await
+    }
+
+    async fn request_manifest(
+        &self,
+        method: Method,
+        tag_or_digest: &str,
+    ) -> Result<RegistryResponse, RemoteRegistryError> {
         let accept = ACCEPTED_MANIFEST_TYPES.join(", ");
         let request = RequestOptions {
             accept: &accept,
-            ..RequestOptions::default()
+            ..RequestOptions::with_method(method)
         };
-        let mut content = self.reference.tag_or_digest();
-        let mut expected = self.reference.digest;
-        for _ in 0..=limits::MAX_INDEX_DEPTH {
-            let mut reply = self.send(&format!("manifests/{content}"), &request).await?;
-            let found = reply.read_to_end(limits::MAX_MANIFEST_BYTES).await?;
-            let digest = Digest::of(&found);
-            if expected.is_some_and(|pinned| pinned != digest) {
-                return Err(BlobError::Corrupt(digest).into());
+        self.send(&format!("manifests/{tag_or_digest}"), &request).await
+    }
+
+    /// Pulls the image with the index or manifest `root` into the store, skipping blobs that a manager already has.
+    /// Pulls every supported architecture of an index, so that a node can join later without the registry. Returns
+    /// those architectures.
+    pub(crate) async fn import(&self, root: &[u8]) -> Result<Vec<String>, RemoteRegistryError> {
+        self.store_manifest(root).await?;
+        let Some(index) = index::parse(root)? else {
+            self.pull_blobs(root).await?;
+            return Ok(Vec::new());
+        };
+        let load = |digest, _| async move {
+            let content = self.fetch_manifest(digest).await?;
+            self.store_manifest(&content).await?;
+            Ok::<_, RemoteRegistryError>(content)
+        };
+        let mut architectures = Vec::new();
+        for architecture in ARCHITECTURES {
+            match index::find_manifest(&index, architecture, load).await {
+                Ok(Some(manifest)) => self.pull_blobs(&manifest).await?,
+                // A mirror may hold only some of the platforms that an index lists.
+                Ok(None) | Err(RemoteRegistryError::NotFound) => continue,
+                Err(error) => return Err(error),
             }
-            match image::select_platform_manifest(&found)? {
-                None => return Ok((digest, found)),
-                Some(one) => (content, expected) = (one.to_string(), Some(one)),
-            }
+            architectures.push(architecture.to_owned());
         }
-        Err(RemoteRegistryError::Format("indexes that are nested too deeply"))
+        if architectures.is_empty() {
+            return Err(index::no_supported_platform(&index).into());
+        }
+        Ok(architectures)
     }
 
-    /// Pushes the blobs that the registry is missing, and then the manifest.
-    pub(crate) async fn export(&self, image: &Image, manifest: Digest) -> Result<(), RemoteRegistryError> {
-        let content = self.local.load_document(manifest, image.manifest_size).await?;
-        let give = |digest, size| self.push_blob(digest, size);
-        self.each_blob(image, manifest, give).await?;
-        let content = RequestBody::Document(image::manifest_media_type(&content), content.into());
-        let path = format!("manifests/{}", self.reference.tag_or_digest());
-        self.send(&path, &RequestOptions::put(content)).await.map(drop)
+    async fn store_manifest(&self, content: &[u8]) -> Result<(), BlobError> {
+        let size = content.len() as u64;
+        let incoming = self.local.store.receive(Digest::of(content), Some(size)).await?;
+        incoming.write(content.to_vec()).await?;
+        incoming.finish().await
     }
 
-    /// Copies the config and the layers of an image, a few at a time.
+    /// Pulls the config and the layers that a manifest lists.
+    async fn pull_blobs(&self, manifest: &[u8]) -> Result<(), RemoteRegistryError> {
+        let (_, image) = image::parse(Digest::of(manifest), manifest)?;
+        let pull = |digest, size| async move {
+            let deadline = Duration::from_secs(60 + size / MIN_BYTES_PER_SECOND);
+            let pulled = timeout(deadline, self.pull_blob(digest, size)).await;
+            pulled.unwrap_or(Err(RemoteRegistryError::Slow))
+        };
+        self.each_blob(&image, pull).await
+    }
+
+    /// Pushes the blobs that the registry is missing, then the manifests, and then the index if there is one.
+    /// Returns the image's digest in the registry.
+    pub(crate) async fn export(&self, image: &Image) -> Result<Digest, RemoteRegistryError> {
+        let push = |digest, size| self.push_blob(digest, size);
+        let target = self.reference.tag_or_digest();
+        let root = self.stored_manifest(image).await?;
+        if image.manifests.is_empty() {
+            self.each_blob(image, push).await?;
+            return self.put_manifest(&target, root, media_type::MANIFEST).await;
+        }
+        let mut entries = Vec::new();
+        for platform_image in &image.manifests {
+            self.each_blob(platform_image, push).await?;
+            let manifest = self.stored_manifest(platform_image).await?;
+            let entry = index::entry(&manifest, &platform_image.architecture);
+            self.put_manifest(&entry.descriptor.digest, manifest, media_type::MANIFEST)
+                .await?;
+            entries.push(entry);
+        }
+        self.put_manifest(&target, index::for_push(root, entries)?, media_type::INDEX)
+            .await
+    }
+
+    async fn stored_manifest(&self, image: &Image) -> Result<Vec<u8>, ImageError> {
+        let digest = image.manifest_digest[..].try_into();
+        let digest = digest
+            .map(Digest::from_bytes)
+            .map_err(|error| image::malformed("image record", error))?;
+        self.local.load_document(digest, image.manifest_size).await
+    }
+
+    async fn put_manifest(
+        &self,
+        tag_or_digest: &str,
+        content: Vec<u8>,
+        default_media_type: &str,
+    ) -> Result<Digest, RemoteRegistryError> {
+        let digest = Digest::of(&content);
+        let body = RequestBody::Document(
+            index::declared_media_type(&content, default_media_type),
+            content.into(),
+        );
+        self.send(&format!("manifests/{tag_or_digest}"), &RequestOptions::put(body))
+            .await?;
+        Ok(digest)
+    }
+
+    /// Copies the config and the layers of a single-platform image, a few at a time.
     async fn each_blob<F: Future<Output = Result<(), RemoteRegistryError>>>(
         &self,
         image: &Image,
-        manifest: Digest,
         copy: impl Fn(Digest, u64) -> F,
     ) -> Result<(), RemoteRegistryError> {
         let mut copies = Vec::new();
-        for (digest, size) in image::blobs(image).into_iter().filter(|blob| blob.0 != manifest) {
+        for (digest, size) in image::blobs(image) {
+            if image.manifest_digest == digest.as_bytes() {
+                continue;
+            }
             self.progress.set(digest, 0, size);
             copies.push(copy(digest, size).map_ok(move |()| self.progress.set(digest, size, size)));
         }
@@ -154,8 +253,9 @@ impl ImageTransfer {
         url: HttpUrl,
         request: &RequestOptions<'_>,
     ) -> Result<RegistryResponse, RemoteRegistryError> {
-        // A pull only uses GET, and a push never does.
-        let actions = if request.method == Method::GET {
+        // A push uses HEAD too, but only for blobs.
+        let is_manifest_lookup = request.method == Method::HEAD && !request.accept.is_empty();
+        let actions = if request.method == Method::GET || is_manifest_lookup {
             "pull"
         } else {
             "pull,push"

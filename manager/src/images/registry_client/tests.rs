@@ -4,8 +4,11 @@ use std::sync::Arc;
 
 use ::http::header::{AUTHORIZATION, RANGE};
 use ::http::{Request, Response};
-use bulkhead_oci::{Descriptor, Manifest, media_type};
+use bulkhead_oci::layout::SingleLayerImage;
+use bulkhead_oci::{Descriptor, Index, Manifest, media_type};
 use bulkhead_proto::limits;
+use bulkhead_proto::platform::ARCHITECTURES;
+use bulkhead_proto::wire::Image;
 use bytes::Bytes;
 use http_body_util::Full;
 use hyper::body::Incoming as Body;
@@ -15,7 +18,7 @@ use hyper_util::rt::TokioIo;
 use tokio::net::TcpListener;
 use tokio::task::JoinHandle;
 
-use super::super::{Peers, Registry};
+use super::super::{Peers, Registry, index};
 use super::*;
 
 struct NoPeers;
@@ -82,20 +85,106 @@ fn has_authorization(request: &Request<Body>, value: &str) -> bool {
         .is_some_and(|header| header == value)
 }
 
-async fn import(remote: RemoteRegistry) -> Result<(Digest, u64), RemoteRegistryError> {
-    let directory = tempfile::tempdir().expect("a temporary directory");
-    let exchange = ImageTransfer {
+fn transfer(remote: RemoteRegistry, directory: &tempfile::TempDir) -> ImageTransfer {
+    ImageTransfer {
         local: Registry::open(directory.path(), Arc::new(NoPeers)).expect("a store"),
         remote,
         reference: "a/web:1".parse().expect("a reference"),
         progress: TransferProgress::default(),
-    };
-    let imported = exchange.import().await;
-    if imported.is_ok() {
-        let layer = exchange.local.store.read_document(Digest::of(LAYER)).await;
-        assert_eq!(layer.expect("whole"), LAYER);
     }
-    imported
+}
+
+async fn import(remote: RemoteRegistry) -> Result<(Digest, u64), RemoteRegistryError> {
+    let directory = tempfile::tempdir().expect("a temporary directory");
+    let transfer = transfer(remote, &directory);
+    let root = transfer.resolve().await?;
+    transfer.import(&root).await?;
+    let layer = transfer.local.store.read_document(Digest::of(LAYER)).await;
+    assert_eq!(layer.expect("whole"), LAYER);
+    Ok((Digest::of(&root), root.len() as u64))
+}
+
+/// Starts a registry in which the tag names an index with these architectures. It holds the blobs of `available` only,
+/// and counts the downloads.
+async fn serve_index(
+    listed: &[&str],
+    available: &[&str],
+) -> (RemoteRegistry, JoinHandle<()>, Arc<Mutex<usize>>) {
+    let (mut manifests, mut contents) = (Vec::new(), Vec::new());
+    for architecture in listed {
+        let image = SingleLayerImage::new(architecture.as_bytes(), architecture, &serde_json::json!({}));
+        manifests.push(index::entry(image.manifest.as_bytes(), architecture));
+        if available.contains(architecture) {
+            contents.extend([
+                image.layer.to_vec(),
+                image.config.into_bytes(),
+                image.manifest.into_bytes(),
+            ]);
+        }
+    }
+    let root = Index { manifests }.to_json().into_bytes();
+    let root_digest = Digest::of(&root).to_string();
+    contents.push(root);
+    let downloads = Arc::new(Mutex::new(0));
+    let counter = downloads.clone();
+    let (remote, serving) = serve(move |_, request| {
+        if request.method() == ::http::Method::HEAD {
+            return reply(200, &[("docker-content-digest", &root_digest)], "");
+        }
+        *lock(&counter) += 1;
+        let is_requested =
+            |content: &&Vec<u8>| request.uri().path().ends_with(&Digest::of(content).to_string());
+        match contents.iter().find(is_requested) {
+            Some(content) => reply(200, &[], content.clone()),
+            None => reply(404, &[], ""),
+        }
+    })
+    .await;
+    (remote, serving, downloads)
+}
+
+async fn pull(transfer: &ImageTransfer) -> Result<Image, RemoteRegistryError> {
+    let root = transfer.resolve().await?;
+    let architectures = transfer.import(&root).await?;
+    Ok(transfer
+        .local
+        .describe(Digest::of(&root), root.len() as u64, &architectures)
+        .await?)
+}
+
+#[tokio::test]
+async fn pull_of_an_index_stores_each_supported_platform_that_the_registry_has() {
+    let listed = ["s390x", "arm64", "amd64"];
+    for (available, expected) in [
+        (&listed[..], Some("linux/amd64 linux/arm64")),
+        (&listed[..2], Some("linux/arm64")),
+        (&listed[..1], None),
+    ] {
+        let directory = tempfile::tempdir().expect("a temporary directory");
+        let (remote, serving, _) = serve_index(&listed, available).await;
+        let image = pull(&transfer(remote, &directory)).await;
+        assert_eq!(
+            image.ok().map(|image| image.platforms().join(" ")).as_deref(),
+            expected
+        );
+        serving.abort();
+    }
+}
+
+#[tokio::test]
+async fn pull_of_an_unchanged_tag_downloads_nothing() {
+    let directory = tempfile::tempdir().expect("a temporary directory");
+    let (remote, serving, downloads) = serve_index(&ARCHITECTURES, &ARCHITECTURES).await;
+    let transfer = transfer(remote, &directory);
+    let first = pull(&transfer).await.expect("pulled");
+    assert_eq!(
+        *lock(&downloads),
+        7,
+        "the index, and three blobs for each platform"
+    );
+    assert_eq!(pull(&transfer).await.expect("pulled again"), first);
+    assert_eq!(*lock(&downloads), 7);
+    serving.abort();
 }
 
 #[tokio::test]
@@ -188,8 +277,8 @@ async fn image_index_nesting_depth_is_limited() {
     ] {
         let mut contents = vec![LAYER.to_vec(), CONFIG.to_vec(), manifest()];
         for _ in 0..depth {
-            let inner = Digest::of(contents.last().expect("a manifest")).to_string();
-            let index = serde_json::json!({ "manifests": [{ "digest": inner }] });
+            let inner = Descriptor::for_content("", contents.last().expect("a manifest"));
+            let index = serde_json::json!({ "manifests": [inner] });
             contents.push(index.to_string().into_bytes());
         }
         let (remote, serving) = serve(move |_, request| {

@@ -1,0 +1,275 @@
+//! Applies a service's pull policy before its spec is sent. The managers then pin the spec to the stored image.
+
+use bulkhead_compose::value::pull_policy::PullPolicy;
+use bulkhead_proto::timeouts::as_millis;
+use bulkhead_proto::wire::{Image, PullImageRequest, ServiceSpec};
+use clap::Args;
+
+use super::exchange::{describe_move, digest, find_stored, pull};
+use crate::app::CliInvocation;
+use crate::client::connection::ApiConnection;
+use crate::error::{CliError, Code};
+use crate::output::{ProgressDisplay, ProgressKind, text};
+
+/// Flags that decide whether images are pulled.
+#[derive(Debug, Clone, Copy, Args)]
+pub(crate) struct PullArgs {
+    /// When to pull an image: always, missing or never [default: check whether the tag of a pulled image has moved, and
+    /// warn if its registry fails]
+    #[arg(long, value_name = "POLICY", value_parser = parse_policy)]
+    pull: Option<PullPolicy>,
+    /// The same as --pull missing
+    #[arg(long, conflicts_with = "pull")]
+    no_resolve_image: bool,
+}
+
+impl PullArgs {
+    /// Returns the policy that the flags specify.
+    pub(crate) fn policy(self) -> Option<PullPolicy> {
+        self.pull.or(self.no_resolve_image.then_some(PullPolicy::Missing))
+    }
+}
+
+fn parse_policy(text: &str) -> Result<PullPolicy, String> {
+    PullPolicy::parse(text).ok_or_else(|| format!("expected {}", PullPolicy::EXPECTED))
+}
+
+/// What to do about an image that the cluster already has.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum RefreshDecision {
+    /// Do not contact the registry.
+    Keep,
+    /// Pull the image, and fail if that is not possible.
+    Pull,
+    /// Pull the image, and keep the stored one with a warning if the registry fails.
+    TryPull,
+}
+
+fn decide(selector: &str, stored: &Image, policy: Option<PullPolicy>, now_ms: i64) -> RefreshDecision {
+    let is_name = stored.name == selector || stored.name.strip_suffix(":latest") == Some(selector);
+    // Unlike a tag, an id or a digest cannot move.
+    if !is_name || selector.contains('@') {
+        return RefreshDecision::Keep;
+    }
+    match policy {
+        None if stored.pulled => RefreshDecision::TryPull,
+        Some(PullPolicy::Always) => RefreshDecision::Pull,
+        Some(PullPolicy::Every(interval))
+            if stored.pulled_at.saturating_add_unsigned(as_millis(interval)) <= now_ms =>
+        {
+            RefreshDecision::Pull
+        }
+        None | Some(PullPolicy::Every(_) | PullPolicy::Missing | PullPolicy::Never | PullPolicy::Build) => {
+            RefreshDecision::Keep
+        }
+    }
+}
+
+/// What applying a pull policy found out about a tag.
+enum TagStatus {
+    /// The tag has not moved, was pulled for the first time, or did not need to be checked.
+    Current,
+    /// The tag refers to a new digest.
+    Moved { digest: Vec<u8>, message: String },
+    /// The registry failed, so the stored image may be out of date.
+    Unchecked(CliError),
+}
+
+/// Pulls an image if `policy` requires it, and reports a tag that has moved or could not be checked.
+pub(crate) async fn resolve(
+    app: &mut CliInvocation<'_>,
+    connection: &mut ApiConnection,
+    name: &str,
+    policy: Option<PullPolicy>,
+) -> Result<(), CliError> {
+    let status = apply_policy(&mut app.progress(), connection, pull_request(name), policy).await?;
+    report(app, name, status);
+    Ok(())
+}
+
+/// Like [`resolve`], but stores nothing. Returns the new digest if the tag has moved.
+pub(crate) async fn preview(
+    app: &mut CliInvocation<'_>,
+    connection: &mut ApiConnection,
+    name: &str,
+    policy: Option<PullPolicy>,
+) -> Result<Option<Vec<u8>>, CliError> {
+    let request = PullImageRequest {
+        dry_run: true,
+        ..pull_request(name)
+    };
+    let status = apply_policy(&mut app.progress(), connection, request, policy).await?;
+    Ok(report(app, name, status))
+}
+
+/// Like [`resolve`], for a caller that cannot print. A tag that could not be checked is an error.
+pub(crate) async fn resolve_quietly(
+    connection: &mut ApiConnection,
+    name: &str,
+    policy: Option<PullPolicy>,
+) -> Result<(), CliError> {
+    let mut discarded = std::io::sink();
+    let mut progress = ProgressDisplay::new(ProgressKind::None, false, &mut discarded);
+    match apply_policy(&mut progress, connection, pull_request(name), policy).await? {
+        TagStatus::Current | TagStatus::Moved { .. } => Ok(()),
+        TagStatus::Unchecked(error) => Err(error),
+    }
+}
+
+/// Returns a message with both digests if a service keeps its image name, but runs other content.
+pub(crate) fn describe_digest_change(old: &ServiceSpec, new: &ServiceSpec) -> Option<String> {
+    let (from, to) = (digest(&old.image_digest), digest(&new.image_digest));
+    (old.image_name == new.image_name && from != to).then(|| {
+        format!(
+            "service {}: image {} changes from {from} to {to}",
+            new.name, new.image_name
+        )
+    })
+}
+
+fn pull_request(name: &str) -> PullImageRequest {
+    PullImageRequest {
+        reference: name.to_owned(),
+        ..Default::default()
+    }
+}
+
+/// Prints the status of a tag, and returns its new digest if it has moved.
+fn report(app: &mut CliInvocation<'_>, name: &str, status: TagStatus) -> Option<Vec<u8>> {
+    match status {
+        TagStatus::Current => None,
+        TagStatus::Moved { digest, message } => {
+            app.info(&message);
+            Some(digest)
+        }
+        TagStatus::Unchecked(error) => {
+            app.print_stderr(&format!(
+                "warning: image {name}: {}\n    {}",
+                error.reason(),
+                error.help()
+            ));
+            None
+        }
+    }
+}
+
+async fn apply_policy(
+    progress: &mut ProgressDisplay<'_>,
+    connection: &mut ApiConnection,
+    request: PullImageRequest,
+    policy: Option<PullPolicy>,
+) -> Result<TagStatus, CliError> {
+    let name = request.reference.clone();
+    let Some(stored) = find_stored(connection, &name).await? else {
+        return pull_missing(progress, connection, request, policy)
+            .await
+            .map(|()| TagStatus::Current);
+    };
+    let decision = decide(&name, &stored, policy, text::now_ms());
+    if decision == RefreshDecision::Keep {
+        return Ok(TagStatus::Current);
+    }
+    let error = match pull(progress, connection, request).await {
+        Ok(pulled) => {
+            let message = describe_move(&stored, &pulled.digest);
+            let digest = pulled.digest;
+            return Ok(message.map_or(TagStatus::Current, |message| TagStatus::Moved { digest, message }));
+        }
+        Err(error) if matches!(error.code(), Code::RegistryFailed | Code::RegistryLogin) => error,
+        Err(error) => return Err(error),
+    };
+    let reason = format!("cannot check whether the tag has moved: {}", error.reason());
+    let with_help = |help: String| CliError::new(error.code(), format!("image {name}"), reason, help);
+    let stored_digest = digest(&stored.manifest_digest);
+    if decision == RefreshDecision::Pull {
+        return Err(with_help(format!(
+            "{}; '--pull missing' uses the stored image {stored_digest}",
+            error.help()
+        )));
+    }
+    Ok(TagStatus::Unchecked(with_help(format!(
+        "the stored image {stored_digest} is used; '--pull always' makes this an error"
+    ))))
+}
+
+/// Pulls an image that the cluster does not have. A dry run only checks that the policy allows that.
+async fn pull_missing(
+    progress: &mut ProgressDisplay<'_>,
+    connection: &mut ApiConnection,
+    request: PullImageRequest,
+    policy: Option<PullPolicy>,
+) -> Result<(), CliError> {
+    let subject = format!("image {}", request.reference);
+    let missing = |reason: &str| {
+        let reason = format!("the image is not in the cluster, and {reason}");
+        let help = "correct the image name, or load the image from an archive with 'bulkhead image load'";
+        CliError::new(Code::UnknownReference, &subject, reason, help)
+    };
+    if matches!(policy, Some(PullPolicy::Never | PullPolicy::Build)) {
+        return Err(missing("its pull policy does not allow a pull"));
+    }
+    if request.dry_run {
+        return Ok(());
+    }
+    progress.note(&format!(
+        "{subject} not found in the cluster; pulling it from its registry"
+    ));
+    match pull(progress, connection, request).await {
+        Err(error) if error.code() == Code::RegistryFailed => Err(missing(error.reason())),
+        pulled => pulled.map(drop),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::RefreshDecision::{Keep, Pull, TryPull};
+    use super::*;
+
+    const HOUR_MS: i64 = 3_600_000;
+
+    fn stored(name: &str, pulled: bool) -> Image {
+        Image {
+            name: name.into(),
+            pulled,
+            pulled_at: HOUR_MS,
+            ..Default::default()
+        }
+    }
+
+    #[test]
+    fn stored_tag_is_pulled_again_as_its_policy_requires() {
+        for (policy, expected) in [
+            ("always", Pull),
+            ("missing", Keep),
+            ("never", Keep),
+            ("build", Keep),
+            ("daily", Keep),
+            ("every_3h", Keep),
+            ("every_2h", Pull),
+        ] {
+            let decision = decide(
+                "web",
+                &stored("web:latest", true),
+                PullPolicy::parse(policy),
+                3 * HOUR_MS,
+            );
+            assert_eq!(decision, expected, "{policy}");
+        }
+    }
+
+    #[test]
+    fn default_policy_checks_a_pulled_image_but_not_a_loaded_one() {
+        assert_eq!(decide("web:1", &stored("web:1", true), None, 0), TryPull);
+        assert_eq!(decide("web:1", &stored("web:1", false), None, 0), Keep);
+    }
+
+    #[test]
+    fn image_selected_by_id_or_digest_is_never_pulled_again() {
+        let always = Some(PullPolicy::Always);
+        assert_eq!(decide("abcdefghijkl", &stored("web:1", true), always, 0), Keep);
+        assert_eq!(
+            decide("web@sha256:ab", &stored("web@sha256:ab", true), always, 0),
+            Keep
+        );
+    }
+}

@@ -1,0 +1,112 @@
+//! Reads and writes the index of a multi-platform image (image specification, image-index.md).
+
+use bulkhead_oci::{Descriptor, Index, IndexEntry, Platform, media_type};
+use bulkhead_proto::{Digest, limits};
+use serde::Deserialize;
+
+use super::image::{self, ImageError};
+
+/// Maximum number of platforms that an error message lists.
+const MAX_LISTED_PLATFORMS: usize = 10;
+
+/// Parses an index. Returns `None` if the document is a manifest.
+pub(super) fn parse(content: &[u8]) -> Result<Option<Index>, ImageError> {
+    Index::parse(content).map_err(|error| image::malformed("manifest", error))
+}
+
+/// Follows an index, and the indexes nested in it, to the manifest for `architecture`. `load` returns the verified
+/// content of the document with a digest and a size.
+pub(super) async fn find_manifest<E: From<ImageError>, F: Future<Output = Result<Vec<u8>, E>>>(
+    root: &Index,
+    architecture: &str,
+    load: impl Fn(Digest, u64) -> F,
+) -> Result<Option<Vec<u8>>, E> {
+    let mut index = root.clone();
+    for _ in 0..limits::MAX_INDEX_DEPTH {
+        let Some(IndexEntry { descriptor, .. }) = index.entry_for(architecture) else {
+            return Ok(None);
+        };
+        image::check_size("manifest", descriptor.size)?;
+        let digest = image::digest("index", &descriptor.digest)?;
+        let content = load(digest, descriptor.size).await?;
+        match parse(&content)? {
+            Some(nested) => index = nested,
+            None => return Ok(Some(content)),
+        }
+    }
+    Err(image::unsupported("its indexes are nested too deeply").into())
+}
+
+/// Returns the error for an index that has no manifest for a supported platform.
+pub(super) fn no_supported_platform(index: &Index) -> ImageError {
+    let platforms = index.images().filter_map(|entry| entry.platform.as_ref());
+    let names: Vec<String> = platforms
+        .take(MAX_LISTED_PLATFORMS)
+        .map(ToString::to_string)
+        .collect();
+    image::unsupported(format!(
+        "it has no manifest for linux/amd64 or linux/arm64; its index lists [{}]",
+        names.join(", ")
+    ))
+}
+
+/// Returns the media type that an index or a manifest declares, or `default`. Older OCI tools omit it.
+pub(super) fn declared_media_type(content: &[u8], default: &str) -> String {
+    #[derive(Deserialize)]
+    #[serde(rename_all = "camelCase")]
+    struct Document {
+        media_type: String,
+    }
+    serde_json::from_slice::<Document>(content)
+        .map_or_else(|_| default.to_owned(), |document| document.media_type)
+}
+
+/// Returns the index entry for a manifest.
+pub(super) fn entry(manifest: &[u8], architecture: &str) -> IndexEntry {
+    let descriptor = Descriptor::for_content(&declared_media_type(manifest, media_type::MANIFEST), manifest);
+    IndexEntry::new(descriptor, None, Some(Platform::linux(architecture)))
+}
+
+/// Returns the index to push together with the `pushed` manifests. A registry rejects an index that lists a manifest
+/// that it does not have, so the `original` is used only if it lists no others.
+pub(super) fn for_push(original: Vec<u8>, pushed: Vec<IndexEntry>) -> Result<Vec<u8>, ImageError> {
+    let is_pushed = |listed: &IndexEntry| {
+        pushed
+            .iter()
+            .any(|entry| entry.descriptor.digest == listed.descriptor.digest)
+    };
+    let is_complete = parse(&original)?.is_some_and(|index| index.manifests.iter().all(is_pushed));
+    Ok(if is_complete {
+        original
+    } else {
+        Index { manifests: pushed }.to_json().into_bytes()
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn pushed_index_is_the_original_only_if_all_of_its_manifests_are_pushed() {
+        let entries = vec![entry(b"{}", "amd64"), entry(b"{ }", "arm64")];
+        let original = format!(
+            "{} ",
+            Index {
+                manifests: entries.clone()
+            }
+            .to_json()
+        )
+        .into_bytes();
+        assert_eq!(
+            for_push(original.clone(), entries.clone()).expect("an index"),
+            original
+        );
+
+        let reduced = for_push(original, entries[..1].to_vec()).expect("an index");
+        assert_eq!(
+            parse(&reduced).expect("valid JSON").expect("an index").manifests,
+            entries[..1]
+        );
+    }
+}
