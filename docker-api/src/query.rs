@@ -11,7 +11,7 @@ use crate::object::DockerObject;
 #[derive(Debug, Clone, Default)]
 pub struct QueryParameters {
     options: BTreeMap<String, String>,
-    /// The filter values by key. For each key, at least one value must match.
+    /// The filter values by key. As in Docker, all `label` values must match, and one value of any other key.
     filters: BTreeMap<String, Vec<String>>,
 }
 
@@ -71,7 +71,12 @@ impl QueryParameters {
     /// that no object is listed by mistake.
     pub fn matches(&self, object: &DockerObject) -> bool {
         let passes = |(key, values): (&String, &Vec<String>)| {
-            values.is_empty() || values.iter().any(|value| matches_filter(object, key, value))
+            let matches = |value: &String| matches_filter(object, key, value);
+            if key == "label" {
+                values.iter().all(matches)
+            } else {
+                values.is_empty() || values.iter().any(matches)
+            }
         };
         self.filters.iter().all(passes)
     }
@@ -158,6 +163,8 @@ mod tests {
                 true,
             ),
             ("filters={\"label\":{\"a=c\":true}}", false),
+            ("filters={\"label\":[\"a=b\",\"a\"]}", true),
+            ("filters={\"label\":[\"a=b\",\"other\"]}", false),
             ("filters={\"id\":{\"ab\":true}}", true),
             ("filters={\"colour\":{\"red\":true}}", false),
         ] {

@@ -445,6 +445,7 @@ pub struct RestartPolicy {
     pub condition: &'static str,
     pub delay: u64,
     pub max_attempts: u32,
+    pub window: u64,
 }
 
 /// The rules that restrict the nodes on which tasks run.
@@ -452,7 +453,22 @@ pub struct RestartPolicy {
 #[serde(rename_all = "PascalCase")]
 pub struct Placement {
     pub constraints: Vec<String>,
+    pub preferences: Vec<PlacementPreference>,
     pub max_replicas: u32,
+}
+
+/// A scheduling preference.
+#[derive(Debug, Clone, Default, PartialEq, Serialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct PlacementPreference {
+    pub spread: SpreadOver,
+}
+
+/// The node label across whose values tasks are spread, such as `node.labels.zone`.
+#[derive(Debug, Clone, Default, PartialEq, Serialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct SpreadOver {
+    pub spread_descriptor: String,
 }
 
 /// A network that a service joins, and the service's DNS aliases on it.

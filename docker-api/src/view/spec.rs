@@ -8,9 +8,9 @@ use bulkhead_proto::{constraint, wire};
 use super::{NANOS_PER_MILLI, generic_resources, id, labels};
 use crate::response::{
     ConfigReference, ContainerSpec, EmptyJsonObject, EndpointPortConfig, EndpointSpec, FileTarget,
-    HealthConfig, Mount, NetworkAttachmentConfig, Placement, ReplicatedService, ResourceRequirements,
-    Resources, RestartPolicy, SecretReference, ServiceMode, ServiceSpec, TaskSpec, TmpfsOptions, Ulimit,
-    UpdateConfig,
+    HealthConfig, Mount, NetworkAttachmentConfig, Placement, PlacementPreference, ReplicatedService,
+    ResourceRequirements, Resources, RestartPolicy, SecretReference, ServiceMode, ServiceSpec, SpreadOver,
+    TaskSpec, TmpfsOptions, Ulimit, UpdateConfig,
 };
 
 /// The permissions that are reported for a secret or config without an explicit owner.
@@ -51,6 +51,7 @@ pub(super) fn service_spec(spec: &wire::ServiceSpec) -> ServiceSpec {
         resources,
         restart,
         constraints,
+        spread,
         max_replicas_per_node,
         networks,
         force_update,
@@ -61,7 +62,6 @@ pub(super) fn service_spec(spec: &wire::ServiceSpec) -> ServiceSpec {
         // Docker has similar settings, but these are not reported.
         platform: _,
         shm_bytes: _,
-        spread: _,
         host_network: _,
         // Docker has no equivalent.
         sandbox: _,
@@ -121,6 +121,7 @@ pub(super) fn service_spec(spec: &wire::ServiceSpec) -> ServiceSpec {
         restart_policy: restart_policy(restart.unwrap_or_default()),
         placement: Placement {
             constraints: constraints.iter().map(constraint::text).collect(),
+            preferences: spread.iter().map(|label| spread_preference(label)).collect(),
             max_replicas: *max_replicas_per_node,
         },
         networks: networks.iter().map(network_attachment).collect(),
@@ -141,6 +142,13 @@ pub(super) fn service_spec(spec: &wire::ServiceSpec) -> ServiceSpec {
             mode: "vip",
             ports: ports.iter().map(port_config).collect(),
         },
+    }
+}
+
+fn spread_preference(label: &str) -> PlacementPreference {
+    let spread_descriptor = format!("node.labels.{label}");
+    PlacementPreference {
+        spread: SpreadOver { spread_descriptor },
     }
 }
 
@@ -277,10 +285,9 @@ fn restart_policy(policy: wire::RestartPolicy) -> RestartPolicy {
     let wire::RestartPolicy {
         delay_ms,
         max_attempts,
+        window_ms,
         // Read below through its typed accessor.
         condition: _,
-        // Docker's `Window` is not reported.
-        window_ms: _,
         // Docker has no equivalent.
         once: _,
         lost_after_ms: _,
@@ -293,6 +300,7 @@ fn restart_policy(policy: wire::RestartPolicy) -> RestartPolicy {
         },
         delay: delay_ms * NANOS_PER_MILLI,
         max_attempts,
+        window: window_ms * NANOS_PER_MILLI,
     }
 }
 

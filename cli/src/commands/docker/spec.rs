@@ -192,4 +192,28 @@ mod tests {
             );
         }
     }
+
+    #[test]
+    fn docker_update_keeps_the_restart_window_and_existing_spread_preferences() {
+        let mut current = ServiceSpec {
+            name: "web".into(),
+            image_name: "web:1".into(),
+            spread: vec!["zone".into()],
+            ..Default::default()
+        };
+        current.restart.get_or_insert_default().window_ms = 60_000;
+        let reported = reported_spec(&current);
+        let mut requested = serde_json::to_value(&reported).expect("all keys are strings");
+        let template = &mut requested["TaskTemplate"];
+        template["RestartPolicy"]["MaxAttempts"] = 3.into();
+        let preferences = template["Placement"]["Preferences"]
+            .as_array_mut()
+            .expect("a list");
+        preferences.push(json!({ "Spread": { "SpreadDescriptor": "node.labels.rack" } }));
+        let translated = translator(&[]).translate_update(&current, &reported, &requested);
+        let spec = translated.expect("the spec is valid").spec;
+        let restart = spec.restart.expect("a restart policy");
+        assert_eq!((restart.max_attempts, restart.window_ms), (3, 60_000));
+        assert_eq!(spec.spread, ["zone", "rack"]);
+    }
 }
