@@ -22,6 +22,8 @@ pub const MAX_UNLOCK_KEY_TEXT_BYTES: usize = 128;
 pub const MAX_NAME_CHARS: usize = 63;
 /// Maximum length of an image reference, including repository and tag.
 pub const MAX_IMAGE_REFERENCE_CHARS: usize = 255;
+/// Largest user or group id in a task. A task's user namespace maps the ids from 0 to this one.
+pub const MAX_USER_ID: u32 = 65_534;
 /// Maximum number of labels on an object.
 pub const MAX_LABELS: usize = 64;
 /// Maximum length of a label's key or value.

@@ -3,6 +3,7 @@
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
+use bulkhead_compose::value::file::user_id;
 use bulkhead_proto::{limits, selector};
 
 use crate::args::field::{self, environment_entry};
@@ -43,13 +44,11 @@ pub(crate) fn image_name(text: &str) -> Result<String, String> {
 
 /// Parses a user as `uid` or `uid:gid`.
 pub(crate) fn numeric_user(text: &str) -> Result<String, String> {
-    // A task's user namespace maps only 65,536 IDs.
-    let id = |part: &str| part.bytes().all(|b| b.is_ascii_digit()) && part.parse::<u16>().is_ok();
     let (user, group) = text.split_once(':').unwrap_or((text, text));
-    if id(user) && id(group) {
+    if user_id(user).and(user_id(group)).is_some() {
         return Ok(text.to_owned());
     }
-    Err("expected uid or uid:gid, each a number from 0 to 65535".into())
+    Err("expected uid or uid:gid, each a number from 0 to 65534".into())
 }
 
 /// Parses the name of a secret, config or volume, which is also a file name.
@@ -70,10 +69,20 @@ mod tests {
 
     #[test]
     fn user_flag_with_an_out_of_range_numeric_id_is_rejected() {
-        for good in ["0", "65535", "1000:1000"] {
+        for good in ["0", "65534", "1000:1000"] {
             assert!(numeric_user(good).is_ok(), "{good}");
         }
-        for bad in ["", "root", "65536", "4294967296", "1:", ":1", "+1", "1:2:3"] {
+        for bad in [
+            "",
+            "root",
+            "65535",
+            "1:65535",
+            "4294967296",
+            "1:",
+            ":1",
+            "+1",
+            "1:2:3",
+        ] {
             assert!(numeric_user(bad).is_err(), "{bad}");
         }
     }

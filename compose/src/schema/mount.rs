@@ -15,7 +15,7 @@ use crate::schema::field::SchemaField::{Bool, Size, Text};
 use crate::schema::key::SchemaKey;
 use crate::schema::reader::StackFileReader;
 use crate::syntax::yaml::YamlNode;
-use crate::value::file::{SECRETS_DIR, file_mode, secret_reference};
+use crate::value::file::{SECRETS_DIR, file_mode, secret_reference, user_id};
 use crate::value::mount::ServiceMount;
 
 const VOLUME_HINT: &str = "write NAME:/path for a volume, or ./file:/path for a file next to the stack file";
@@ -388,8 +388,7 @@ impl FileMount {
 
     /// Returns the owner and mode, or `None` if they are the defaults.
     fn owner(&self, reader: &mut StackFileReader<'_>) -> Option<FileOwner> {
-        let id = |text: &str| text.parse::<u16>().map(u32::from);
-        let (Ok(uid), Ok(gid), mode) = (id(&self.uid), id(&self.gid), self.mode) else {
+        let (Some(uid), Some(gid), mode) = (user_id(&self.uid), user_id(&self.gid), self.mode) else {
             reader.deploy_error(format!(
                 "uid and gid of {} must be numbers up to 65534",
                 self.source

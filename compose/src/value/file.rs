@@ -5,6 +5,14 @@ use bulkhead_proto::wire::{FileOwner, SecretReference};
 /// Default directory for secrets.
 pub const SECRETS_DIR: &str = "/run/secrets/";
 
+/// Parses a numeric user or group id that exists in a task.
+pub fn user_id(text: &str) -> Option<u32> {
+    let is_number = text.bytes().all(|byte| byte.is_ascii_digit());
+    text.parse()
+        .ok()
+        .filter(|id| is_number && *id <= bulkhead_proto::limits::MAX_USER_ID)
+}
+
 /// Returns a reference that mounts a secret at `path`. If `path` is in the default secrets directory, the
 /// reference stores only the file name.
 pub fn secret_reference(source: String, path: &str, owner: Option<FileOwner>) -> SecretReference {

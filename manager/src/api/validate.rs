@@ -289,7 +289,7 @@ impl FieldValidator {
         let is_good = |part: &str| {
             let digits = part.bytes().all(|b| b.is_ascii_digit());
             is_word(part, limits::MAX_NAME_CHARS)
-                && (!digits || part.parse::<u16>().is_ok_and(|id| id < u16::MAX))
+                && (!digits || part.parse::<u32>().is_ok_and(|id| id <= limits::MAX_USER_ID))
         };
         if !user.is_empty() && !user.splitn(2, ':').all(is_good) {
             let hint = "use USER or USER:GROUP, each a name defined in the image or an id from 0 to 65534";
@@ -420,7 +420,7 @@ impl FieldValidator {
 
     fn check_owner(&mut self, field: &str, owner: Option<wire::FileOwner>) {
         let wire::FileOwner { uid, gid, mode } = owner.unwrap_or_default();
-        if uid.max(gid) >= u16::MAX.into() || mode > 0o777 {
+        if uid.max(gid) > limits::MAX_USER_ID || mode > 0o777 {
             let problem = format!("uid {uid}, gid {gid} or mode {mode:o} is out of range");
             self.add(field, problem, "use ids from 0 to 65534, and a mode up to 0777");
         }

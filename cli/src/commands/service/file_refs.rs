@@ -1,7 +1,7 @@
 //! Parses a service's secret and config references:
 //! `NAME,target=/etc/app.conf,uid=33,gid=33,mode=0440`.
 
-use bulkhead_compose::value::file::{SECRETS_DIR, file_mode, owned_by_root, secret_reference};
+use bulkhead_compose::value::file::{SECRETS_DIR, file_mode, owned_by_root, secret_reference, user_id};
 use bulkhead_proto::wire::{ConfigReference, FileOwner, SecretReference};
 
 use crate::args::field::validate_mount_path;
@@ -21,18 +21,15 @@ struct SecretOrConfigFlagValue {
 fn parse_options(text: &str) -> Result<SecretOrConfigFlagValue, String> {
     let mut all = SecretOrConfigFlagValue::default();
     let default_owner = owned_by_root(0o444);
-    let id = |value: &str| {
-        value
-            .parse::<u16>()
-            .or(Err(format!("'{value}' is not a numeric id, like 33")))
-    };
+    let id =
+        |value: &str| user_id(value).ok_or_else(|| format!("'{value}' is not a numeric id from 0 to 65534"));
     for part in text.split(',') {
         match part.split_once('=') {
             None if all.source.is_empty() => all.source = file_name(part)?,
             Some(("source" | "src", name)) if all.source.is_empty() => all.source = file_name(name)?,
             Some(("target" | "dst", path)) => all.target = Some(path.to_owned()),
-            Some(("uid", value)) => all.owner.get_or_insert(default_owner).uid = id(value)?.into(),
-            Some(("gid", value)) => all.owner.get_or_insert(default_owner).gid = id(value)?.into(),
+            Some(("uid", value)) => all.owner.get_or_insert(default_owner).uid = id(value)?,
+            Some(("gid", value)) => all.owner.get_or_insert(default_owner).gid = id(value)?,
             Some(("mode", value)) => {
                 let invalid = || format!("'{value}' is not an octal mode, like 0440");
                 all.owner.get_or_insert(default_owner).mode = file_mode(value).ok_or_else(invalid)?;
