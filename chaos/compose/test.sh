@@ -77,7 +77,7 @@ say "A service with a secret responds on both workers"
 value=$(head -c 24 /dev/urandom | od -An -v -tx1 | tr -d ' \n')
 bh image pack /bin/bulkhead-probe -t web:1 --entrypoint /bin/bulkhead-probe --entrypoint serve
 printf %s "$value" | bh secret create db-password -
-bh service create --name web --replicas 4 --secret db-password --publish 80:80 web:1
+bh service create --name web --replicas 4 --limit-memory 256m --secret db-password --publish 80:80 web:1
 bh service ps web
 for worker in "${workers[@]}"; do
     within 10 curl -sf --max-time 2 "http://$(address "$worker")/health"
@@ -86,7 +86,7 @@ for worker in "${workers[@]}"; do
     ok "$worker: $(curl -s --max-time 5 "http://$(address "$worker")/")"
 done
 limit=$(cat $(find /sys/fs/cgroup -path "*${id[worker-1]}*/bulkhead-*/*/*" \( -name memory.limit_in_bytes -o -name memory.max \)) | sort -u)
-[ "$limit" = 268435456 ] || fail "the tasks' memory limit is '$limit', not the default of 256 MiB"
+[ "$limit" = 268435456 ] || fail "the tasks' memory limit is '$limit', not 256 MiB"
 ok "the memory limit of the tasks is enforced"
 task_users() { # prints the host UIDs of a worker's tasks
     local supervisor

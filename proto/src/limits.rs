@@ -244,12 +244,6 @@ pub const UNAUTHENTICATED_CONNECTION_LIFETIME: Duration = Duration::from_secs(30
 /// of nodes.
 pub const MAX_NODE_CONNECTIONS: usize = 16_384;
 
-/// Default memory limit of a task.
-pub const TASK_MEMORY_BYTES: u64 = 256 << 20;
-/// Default process limit of a task.
-pub const TASK_PIDS: u32 = 512;
-/// Size of a task's `/tmp`, in bytes.
-pub const TASK_TMP_BYTES: u64 = 64 << 20;
 /// Default interval between health checks once a task has passed one.
 pub const HEALTH_INTERVAL: Duration = Duration::from_secs(30);
 /// Default timeout of a health check.

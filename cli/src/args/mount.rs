@@ -1,7 +1,6 @@
 //! Parses `--volume`, `--mount`, `--tmpfs` and `--device` in Docker's syntax.
 
 pub(crate) use bulkhead_compose::value::mount::{ServiceMount, device};
-use bulkhead_proto::limits;
 use bulkhead_proto::wire::TmpfsMount;
 
 use crate::args::field::{field_error, validate_mount_path};
@@ -71,7 +70,7 @@ pub(crate) fn tmpfs(text: &str) -> Result<ServiceMount, CliError> {
     let path = validate_mount_path("tmpfs", path, help)?;
     let size_bytes = match option.strip_prefix("size=") {
         Some(text) => size(text)?,
-        None if option.is_empty() => limits::TASK_TMP_BYTES,
+        None if option.is_empty() => 0,
         None => {
             return Err(field_error(
                 "tmpfs",
@@ -170,9 +169,7 @@ mod tests {
             size_bytes: 1 << 20,
         };
         assert_eq!(tmpfs("/cache:size=1m"), Ok(ServiceMount::Tmpfs(want)));
-        assert!(
-            matches!(tmpfs("/var/x"), Ok(ServiceMount::Tmpfs(mount)) if mount.size_bytes == limits::TASK_TMP_BYTES)
-        );
+        assert!(matches!(tmpfs("/var/x"), Ok(ServiceMount::Tmpfs(mount)) if mount.size_bytes == 0));
         for bad in [
             "",
             "/",

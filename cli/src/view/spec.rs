@@ -3,11 +3,11 @@
 use bulkhead_compose::value::file::SECRETS_DIR;
 use bulkhead_compose::value::quantity::millis_or_never_text;
 use bulkhead_compose::value::service::egress_text;
+use bulkhead_proto::constraint;
 use bulkhead_proto::wire::{
     ConfigReference, FileOwner, HealthCheck, PublishMode, PublishedPort, Schedule, SecretReference,
     ServiceSpec, UpdatePolicy, Upstream,
 };
-use bulkhead_proto::{constraint, limits};
 use serde_json::{Value, json};
 
 use super::policy_file;
@@ -18,10 +18,11 @@ use crate::output::text;
 /// Returns a spec's JSON representation. Values that the cluster fills in are marked as defaults.
 pub(crate) fn spec_json(spec: &ServiceSpec) -> Value {
     let limit = spec.limit.unwrap_or_default();
+    let default_limit = spec.default_limit.unwrap_or_default();
     let reservation = spec.reservation.unwrap_or_default();
     let restart = spec.restart.unwrap_or_default();
     let or_default = |value: u64, default: u64| match value {
-        0 => json!({ "value": default, "default": true }),
+        0 => json!({ "value": nonzero(default), "default": true }),
         value => json!({ "value": value, "default": false }),
     };
     let bound = |limit: u64| (limit != u64::MAX).then_some(limit);
@@ -78,8 +79,8 @@ pub(crate) fn spec_json(spec: &ServiceSpec) -> Value {
         "reservation": { "cpu_millis": reservation.cpu_millis, "memory_bytes": reservation.memory_bytes },
         "limit": {
             "cpu_millis": limit.cpu_millis,
-            "memory_bytes": or_default(limit.memory_bytes, limits::TASK_MEMORY_BYTES),
-            "pids": or_default(limit.pids.into(), limits::TASK_PIDS.into()),
+            "memory_bytes": or_default(limit.memory_bytes, default_limit.memory_bytes),
+            "pids": or_default(limit.pids.into(), default_limit.pids.into()),
         },
         "restart": {
             "condition": RESTART_CONDITION.word(restart.condition),

@@ -128,7 +128,7 @@ pub(crate) fn reason(listed: &ListItem) -> String {
         return status.message;
     }
     if status.out_of_memory {
-        return "out of memory: raise --limit-memory".to_owned();
+        return "out of memory".to_owned();
     }
     match (status.signal, status.exit_code) {
         (Some(signal), _) => format!("killed by signal {signal}"),
@@ -192,7 +192,7 @@ mod tests {
                     },
                     &[],
                 ),
-                "out of memory: raise --limit-memory",
+                "out of memory",
             ),
         ];
         let ended = listed(Task {

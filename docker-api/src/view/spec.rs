@@ -47,6 +47,7 @@ pub(super) fn service_spec(spec: &wire::ServiceSpec) -> ServiceSpec {
         capabilities_added,
         capabilities_dropped,
         limit,
+        default_limit: _,
         reservation,
         resources,
         restart,

@@ -12,6 +12,7 @@ mod cluster;
 mod commit;
 mod configs;
 mod create;
+mod default_limits;
 mod discovery;
 mod egress;
 pub(crate) mod exec;

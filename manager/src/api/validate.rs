@@ -27,9 +27,9 @@ use crate::controllers::scheduler::SLOT_PLACEHOLDER;
 const MAX_ERRORS: usize = 64;
 // The launcher has the same bounds.
 const TMPFS_BYTES: RangeInclusive<u64> = 4_096..=1 << 36;
-const MEMORY_BYTES: RangeInclusive<u64> = 4 << 20..=1 << 48;
+pub(super) const MEMORY_BYTES: RangeInclusive<u64> = 4 << 20..=1 << 48;
 const CPU_MILLIS: RangeInclusive<u64> = 10..=10_000_000;
-const MAX_PIDS: u32 = 100_000;
+pub(super) const MAX_PIDS: u32 = 100_000;
 /// Maximum length of a list that has no limit of its own.
 const MAX_LIST_ENTRIES: usize = limits::MAX_SPEC_LIST_ENTRIES;
 const MAX_TMPFS_MOUNTS: usize = 16;

@@ -144,6 +144,7 @@ impl<'a> InboundRules<'a> {
             tmpfs: _,
             secrets: _,
             limit: _,
+            default_limit: _,
             stop_grace_ms: _,
             sandbox: _,
             read_only: _,

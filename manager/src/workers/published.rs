@@ -112,6 +112,7 @@ impl<'a> PublishedPortSpecFields<'a> {
             tmpfs: _,
             secrets: _,
             limit: _,
+            default_limit: _,
             stop_grace_ms: _,
             sandbox: _,
             read_only: _,

@@ -174,8 +174,8 @@ fn in_forked_child(attempt: impl Fn() -> i64) -> String {
     }
 }
 
-/// Forks until that fails, and prints the number of processes created.
-pub fn fork_bomb() {
+/// Forks until that fails, prints the number of processes created, and exits after `linger`.
+pub fn fork_bomb(linger: std::time::Duration) {
     let mut created = 0;
     loop {
         // SAFETY: the child only sleeps.
@@ -188,5 +188,6 @@ pub fn fork_bomb() {
         }
     }
     println!("{created} processes, then: {}", io::Error::last_os_error());
+    std::thread::sleep(linger);
     std::process::exit(3)
 }

@@ -23,8 +23,8 @@ use std::path::Path;
 use std::time::Duration;
 
 const USAGE: &str = "usage: bulkhead-probe serve [--port N | --dual-stack] | echo | call NAME:PORT[/PATH]... | inspect | syscalls | env | copy | show PATH... | exit CODE | crash |
-       keep DIR [WORD] | deep DIR LEVELS | dial ABSTRACT-SOCKET | sleep [SECONDS] | hog-memory | fork-bomb | log LINES | lines LENGTH COUNT | reopen | ignore-term |
-       threads COUNT | replace-directory PATH";
+       keep DIR [WORD] | deep DIR LEVELS | dial ABSTRACT-SOCKET | sleep [SECONDS] | hog-memory | fork-bomb [SECONDS] | log LINES | lines LENGTH COUNT | reopen | ignore-term |
+       threads COUNT | replace-directory PATH | hold-memory MIB | leak PATH";
 
 fn main() {
     // Record the inherited descriptors before opening anything else.
@@ -90,7 +90,9 @@ fn main() {
         Some("threads") => run_threads(number(2, 1)),
         Some("replace-directory") => replace_directory(Path::new(&text(2))),
         Some("hog-memory") => hog_memory(),
-        Some("fork-bomb") => calls::fork_bomb(),
+        Some("hold-memory") => hold_memory(number(2, 1)),
+        Some("leak") => leak_to_file(Path::new(&text(2))),
+        Some("fork-bomb") => calls::fork_bomb(Duration::from_secs(number(2, 0))),
         Some("log") => {
             for line in 0..number(2, 10) {
                 println!("line {line}");
@@ -136,6 +138,24 @@ fn replace_directory(path: &Path) {
     std::fs::create_dir(path).expect("create the directory");
     let entries = std::fs::read_dir(path).expect("list the directory");
     println!("{} entries", entries.count());
+}
+
+/// Allocates and touches memory, and keeps it.
+fn hold_memory(mebibytes: u64) {
+    let held = vec![1_u8; usize::try_from(mebibytes << 20).expect("a 64-bit target")];
+    std::hint::black_box(&held);
+    println!("allocated");
+    std::thread::sleep(Duration::from_secs(3_600));
+}
+
+/// Slowly appends to a file until the process is killed. On a tmpfs, that uses memory that belongs to no process.
+fn leak_to_file(path: &Path) {
+    let mut file = std::fs::File::create(path).expect("create the file");
+    let chunk = vec![1; 512 << 10];
+    loop {
+        file.write_all(&chunk).expect("write to the file");
+        std::thread::sleep(Duration::from_millis(20));
+    }
 }
 
 /// Allocates and touches memory until the process is killed.

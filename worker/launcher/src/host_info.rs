@@ -1,27 +1,31 @@
 //! Probes the features of this kernel and machine, and names the fallback for each one that is missing.
 
+use crate::allocatable::Capacity;
 use crate::allowlist::Allowlist;
+use crate::own_cgroups::inherited_limit;
 use crate::rootless::IdMapMode;
-use crate::sandbox::cgroup::{CgroupSet, LIMIT_CONTROLLERS};
+use crate::sandbox::cgroup::{CgroupHierarchy, CgroupSet, LIMIT_CONTROLLERS, SharedResource};
 use crate::sandbox::disk;
 use crate::sandbox::{mounts, network, sys};
 use bulkhead_launcher_protocol::message::HostInfo;
+use rustix::process::{Resource, getrlimit};
 use std::fs;
 
 /// The first Landlock ABI version that can block access to abstract sockets outside the task.
 const ABSTRACT_SOCKET_ABI: u32 = 6;
+/// The kernel's default for `kernel.pid_max`.
+const DEFAULT_PID_MAX: u64 = 32_768;
 
 /// Detects the host's properties and features. They do not change until a reboot, so this runs once.
 pub(crate) fn probe(
     cgroups: &CgroupSet,
-    memory_limit: Option<u64>,
+    allocatable: Capacity,
     id_map_mode: IdMapMode,
     allowlist: Allowlist,
 ) -> HostInfo {
     let read = |path: &str| fs::read_to_string(path).unwrap_or_default();
     let is_root = id_map_mode == IdMapMode::Root;
     let cpus = std::thread::available_parallelism().map_or(1, usize::from);
-    let total = meminfo_total(&read("/proc/meminfo"));
     let landlock_abi = sys::landlock_abi();
     // A rootless node ignores the allowlist: its user has no file that the user's own processes could not
     // read anyway.
@@ -33,7 +37,7 @@ pub(crate) fn probe(
         controllers: cgroups.controllers(),
         tmpfs_noswap: mounts::tmpfs_noswap(),
         tmpfs_xattrs: mounts::tmpfs_supports_xattrs(),
-        memory_bytes: memory_limit.map_or(total, |limit| limit.min(total)),
+        memory_bytes: allocatable.memory_bytes,
         cpu_millis: cpus as u64 * 1_000,
         first_port: match id_map_mode {
             IdMapMode::Root => 1,
@@ -53,6 +57,26 @@ pub(crate) fn probe(
     };
     note_fallbacks(&mut host_info, is_root, wants_network);
     host_info
+}
+
+/// Returns the memory and the pids that the launcher and its descendants can use.
+pub(crate) fn total_capacity(hierarchies: &[CgroupHierarchy], id_map_mode: IdMapMode) -> Capacity {
+    let read = |path: &str| fs::read_to_string(path).unwrap_or_default();
+    let memory_bytes = meminfo_total(&read("/proc/meminfo"));
+    let pid_limits = [
+        read("/proc/sys/kernel/pid_max").trim().parse().ok(),
+        read("/proc/sys/kernel/threads-max").trim().parse().ok(),
+        inherited_limit(hierarchies, SharedResource::Pids),
+        // The processes of a rootless launcher's tasks count toward the limit of its user.
+        getrlimit(Resource::Nproc)
+            .current
+            .filter(|_| id_map_mode == IdMapMode::Rootless),
+    ];
+    Capacity {
+        memory_bytes: inherited_limit(hierarchies, SharedResource::Memory)
+            .map_or(memory_bytes, |limit| limit.min(memory_bytes)),
+        pids: pid_limits.into_iter().flatten().min().unwrap_or(DEFAULT_PID_MAX),
+    }
 }
 
 /// Logs and records the fallback for each missing feature.

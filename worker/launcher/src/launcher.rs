@@ -2,13 +2,14 @@
 //! `server`.
 
 use crate::DaemonError;
+use crate::allocatable::AllocatableArgs;
 use crate::child_daemon::detached_proxy::{self, DetachedProxy};
 use crate::child_daemon::{Child, ChildKind, DATA_FLAG, environment};
 use crate::data_directory::{ensure_worker_dir, open_data};
 use crate::error::Context;
 use crate::id_range::{CLAIMS_DIR, IdRangeAllocator, taken_by_accounts};
 use crate::jobs::JobQueue;
-use crate::own_cgroups::{OWN_CGROUPS, find_cgroups, own_memory_limit};
+use crate::own_cgroups::{OWN_CGROUPS, find_cgroups};
 use crate::reconcile::reconcile;
 use crate::role::HelperSpawner;
 use crate::rootless::{self, IdMapMode};
@@ -28,6 +29,7 @@ use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 /// The worker's default uid: below the tasks' id ranges and above those of accounts.
 const DEFAULT_WORKER_UID: u32 = 0x6fff_ff00;
@@ -59,6 +61,8 @@ pub struct LauncherArgs {
         default_value = "/etc/bulkhead/allowlist"
     )]
     allowlist: PathBuf,
+    #[command(flatten)]
+    allocatable: AllocatableArgs,
     /// Run tasks, their supervisors and the proxy in the cgroup that --hold-cgroup wrote to this file [default: the launcher's cgroup]
     #[arg(long, value_name = "FILE")]
     task_cgroup: Option<PathBuf>,
@@ -155,6 +159,12 @@ fn open_server(options: &LauncherArgs, data: &Path, id_map_mode: IdMapMode) -> R
     let cgroups = CgroupSet::prepare(&hierarchies, &group_name(data));
     let cgroups = cgroups.context("could not create cgroups")?;
     cleanup::record_cgroups(&state, &cgroups).context("could not save the paths of the task cgroups")?;
+    let allocatable = options
+        .allocatable
+        .of(host_info::total_capacity(&hierarchies, id_map_mode));
+    cgroups
+        .limit_total(allocatable.with_margin())
+        .context("could not limit the memory and pids of all tasks")?;
     let ids = match id_map_mode {
         IdMapMode::Root => {
             Some(claim_ids(data, &records).context("could not reserve host uid ranges for tasks")?)
@@ -165,17 +175,14 @@ fn open_server(options: &LauncherArgs, data: &Path, id_map_mode: IdMapMode) -> R
     let mut server = Server {
         roles: HelperSpawner::new()?,
         state: File::open(&state)?.into(),
-        host_info: host_info::probe(
-            &cgroups,
-            own_memory_limit(&hierarchies),
-            id_map_mode,
-            host_allowlist,
-        ),
+        host_info: host_info::probe(&cgroups, allocatable, id_map_mode, host_allowlist),
         directories,
         layers,
         volumes,
         cgroups,
         supervisor_cgroups,
+        allocatable,
+        pressure_check_at: Duration::ZERO,
         ids,
         boot_id: boot_id()?,
         tasks: BTreeMap::new(),

@@ -21,6 +21,7 @@ pub mod task_cgroup;
 #[doc(hidden)]
 pub mod unpack;
 
+mod allocatable;
 mod allowlist;
 mod child_daemon;
 mod clock;

@@ -3,7 +3,7 @@
 use crate::DaemonError;
 use crate::error::Context;
 use crate::rootless::IdMapMode;
-use crate::sandbox::cgroup::{CgroupHierarchy, discover};
+use crate::sandbox::cgroup::{CgroupHierarchy, SharedResource, discover};
 use crate::sandbox::mounts::unshare_mounts;
 use rustix::fs::{Access, access};
 use rustix::io::Errno;
@@ -52,17 +52,50 @@ pub(crate) fn find_cgroups(
     Ok(found)
 }
 
-/// Returns the memory limit of the launcher's own cgroup, if it has one.
-pub(crate) fn own_memory_limit(hierarchies: &[CgroupHierarchy]) -> Option<u64> {
-    let memory_hierarchy = hierarchies
-        .iter()
-        .find(|hierarchy| hierarchy.controllers.iter().any(|c| c == "memory"))?;
-    let read = |file: &str| {
-        fs::read_to_string(memory_hierarchy.own_cgroup.join(file))
-            .ok()?
-            .trim()
-            .parse()
-            .ok()
+/// Returns the lowest limit that the launcher's cgroup and its visible ancestors set on a resource.
+pub(crate) fn inherited_limit(hierarchies: &[CgroupHierarchy], resource: SharedResource) -> Option<u64> {
+    let has_controller = |hierarchy: &&CgroupHierarchy| {
+        hierarchy
+            .controllers
+            .iter()
+            .any(|name| name == resource.controller())
     };
-    read("memory.max").or_else(|| read("memory.limit_in_bytes"))
+    let hierarchy = hierarchies.iter().find(has_controller)?;
+    let read_limit = |cgroup: &Path| {
+        let file = cgroup.join(resource.limit_file(hierarchy.version));
+        fs::read_to_string(file).ok()?.trim().parse::<u64>().ok()
+    };
+    let cgroups = hierarchy.own_cgroup.ancestors();
+    cgroups
+        .take_while(|cgroup| cgroup.starts_with(&hierarchy.mount))
+        .filter_map(read_limit)
+        .min()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::sandbox::cgroup::CgroupVersion;
+
+    #[test]
+    fn limit_of_an_ancestor_cgroup_applies_to_the_launcher() {
+        let tree = tempfile::tempdir().expect("directory");
+        let own_cgroup = tree.path().join("slice/unit/launcher");
+        fs::create_dir_all(&own_cgroup).expect("create the cgroups");
+        for (cgroup, limit) in [
+            ("slice", "100\n"),
+            ("slice/unit", "200\n"),
+            ("slice/unit/launcher", "max\n"),
+        ] {
+            fs::write(tree.path().join(cgroup).join("pids.max"), limit).expect("write the limit");
+        }
+        let hierarchies = [CgroupHierarchy {
+            version: CgroupVersion::V2,
+            controllers: vec!["memory".into(), "pids".into()],
+            mount: tree.path().to_owned(),
+            own_cgroup,
+        }];
+        assert_eq!(inherited_limit(&hierarchies, SharedResource::Pids), Some(100));
+        assert_eq!(inherited_limit(&hierarchies, SharedResource::Memory), None);
+    }
 }

@@ -77,7 +77,7 @@ mod tests {
     use super::*;
     use crate::id_range::IMAGE_RANGE;
     use crate::sandbox::cgroup::CgroupSet;
-    use bulkhead_launcher_protocol::message::TaskId;
+    use bulkhead_launcher_protocol::message::{Limits, TaskId};
 
     #[test]
     fn restarted_launcher_adopts_a_task_only_if_its_original_supervisor_is_still_running() {
@@ -93,6 +93,7 @@ mod tests {
             read_only_volumes: Vec::new(),
             range: IMAGE_RANGE,
             groups: CgroupSet::default(),
+            requested_limits: Limits::default(),
             boot_id: "b1".into(),
             started_at_ms: 0,
             supervisor: Some(supervisor),

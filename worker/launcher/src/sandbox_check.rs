@@ -98,6 +98,7 @@ fn assignment(server: &Server, cgroups: &CgroupSet) -> Assignment {
             IMAGE_RANGE
         },
         groups: cgroups.clone(),
+        requested_limits: Limits::default(),
         boot_id: server.boot_id.clone(),
         started_at_ms: clock::wall_ms(),
         supervisor: None,
@@ -119,7 +120,7 @@ fn assignment(server: &Server, cgroups: &CgroupSet) -> Assignment {
         sandbox: Sandbox::Restricted,
         writable: false,
         options: Options::default(),
-        limits: Limits::default(),
+        limits: server.allocatable.task_limits(&Limits::default()),
         secrets: Vec::new(),
         stop_signal: 0,
         stop_grace_ms: 0,

@@ -5,6 +5,7 @@
 //! new supervisor and continues, and replies once the supervisor reports.
 
 use crate::DaemonError;
+use crate::allocatable::Capacity;
 use crate::child_daemon::{Child, ChildKind, RequestOrigin};
 use crate::clock;
 use crate::error::Context;
@@ -12,7 +13,7 @@ use crate::error::StepContext;
 use crate::id_range::{IMAGE_RANGE, IdRange, IdRangeAllocator};
 use crate::jobs::{JobQueue, JobRequest, JobTarget};
 use crate::role::HelperSpawner;
-use crate::sandbox::cgroup::CgroupSet;
+use crate::sandbox::cgroup::{CgroupSet, SharedResource};
 use crate::spec;
 use crate::storage::layers::LayerStore;
 use crate::storage::volumes::{self, VolumeStore};
@@ -49,6 +50,7 @@ const CLEANUP_INTERVAL: Duration = Duration::from_millis(20);
 
 mod handover;
 mod pauses;
+mod pressure;
 mod shutdown;
 mod starts;
 mod supervised;
@@ -76,6 +78,8 @@ pub(crate) struct Task {
     /// Whether the launcher has sent SIGTERM to the supervisor.
     sigterm_sent: bool,
     paused: PausedTime,
+    /// The resource that the node had run out of, if the launcher has killed the task for that reason.
+    killed_for: Option<SharedResource>,
 }
 
 impl Task {
@@ -88,6 +92,7 @@ impl Task {
             replies_after_removal: Vec::new(),
             sigterm_sent: false,
             paused: PausedTime::default(),
+            killed_for: None,
         }
     }
 
@@ -120,6 +125,10 @@ pub(crate) struct Server {
     /// The cgroups into which the tasks' supervisor processes move. Empty if the supervisors stay in the
     /// launcher's cgroups.
     pub(crate) supervisor_cgroups: Vec<PathBuf>,
+    /// The memory and the pids that all tasks share.
+    pub(crate) allocatable: Capacity,
+    /// The time at which the tasks' use of the allocatable capacity is measured next.
+    pub(crate) pressure_check_at: Duration,
     /// The allocator of host uid ranges for tasks. `None` in rootless mode, where all tasks share the uid
     /// range that owns the image files.
     pub(crate) ids: Option<IdRangeAllocator>,
@@ -199,6 +208,10 @@ impl Server {
         };
         let deadlines = [
             cleanup,
+            self.tasks
+                .values()
+                .any(Task::is_alive)
+                .then_some(self.pressure_check_at),
             self.jobs.deadline(),
             start_or_stop,
             self.handover.earliest(),
@@ -220,6 +233,7 @@ impl Server {
         }
         self.advance_handover();
         self.poll_supervisors();
+        self.relieve_pressure();
         self.run_jobs();
         self.advance_pauses();
         self.start_verified_tasks();

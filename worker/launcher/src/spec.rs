@@ -101,7 +101,7 @@ fn validate_mounts(spec: &TaskSpec) -> Result<(), LauncherError> {
     )?;
     for mount in &spec.tmpfs {
         require(
-            (4_096..=1 << 36).contains(&mount.size_bytes),
+            mount.size_bytes == 0 || (4_096..=1 << 36).contains(&mount.size_bytes),
             "a tmpfs needs a size from 4 KiB to 64 GiB",
         )?;
     }
@@ -152,17 +152,14 @@ fn validate_mounts(spec: &TaskSpec) -> Result<(), LauncherError> {
 fn validate_limits(spec: &TaskSpec) -> Result<(), LauncherError> {
     let limits = &spec.limits;
     require(
-        limits.memory_bytes >= MIN_MEMORY_BYTES,
+        limits.memory_bytes == 0 || limits.memory_bytes >= MIN_MEMORY_BYTES,
         "the memory limit is below 4 MiB",
     )?;
     require(
         limits.memory_bytes <= 1 << 48,
         "the memory limit is above 256 TiB",
     )?;
-    require(
-        (1..=100_000).contains(&limits.pids),
-        "the process limit must be from 1 to 100000",
-    )?;
+    require(limits.pids <= 100_000, "the process limit is above 100000")?;
     require(
         limits
             .cpu_millis
@@ -236,11 +233,11 @@ fn is_within(path: &str, directory: &str) -> bool {
 }
 
 #[cfg(test)]
-mod tests {
+pub(crate) mod tests {
     use super::*;
     use bulkhead_launcher_protocol::message::{DiffId, Limits, SecretFile, TaskId, Tmpfs};
 
-    fn spec() -> TaskSpec {
+    pub(crate) fn valid_spec() -> TaskSpec {
         TaskSpec {
             task: TaskId::try_from("t".to_owned()).expect("id"),
             epoch: 1,
@@ -266,14 +263,14 @@ mod tests {
     }
 
     fn check(what: &str, change: impl FnOnce(&mut TaskSpec)) {
-        let mut spec = spec();
+        let mut spec = valid_spec();
         change(&mut spec);
         assert!(validate(&spec).is_err(), "{what}");
     }
 
     #[test]
     fn typical_task_spec_is_valid() {
-        let mut spec = spec();
+        let mut spec = valid_spec();
         spec.workdir = "/srv/app".into();
         spec.tmpfs = vec![Tmpfs {
             path: "/run".into(),
@@ -339,8 +336,8 @@ mod tests {
         for path in ["/", "etc", "/proc/1", "/run/secrets/a", "/a/../b"] {
             check(path, |s| s.secrets = vec![config(path)]);
         }
-        check("no memory", |s| s.limits.memory_bytes = 0);
-        check("no processes", |s| s.limits.pids = 0);
+        check("too little memory", |s| s.limits.memory_bytes = 1);
+        check("too many processes", |s| s.limits.pids = 100_001);
         check("no layers", |s| s.layers.clear());
     }
 }

@@ -5,6 +5,7 @@
 //! launcher finds it through the socket in the task's directory. It is the launcher binary, executed from a
 //! sealed in-memory copy that no task can write to (CVE-2019-5736).
 
+mod diagnosis;
 pub(crate) mod protocol;
 mod watch;
 
@@ -24,6 +25,7 @@ use crate::tasks::socket_path;
 use bulkhead_launcher_protocol::connection::{Connection, listen};
 use bulkhead_launcher_protocol::log_file::LogWriter;
 use bulkhead_launcher_protocol::message::{LauncherError, TaskSpec};
+use diagnosis::OutputTail;
 use nix::sys::signal::{SigSet, Signal};
 use nix::sys::signalfd::{SfdFlags, SignalFd};
 use protocol::{Assignment, SupervisorMessage};
@@ -61,6 +63,9 @@ struct Supervisor {
     /// The read ends of the task's stdout and stderr. Each is `None` after EOF.
     streams: [Option<PipeReader>; 2],
     log: LogWriter,
+    output_tail: OutputTail,
+    /// Whether the memory limit in `spec` was requested, and is not the node's allocatable memory.
+    has_memory_limit: bool,
     directory: OwnedFd,
     listener: OwnedFd,
     memory: OomMonitor,
@@ -76,6 +81,7 @@ struct Supervisor {
     /// The signalfd for SIGTERM. The host sends that signal to the supervisor to stop the task.
     signals: SignalFd,
     stopped_by_host: bool,
+    was_asked_to_stop: bool,
 }
 
 /// Detects OOM kills in the task's cgroup.
@@ -198,6 +204,8 @@ fn start(assignment: Assignment, descriptors: Vec<OwnedFd>) -> Result<Supervisor
         process,
         streams: [Some(output), Some(error)],
         log,
+        output_tail: OutputTail::default(),
+        has_memory_limit: record.requested_limits.memory_bytes > 0,
         directory,
         listener,
         memory,
@@ -209,6 +217,7 @@ fn start(assignment: Assignment, descriptors: Vec<OwnedFd>) -> Result<Supervisor
         kill_at: None,
         signals,
         stopped_by_host: false,
+        was_asked_to_stop: false,
     })
 }
 

@@ -8,7 +8,7 @@ use crate::id_range::IdRange;
 use crate::safe_fs;
 use crate::sandbox::cgroup::CgroupSet;
 use crate::sandbox::process::Process;
-use bulkhead_launcher_protocol::message::{DiffId, ExitRecord, TaskId};
+use bulkhead_launcher_protocol::message::{DiffId, ExitRecord, Limits, TaskId};
 use rustix::fs::{Mode, OFlags, openat};
 use rustix::net::{AddressFamily, SocketAddrUnix, SocketFlags, SocketType, connect, socket_with};
 use rustix::process::Signal;
@@ -38,6 +38,9 @@ pub(crate) struct TaskRecord {
     pub range: IdRange,
     /// The task's cgroups.
     pub groups: CgroupSet,
+    /// The limits in the request to start the task, without the node's defaults.
+    #[serde(default)]
+    pub requested_limits: Limits,
     /// The kernel's boot id at the time the task started. If the current boot id differs, only the task's
     /// directory still exists.
     pub boot_id: String,
@@ -284,6 +287,7 @@ mod tests {
             read_only_volumes: Vec::new(),
             range: IMAGE_RANGE,
             groups: CgroupSet::default(),
+            requested_limits: Limits::default(),
             boot_id: boot_id().expect("a boot"),
             started_at_ms: 0,
             supervisor: Some(this_process),

@@ -83,7 +83,9 @@ fn task_starts_with_exactly_the_specified_environment() {
     // The launcher's own hard limit, capped at the default of container engines.
     let hard_limit = rustix::process::getrlimit(rustix::process::Resource::Nofile).maximum;
     let files = hard_limit.unwrap_or(u64::MAX).min(1 << 20);
-    let limits = json!({"core": [0, 0], "open_files": [files, files], "locked_bytes": [65_536, 65_536]});
+    let hard_limit = rustix::process::getrlimit(rustix::process::Resource::Memlock).maximum;
+    let locked = hard_limit.unwrap_or(u64::MAX).min(8 << 20);
+    let limits = json!({"core": [0, 0], "open_files": [files, files], "locked_bytes": [locked, locked]});
     assert_eq!(report["limits"], limits);
     assert_eq!(report["memory_limit"], spec.limits.memory_bytes.to_string());
     assert!(

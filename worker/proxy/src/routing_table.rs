@@ -168,6 +168,7 @@ impl TaskRoutes {
             user: _,
             tmpfs: _,
             limit: _,
+            default_limit: _,
             stop_grace_ms: _,
             sandbox: _,
             read_only: _,

@@ -136,6 +136,7 @@ impl Assignment {
             user: _,
             tmpfs: _,
             limit: _,
+            default_limit: _,
             stop_grace_ms: _,
             sandbox: _,
             read_only: _,

@@ -32,6 +32,8 @@ pub fn task_spec(assignment: &Assignment, image: &Image, services: &Services) ->
         bind_mounts,
         host_network,
         limit,
+        default_limit,
+        reservation,
         stop_signal,
         stop_grace_ms,
         // The code below reads these from the spec.
@@ -71,7 +73,6 @@ pub fn task_spec(assignment: &Assignment, image: &Image, services: &Services) ->
         platform: _,
         priority: _,
         pack: _,
-        reservation: _,
         resources: _,
         restart: _,
         update: _,
@@ -114,7 +115,11 @@ pub fn task_spec(assignment: &Assignment, image: &Image, services: &Services) ->
         bind_mounts: bind_mounts.iter().map(host_path).collect(),
         host_network: *host_network,
         options: options(spec),
-        limits: task_limits(limit.unwrap_or_default()),
+        limits: task_limits(
+            limit.unwrap_or_default(),
+            default_limit.unwrap_or_default(),
+            reservation.unwrap_or_default(),
+        ),
         secrets: assignment
             .file_mounts
             .iter()
@@ -233,15 +238,17 @@ pub(super) fn expand_template(text: &str, assignment: &Assignment) -> String {
     })
 }
 
-fn task_limits(requested: wire::Resources) -> Limits {
+/// Combines the limits of a service with the cluster's defaults. The launcher fills in those that remain 0.
+fn task_limits(requested: wire::Resources, default: wire::Resources, reserved: wire::Resources) -> Limits {
     let wire::Resources {
         cpu_millis,
         memory_bytes,
         pids,
     } = requested;
     Limits {
-        memory_bytes: or_default(memory_bytes, limits::TASK_MEMORY_BYTES),
-        pids: or_default(pids, limits::TASK_PIDS),
+        memory_bytes: or_default(memory_bytes, default.memory_bytes),
+        reserved_memory_bytes: reserved.memory_bytes,
+        pids: or_default(pids, default.pids),
         // A value above `u32::MAX` millicores exceeds any machine and is treated as unlimited.
         cpu_millis: u32::try_from(cpu_millis).ok().filter(|millis| *millis > 0),
         log_bytes: limits::TASK_LOG_BYTES,
@@ -271,7 +278,7 @@ fn options(spec: &wire::ServiceSpec) -> Options {
 fn tmpfs(mount: &wire::TmpfsMount) -> Tmpfs {
     Tmpfs {
         path: mount.path.clone(),
-        size_bytes: or_default(mount.size_bytes, limits::TASK_TMP_BYTES),
+        size_bytes: mount.size_bytes,
     }
 }
 
@@ -444,8 +451,12 @@ mod tests {
     }
 
     #[test]
-    fn unset_resource_limits_get_default_values() {
+    fn unset_resource_limits_come_from_the_cluster_or_are_left_to_the_launcher() {
         let service = wire::ServiceSpec {
+            default_limit: Some(wire::Resources {
+                pids: 99,
+                ..Default::default()
+            }),
             command: words("/x"),
             tmpfs: vec![wire::TmpfsMount {
                 path: "/data".into(),
@@ -466,12 +477,9 @@ mod tests {
             },
         )
         .expect("spec");
-        assert_eq!(spec.limits.memory_bytes, limits::TASK_MEMORY_BYTES);
-        assert_eq!(
-            (spec.limits.pids, spec.limits.cpu_millis),
-            (limits::TASK_PIDS, None)
-        );
-        assert_eq!(spec.tmpfs[0].size_bytes, limits::TASK_TMP_BYTES);
+        assert_eq!(spec.limits.memory_bytes, 0);
+        assert_eq!((spec.limits.pids, spec.limits.cpu_millis), (99, None));
+        assert_eq!(spec.tmpfs[0].size_bytes, 0);
         assert_eq!(
             spec.secrets,
             [SecretFile {

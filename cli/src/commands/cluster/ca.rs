@@ -18,7 +18,7 @@ use crate::app::CliInvocation;
 use crate::args::field::clap_parser;
 use crate::args::input::{self, InputContent};
 use crate::args::parsers::duration_in;
-use crate::args::quantity::{in_millis, millis_or_never};
+use crate::args::quantity::{in_millis, millis_or_never, size};
 use crate::client::connection::{ApiConnection, Control, RequestTimeouts};
 use crate::client::wait::{self, WaitOptions};
 use crate::error::{CHECK_PATH_HINT, CliError, Code};
@@ -84,7 +84,8 @@ pub(crate) struct RotateCaArgs {
 #[derive(Debug, Args)]
 #[command(group = clap::ArgGroup::new("settings").required(true).multiple(true)
     .args(["cert_expiry", "autolock", "key_rotation", "task_cert_expiry", "pulled_image_retention",
-        "loaded_image_retention", "election_timeout", "node_timeout", "lost_after"]))]
+        "loaded_image_retention", "election_timeout", "node_timeout", "lost_after", "default_limit_memory",
+        "default_limit_pids"]))]
 pub(crate) struct ClusterUpdateArgs {
     /// Validity period of node certificates, from their next renewal: 5m to 365d
     #[arg(long, value_name = "DURATION", value_parser = duration_in(limits::CERTIFICATE_VALIDITY_RANGE))]
@@ -112,6 +113,13 @@ pub(crate) struct ClusterUpdateArgs {
     /// Time for which a worker must be down before its tasks are replaced, unless their service sets its own [initially 0s]
     #[arg(long, value_name = "DURATION|never", value_parser = clap_parser(millis_or_never))]
     lost_after: Option<u64>,
+    /// Memory limit for services that set none, like 512m; 0: they share their node's memory. It applies to an
+    /// existing service when an update replaces its tasks [initially 0]
+    #[arg(long, value_name = "SIZE", value_parser = clap_parser(size))]
+    default_limit_memory: Option<u64>,
+    /// Process limit for services that set none; 0: a quarter of what their node's tasks share [initially 0]
+    #[arg(long, value_name = "COUNT")]
+    default_limit_pids: Option<u32>,
 }
 
 fn parse_retention_ms(text: &str) -> Result<u64, String> {
@@ -141,6 +149,8 @@ pub(super) async fn update(update: ClusterUpdateArgs, app: &mut CliInvocation<'_
         election_timeout_ms: update.timeouts.election_timeout.map_or(0, in_millis),
         node_timeout_ms: update.timeouts.node_timeout.map_or(0, in_millis),
         lost_after_ms: update.lost_after,
+        default_limit_memory_bytes: update.default_limit_memory,
+        default_limit_pids: update.default_limit_pids,
     };
     let mut connection = app.connect()?;
     let updated = connection.change("cluster", request, Control::update_cluster);

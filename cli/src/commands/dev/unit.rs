@@ -196,6 +196,8 @@ fn command(directory: &ClusterDir, cluster: &DevCluster, node: &DevNode) -> Resu
     if node.kind == DevNodeKind::Worker {
         command.args(["--worker-uid", &node.uid.to_string()]);
         command.args(["--proxy-uid", &(node.uid + PROXY_UID_OFFSET).to_string()]);
+        let workers = cluster.of(DevNodeKind::Worker).count();
+        command.args(["--workers-on-host", &workers.to_string()]);
         if directory.allowlist().exists() {
             command.arg("--allowlist").arg(directory.allowlist());
         }

@@ -232,7 +232,7 @@ struct ResourceFlags {
     /// Limit CPUs, like 0.5
     #[arg(long, value_name = "CPUS", value_parser = clap_parser(cpus))]
     limit_cpu: Option<u64>,
-    /// Limit memory, like 256m
+    /// Limit memory, like 256m; 0 removes the limit [default: the cluster's, else tasks share their node's memory]
     #[arg(long, value_name = "SIZE", value_parser = clap_parser(size))]
     limit_memory: Option<u64>,
     /// Limit the number of processes per task; 0 removes the limit

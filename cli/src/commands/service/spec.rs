@@ -685,13 +685,13 @@ mod tests {
     }
 
     #[test]
-    fn omitted_service_create_flags_use_safe_defaults() {
+    fn omitted_service_create_flags_use_the_defaults_of_docker() {
         let spec = spec_json(&created("--name web web:1").expect("the command line is valid"));
         assert_eq!(
             spec["limit"]["memory_bytes"],
-            json!({ "value": 256 << 20, "default": true })
+            json!({ "value": null, "default": true })
         );
-        assert_eq!(spec["limit"]["pids"], json!({ "value": 512, "default": true }));
+        assert_eq!(spec["limit"]["pids"], json!({ "value": null, "default": true }));
         assert_eq!(spec["restart"]["condition"], "any");
         assert_eq!(spec["replicas"], 1);
     }

@@ -13,7 +13,7 @@ use bulkhead_raft::state::State;
 use tonic::Status;
 
 use super::change::{Plan, cluster};
-use super::check;
+use super::{check, default_limits};
 use crate::ca::CaError;
 use crate::ca::import::{self, ImportRootError};
 use crate::ca::rotation::{self, CancelRotationError, NextRoot, RotationOptions};
@@ -87,6 +87,7 @@ pub(super) fn update(
     if let Some(lost_after_ms) = request.lost_after_ms {
         new.settings.get_or_insert_default().lost_after_ms = lost_after_ms;
     }
+    default_limits::update(&mut new, request)?;
     match request.autolock {
         Some(true) if autolock::generation(cluster) == 0 && autolock::pending(cluster) == 0 => {
             new.autolock = Some(renewed().map_err(|error| autolock_error(&error))?);

@@ -14,7 +14,7 @@ use tonic::Status;
 
 use super::change::{Plan, conflict_error, new_id};
 use super::object::{StateObject, current_spec, find, label, untagged};
-use super::{check, egress, grants, networks};
+use super::{check, default_limits, egress, grants, networks};
 use crate::controllers::orchestrator::cron;
 use crate::controllers::orchestrator::revision::{self, ServiceRevisionError};
 use crate::queries::{find_port_conflict, is_on_down_node};
@@ -185,6 +185,8 @@ pub(super) fn resolve(
         let known = known.filter(|old| old.cron == schedule.cron);
         schedule.since = known.map_or(0, |old| old.since); // a changed schedule starts from now
     }
+    let settings = state.cluster().and_then(|cluster| cluster.settings);
+    default_limits::apply(&mut spec, current, &settings.unwrap_or_default());
     check::spec(&spec)?;
     grants::check(state, &spec)?;
     egress::check(state, &spec, current, &with.published_ports)?;

@@ -7,9 +7,11 @@
 mod discover;
 mod freezer;
 mod settings;
+mod shared;
 
 pub(crate) use discover::{CgroupHierarchy, LIMIT_CONTROLLERS, discover};
 pub(crate) use freezer::{Freezer, ThawHandle};
+pub(crate) use shared::SharedResource;
 
 use super::process::Process;
 use crate::error::StepContext;
@@ -394,7 +396,11 @@ mod tests {
         assert_eq!(groups.kind(), "v2");
 
         let task = groups.for_task("t1");
-        task.create(&Limits::default()).expect("create");
+        let limits = Limits {
+            memory_bytes: 256 << 20,
+            ..Limits::default()
+        };
+        task.create(&limits).expect("create");
         assert_eq!(read("bulkhead-0/t1/memory.max"), "268435456");
         assert_eq!(read("bulkhead-0/t1/cpu.max"), "max 100000");
         assert!(

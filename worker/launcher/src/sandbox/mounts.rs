@@ -74,8 +74,8 @@ const MASKED_PROC_FILES: [&str; 13] = [
 const MASKED_PROC_DIRS: [&str; 3] = ["acpi", "asound", "scsi"];
 /// The default size of `/dev/shm`, which also counts toward the task's memory limit.
 const SHM_BYTES: u64 = 64 << 20;
-/// The default size of `/tmp`.
-const TMP_BYTES: u64 = 64 << 20;
+/// The lowest default size of `/tmp` and of other tmpfs mounts.
+const MIN_DEFAULT_TMPFS_BYTES: u64 = 64 << 20;
 
 /// The inputs from which a task's file system tree is built.
 #[derive(Debug)]
@@ -360,8 +360,11 @@ fn tmpfs_mounts(spec: &TaskSpec) -> Vec<Tmpfs> {
     if !spec.mount_points().any(|path| path == "/tmp") {
         all.push(Tmpfs {
             path: "/tmp".to_owned(),
-            size_bytes: TMP_BYTES,
+            size_bytes: 0,
         });
+    }
+    for mount in all.iter_mut().filter(|mount| mount.size_bytes == 0) {
+        mount.size_bytes = MIN_DEFAULT_TMPFS_BYTES.max(spec.limits.memory_bytes / 2);
     }
     all.push(Tmpfs {
         path: "/dev/shm".to_owned(),

@@ -31,13 +31,12 @@ const RESOURCES: [(&str, Resource); 15] = [
     ("stack", Resource::Stack),
 ];
 
-/// The default ulimits of a task. Core dumps are disabled, and very little memory may be locked. The open
-/// file limit is as high as in other container engines, because databases and web servers fail to start with
-/// a low one. The kernel memory for open files is charged to the task.
+/// The default ulimits of a task. Core dumps are disabled, because the host's handler would store the task's
+/// secrets. The other two are the usual values under Docker. The kernel memory for open files is charged to the task.
 const DEFAULT_LIMITS: [(Resource, u64); 3] = [
     (Resource::Core, 0),
     (Resource::Nofile, 1 << 20),
-    (Resource::Memlock, 64 << 10),
+    (Resource::Memlock, 8 << 20),
 ];
 
 /// The namespaced sysctls that a task may set, as prefixes or full names.

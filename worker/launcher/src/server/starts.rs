@@ -3,6 +3,7 @@
 
 use super::*;
 use crate::sandbox::mounts::WritableLayer;
+use bulkhead_launcher_protocol::message::Ulimit;
 
 /// A request to start a task, which waits until the task's image layers are verified and no copy of its volumes
 /// is in progress.
@@ -94,7 +95,7 @@ impl Server {
     }
 
     /// Records the task, creates its cgroups and starts its supervisor.
-    fn start(&mut self, start: PendingStart, layers: Vec<String>, range: IdRange) {
+    fn start(&mut self, mut start: PendingStart, layers: Vec<String>, range: IdRange) {
         let id = start.spec.task.clone();
         let record = TaskRecord {
             task: id.clone(),
@@ -104,11 +105,13 @@ impl Server {
             read_only_volumes: volumes::read_only_names(&start.spec),
             range,
             groups: self.cgroups.for_task(id.as_str()),
+            requested_limits: start.spec.limits.clone(),
             boot_id: self.boot_id.clone(),
             started_at_ms: clock::wall_ms(),
             supervisor: None,
             process: None,
         };
+        self.apply_default_limits(&mut start.spec);
         let mut task = Task::new(record, TaskState::Starting, None);
         task.requesters.push_back(start.requester);
         let spawned = self
@@ -117,6 +120,20 @@ impl Server {
         self.tasks.insert(id.clone(), task);
         if let Err(error) = spawned {
             self.abort_start(&id, error);
+        }
+    }
+
+    fn apply_default_limits(&self, spec: &mut TaskSpec) {
+        spec.limits = self.allocatable.task_limits(&spec.limits);
+        // Without the pids controller, an rlimit contains a fork bomb. The kernel counts it per user namespace.
+        let controller = SharedResource::Pids.controller();
+        if !self.host_info.controllers.iter().any(|name| name == controller) {
+            let limit = Ulimit {
+                name: "nproc".to_owned(),
+                soft: spec.limits.pids.into(),
+                hard: spec.limits.pids.into(),
+            };
+            spec.options.ulimits.insert(0, limit); // a later entry takes precedence
         }
     }
 

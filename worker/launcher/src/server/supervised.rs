@@ -73,10 +73,17 @@ impl Server {
         }
     }
 
-    pub(crate) fn handle_task_exit(&mut self, id: &TaskId, exit: ExitRecord) {
+    pub(crate) fn handle_task_exit(&mut self, id: &TaskId, mut exit: ExitRecord) {
         let Some(task) = self.tasks.get_mut(id) else {
             return;
         };
+        if let Some(resource) = task.killed_for {
+            exit.out_of_memory |= resource == SharedResource::Memory;
+            exit.message = pressure::exit_message(resource, self.allocatable);
+            if let Err(error) = self.directories.save_exit(id, &exit) {
+                tracing::warn!(task.id = %id, %error, "could not record why a task was killed");
+            }
+        }
         tracing::info!(task.id = %id, cause = ?exit.cause, out_of_memory = exit.out_of_memory, "task exited");
         task.control = None;
         task.state = TaskState::Exited(exit.clone());

@@ -1,6 +1,7 @@
 //! The supervisor's loop, which copies the task's output to the log, handles requests, and records the task's
 //! exit status.
 
+use super::diagnosis::TaskExit;
 use super::protocol::SupervisorMessage;
 use super::{Supervisor, read_counter};
 use crate::clock;
@@ -10,8 +11,7 @@ use crate::sandbox::sys;
 use bulkhead_launcher_protocol::connection::Connection;
 use bulkhead_launcher_protocol::log_file::LogRecordKind;
 use bulkhead_launcher_protocol::message::{
-    ExitCause, ExitRecord, LauncherError, LauncherErrorCode, Limits, MAX_DESTINATIONS, MAX_SOCKETS, Reply,
-    Request, TaskSignal,
+    ExitRecord, LauncherError, LauncherErrorCode, MAX_DESTINATIONS, MAX_SOCKETS, Reply, Request, TaskSignal,
 };
 use rustix::event::{PollFd, PollFlags};
 use rustix::fs::{Mode, OFlags, openat, renameat};
@@ -101,6 +101,7 @@ impl Supervisor {
             Ok(read) => {
                 let kind = [LogRecordKind::Output, LogRecordKind::Error][stream];
                 self.log.append(kind, now_ns(), &buffer[..read]);
+                self.output_tail.push(&buffer[..read]);
             }
         }
     }
@@ -188,6 +189,7 @@ impl Supervisor {
     }
 
     fn signal_task(&mut self, signal: TaskSignal) {
+        self.was_asked_to_stop = true;
         self.process.signal(match signal {
             TaskSignal::Kill => Signal::KILL,
             TaskSignal::Term => sys::signal(self.spec.stop_signal).unwrap_or(Signal::TERM),
@@ -243,10 +245,21 @@ impl Supervisor {
             }
         }
         self.log.finish(now_ns());
-        let cause = self.process.reap()?;
-        let out_of_memory = self.memory.kills() > 0;
-        let denied_forks = read_counter(self.pids_events.as_ref(), "max ");
-        let mut record = build_exit_record(cause, out_of_memory, denied_forks, &self.spec.limits);
+        let exit = TaskExit {
+            cause: self.process.reap()?,
+            out_of_memory: self.memory.kills() > 0,
+            has_memory_limit: self.has_memory_limit,
+            was_denied_fork: read_counter(self.pids_events.as_ref(), "max ") > 0,
+            was_asked_to_stop: self.was_asked_to_stop,
+            last_output: self.output_tail.to_text(),
+        };
+        let mut record = ExitRecord {
+            message: exit.message(&self.spec),
+            cause: exit.cause,
+            out_of_memory: exit.out_of_memory,
+            stopped_by_host: false,
+            ended_at_ms: clock::wall_ms(),
+        };
         // An init system signals all processes, so the task can exit before its supervisor has read the signal.
         self.handle_sigterm();
         if self.stopped_by_host {
@@ -281,64 +294,10 @@ fn create_sockets(count: u32, datagrams: bool) -> io::Result<Vec<OwnedFd>> {
     (0..count).map(|_| one()).collect()
 }
 
-/// Builds the exit record. If a limit caused the exit, the message names the flag to raise.
-fn build_exit_record(
-    cause: ExitCause,
-    out_of_memory: bool,
-    denied_forks: u64,
-    limits: &Limits,
-) -> ExitRecord {
-    let mut message = match cause {
-        ExitCause::Code(code) => format!("exited with code {code}"),
-        ExitCause::Signal(signal) => format!("killed by signal {signal}"),
-        ExitCause::Lost => "exit status unknown".to_owned(),
-    };
-    if out_of_memory {
-        let mib = limits.memory_bytes >> 20;
-        message =
-            format!("out of memory: the task exceeded its limit of {mib} MiB; raise it with --limit-memory");
-    } else if denied_forks > 0 && cause != ExitCause::Code(0) {
-        message += &format!(
-            "; the task reached its limit of {} processes, raise it with --limit-pids",
-            limits.pids
-        );
-    }
-    ExitRecord {
-        cause,
-        out_of_memory,
-        stopped_by_host: false,
-        ended_at_ms: clock::wall_ms(),
-        message,
-    }
-}
-
 fn write_record(directory: &OwnedFd, record: &ExitRecord) -> io::Result<()> {
     let flags = OFlags::CREATE | OFlags::TRUNC | OFlags::WRONLY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
     let file = openat(directory, "exit.draft", flags, Mode::from_raw_mode(0o600))?;
     serde_json::to_writer(std::fs::File::from(file), record)?;
     renameat(directory, "exit.draft", directory, "exit")?;
     Ok(())
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn oom_exit_message_names_the_memory_limit_flag() {
-        let message = build_exit_record(ExitCause::Lost, true, 0, &Limits::default()).message;
-        assert!(
-            message.contains("256 MiB") && message.contains("--limit-memory"),
-            "{message}"
-        );
-    }
-
-    #[test]
-    fn pids_limit_exit_message_names_the_flag_that_raises_the_limit() {
-        let message = build_exit_record(ExitCause::Lost, false, 3, &Limits::default()).message;
-        assert!(
-            message.contains("512 processes") && message.contains("--limit-pids"),
-            "{message}"
-        );
-    }
 }

@@ -39,7 +39,7 @@ pub struct HostInfo {
     pub tmpfs_noswap: bool,
     /// Whether tmpfs supports user xattrs, so that writable layers can be in memory.
     pub tmpfs_xattrs: bool,
-    /// Total memory in bytes, capped by the limit of the launcher's cgroup.
+    /// The allocatable memory in bytes, which all tasks share.
     pub memory_bytes: u64,
     /// Total CPU in millicores.
     pub cpu_millis: u64,

@@ -25,7 +25,7 @@ pub struct TaskSpec {
     pub workdir: String,
     /// The task's host name.
     pub hostname: String,
-    /// The tmpfs mounts, in addition to `/tmp` (64 MiB unless listed here) and `/dev/shm`.
+    /// The tmpfs mounts, in addition to `/tmp` (unless it is listed here) and `/dev/shm`.
     pub tmpfs: Vec<Tmpfs>,
     /// The volume mounts.
     pub volumes: Vec<Volume>,
@@ -100,7 +100,7 @@ pub enum Sandbox {
 pub struct Tmpfs {
     /// Absolute path inside the task.
     pub path: String,
-    /// The size of the tmpfs. Its content counts toward the task's memory limit.
+    /// The size of the tmpfs, or 0 for half of the task's memory limit. Its content counts toward that limit.
     pub size_bytes: u64,
 }
 
@@ -165,9 +165,12 @@ impl BindMount {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Limits {
-    /// The memory limit, including page cache and tmpfs. The task gets no additional swap.
+    /// The memory limit, including page cache and tmpfs, or 0 to share the node's allocatable memory. The task gets
+    /// no additional swap.
     pub memory_bytes: u64,
-    /// The maximum number of processes and threads.
+    /// The memory that the task may keep when the node runs out of memory.
+    pub reserved_memory_bytes: u64,
+    /// The maximum number of processes and threads, or 0 for a share of the node's allocatable pids.
     pub pids: u32,
     /// The CPU limit in millicores, if any.
     pub cpu_millis: Option<u32>,
@@ -180,8 +183,9 @@ pub struct Limits {
 impl Default for Limits {
     fn default() -> Self {
         Limits {
-            memory_bytes: 256 << 20,
-            pids: 512,
+            memory_bytes: 0,
+            reserved_memory_bytes: 0,
+            pids: 0,
             cpu_millis: None,
             cpu_weight: 100,
             log_bytes: 10 << 20,

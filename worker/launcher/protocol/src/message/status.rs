@@ -46,7 +46,7 @@ pub enum TaskState {
 pub struct ExitRecord {
     /// The way the main process exited.
     pub cause: ExitCause,
-    /// Whether the OOM killer killed a process of the task.
+    /// Whether the task was killed because it or its node ran out of memory.
     pub out_of_memory: bool,
     /// Whether the task was stopped by its host, for example during a host shutdown. In that case the exit
     /// code does not indicate success or failure.
@@ -54,8 +54,8 @@ pub struct ExitRecord {
     pub stopped_by_host: bool,
     /// The exit time, in milliseconds since the Unix epoch.
     pub ended_at_ms: u64,
-    /// A message that explains the task's exit to users. If a resource limit caused the exit, the message
-    /// names the CLI flag that raises the limit.
+    /// A message that explains the task's exit to users. If a limit or another restriction may have caused the
+    /// exit, the message names the setting that lifts it.
     pub message: String,
 }
 

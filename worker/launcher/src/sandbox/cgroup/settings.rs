@@ -82,6 +82,8 @@ mod tests {
     #[test]
     fn resource_limits_translate_to_cgroup_v1_and_v2_settings() {
         let limits = Limits {
+            memory_bytes: 256 << 20,
+            pids: 512,
             cpu_millis: Some(1_500),
             cpu_weight: 200,
             ..Limits::default()

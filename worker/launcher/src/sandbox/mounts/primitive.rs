@@ -4,8 +4,10 @@ use super::*;
 
 pub(crate) const NOSUID_NODEV: u64 = MOUNT_ATTR_NOSUID | MOUNT_ATTR_NODEV;
 pub(super) const DATA_ONLY: u64 = NOSUID_NODEV | MOUNT_ATTR_NOEXEC;
-/// Maximum number of inodes in one tmpfs. Inodes use kernel memory that the size limit does not cover.
-const MAX_TMPFS_INODES: &str = "65536";
+/// Inodes use kernel memory that the size of a tmpfs does not cover, so their number is limited too. It grows with
+/// the size, from a minimum.
+const TMPFS_BYTES_PER_INODE: u64 = 4_096;
+const MIN_TMPFS_INODES: u64 = 65_536;
 
 /// Creates a detached mount of a new file system. An option with an empty value is a flag.
 pub(crate) fn new_mount(kind: &str, options: &[(&str, &str)], attributes: u64) -> io::Result<OwnedFd> {
@@ -52,12 +54,13 @@ fn unswapped_tmpfs(owner: u32, size: u64) -> io::Result<OwnedFd> {
 }
 
 fn tmpfs_with(owner: u32, size: u64, extra: &[(&str, &str)], attributes: u64) -> io::Result<OwnedFd> {
+    let inodes = MIN_TMPFS_INODES.max(size / TMPFS_BYTES_PER_INODE).to_string();
     let (owner, size) = (owner.to_string(), size.to_string());
     let options = [
         ("uid", &owner[..]),
         ("gid", &owner),
         ("size", &size),
-        ("nr_inodes", MAX_TMPFS_INODES),
+        ("nr_inodes", &inodes),
     ];
     new_mount("tmpfs", &[&options, extra].concat(), attributes)
 }

@@ -1,0 +1,150 @@
+//! Divides the host's memory and pids between the tasks and everything else. It does no I/O.
+//!
+//! All tasks together may use the *allocatable* amounts. The rest is left to the kernel, the daemons and the tasks'
+//! supervisors. `server::pressure` kills a task when the tasks use more.
+
+use bulkhead_launcher_protocol::message::Limits;
+use clap::Args;
+use std::num::{NonZeroU32, NonZeroU64};
+
+/// The bounds of the memory that is withheld from tasks by default. Between them, it is a tenth of the total.
+const MIN_WITHHELD_MEMORY_BYTES: u64 = 384 << 20;
+const MAX_WITHHELD_MEMORY_BYTES: u64 = 4 << 30;
+/// The distance from the allocatable memory to the limit that the kernel enforces. It gives the launcher time to
+/// choose a task before the OOM killer chooses a process.
+const MEMORY_MARGIN_BYTES: u64 = 128 << 20;
+/// The number of tasks without a process limit that it takes to use up the allocatable pids.
+const PID_SHARES: u64 = 4;
+
+/// The flags that set the allocatable amounts.
+#[derive(Debug, Args)]
+pub(crate) struct AllocatableArgs {
+    /// Memory that all tasks share, like 12g [default: the host's memory minus 10%, which is at least 384m and at
+    /// most 4g]
+    #[arg(long, value_name = "SIZE", value_parser = parse_size)]
+    allocatable_memory: Option<NonZeroU64>,
+    /// Number of processes and threads that all tasks share [default: 75% of the host's limit]
+    #[arg(long, value_name = "COUNT")]
+    allocatable_pids: Option<NonZeroU64>,
+    /// Number of workers on this host, between which the default allocatable amounts are divided
+    #[arg(long, value_name = "COUNT", default_value = "1")]
+    workers_on_host: NonZeroU32,
+}
+
+/// An amount of memory and a number of processes and threads.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Capacity {
+    pub memory_bytes: u64,
+    pub pids: u64,
+}
+
+impl AllocatableArgs {
+    /// Returns the allocatable part of the host's `total` capacity.
+    pub(crate) fn of(&self, total: Capacity) -> Capacity {
+        let withheld = (total.memory_bytes / 10).clamp(MIN_WITHHELD_MEMORY_BYTES, MAX_WITHHELD_MEMORY_BYTES);
+        let memory_bytes = total.memory_bytes - withheld.min(total.memory_bytes / 2);
+        let pids = total.pids - total.pids / 4;
+        let workers = u64::from(self.workers_on_host.get());
+        Capacity {
+            memory_bytes: self.allocatable_memory.map_or(memory_bytes / workers, u64::from),
+            pids: self.allocatable_pids.map_or(pids / workers, u64::from),
+        }
+    }
+}
+
+impl Capacity {
+    /// Returns the limits that the kernel enforces on all tasks together, if this is the allocatable capacity.
+    pub(crate) fn with_margin(self) -> Capacity {
+        Capacity {
+            memory_bytes: self.memory_bytes.saturating_add(MEMORY_MARGIN_BYTES),
+            pids: self.pids.saturating_add(self.pids / 16 + 1),
+        }
+    }
+
+    /// Returns the limits of a task, with defaults for those that it does not request.
+    pub(crate) fn task_limits(self, requested: &Limits) -> Limits {
+        let mut limits = requested.clone();
+        if limits.memory_bytes == 0 {
+            // Runtimes such as the JVM size their heaps by this limit.
+            limits.memory_bytes = self.memory_bytes;
+        }
+        if limits.pids == 0 {
+            limits.pids = u32::try_from(self.pids.div_ceil(PID_SHARES)).unwrap_or(u32::MAX);
+        }
+        limits
+    }
+}
+
+fn parse_size(text: &str) -> Result<NonZeroU64, &'static str> {
+    let parse = |(unit, bytes): (char, u64)| {
+        let number: u64 = text.to_ascii_lowercase().strip_suffix(unit)?.parse().ok()?;
+        NonZeroU64::new(number.checked_mul(bytes)?)
+    };
+    let size = [('m', 1 << 20), ('g', 1 << 30)].into_iter().find_map(parse);
+    size.ok_or("expected a whole number of MiB or GiB, like 512m or 12g")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use clap::Parser;
+
+    #[derive(Debug, Parser)]
+    struct CommandLine {
+        #[command(flatten)]
+        allocatable: AllocatableArgs,
+    }
+
+    #[test]
+    fn allocatable_capacity_leaves_part_of_the_host_to_the_daemons() {
+        for (flags, total_mib, expected_mib, expected_pids) in [
+            ("", 512, 256, 24_576),
+            ("", 1_024, 640, 24_576),
+            ("", 10_000, 9_000, 24_576),
+            ("", 100_000, 95_904, 24_576),
+            ("--workers-on-host 3", 10_000, 3_000, 8_192),
+            (
+                "--workers-on-host 3 --allocatable-memory 2G --allocatable-pids 9",
+                10_000,
+                2_048,
+                9,
+            ),
+        ] {
+            let line = CommandLine::parse_from(["launcher"].into_iter().chain(flags.split_whitespace()));
+            let total = Capacity {
+                memory_bytes: total_mib << 20,
+                pids: 32_768,
+            };
+            let allocatable = line.allocatable.of(total);
+            assert_eq!(
+                (allocatable.memory_bytes >> 20, allocatable.pids),
+                (expected_mib, expected_pids)
+            );
+            let enforced = allocatable.with_margin();
+            assert!(enforced.memory_bytes < total.memory_bytes && enforced.pids < total.pids);
+        }
+    }
+
+    #[test]
+    fn task_without_limits_gets_all_allocatable_memory_and_a_share_of_the_pids() {
+        let allocatable = Capacity {
+            memory_bytes: 1 << 30,
+            pids: 1_000,
+        };
+        let defaults = allocatable.task_limits(&Limits::default());
+        assert_eq!((defaults.memory_bytes, defaults.pids), (1 << 30, 250));
+        let requested = Limits {
+            memory_bytes: 2 << 30,
+            pids: 900,
+            ..Limits::default()
+        };
+        assert_eq!(allocatable.task_limits(&requested), requested);
+    }
+
+    #[test]
+    fn size_without_a_unit_or_out_of_range_is_rejected() {
+        for text in ["", "512", "0m", "1.5g", "-1g", "99999999999999g"] {
+            assert!(parse_size(text).is_err(), "{text}");
+        }
+    }
+}

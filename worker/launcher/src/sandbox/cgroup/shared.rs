@@ -1,0 +1,84 @@
+//! Limits and measures the resources that the tasks of a node share, and that one task could use up.
+
+use super::{CgroupSet, CgroupVersion, counter};
+use crate::allocatable::Capacity;
+use std::{fs, io};
+
+/// A resource that tasks share, and that only the exit of a process frees.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum SharedResource {
+    Memory,
+    Pids,
+}
+
+impl SharedResource {
+    pub(crate) const ALL: [SharedResource; 2] = [SharedResource::Memory, SharedResource::Pids];
+
+    pub(crate) fn controller(self) -> &'static str {
+        match self {
+            SharedResource::Memory => "memory",
+            SharedResource::Pids => "pids",
+        }
+    }
+
+    /// Returns the name of the cgroup file that holds the limit.
+    pub(crate) fn limit_file(self, version: CgroupVersion) -> &'static str {
+        match (self, version) {
+            (SharedResource::Memory, CgroupVersion::V1) => "memory.limit_in_bytes",
+            (SharedResource::Memory, CgroupVersion::V2) => "memory.max",
+            (SharedResource::Pids, CgroupVersion::V1 | CgroupVersion::V2) => "pids.max",
+        }
+    }
+
+    /// Returns this resource's part of a capacity.
+    pub(crate) fn of(self, capacity: Capacity) -> u64 {
+        match self {
+            SharedResource::Memory => capacity.memory_bytes,
+            SharedResource::Pids => capacity.pids,
+        }
+    }
+}
+
+impl CgroupSet {
+    /// Limits the total use of these cgroups' children.
+    pub(crate) fn limit_total(&self, limit: Capacity) -> io::Result<()> {
+        for resource in SharedResource::ALL {
+            let Some(group) = self.find_by_controller(resource.controller()) else {
+                continue;
+            };
+            let file = group.directory.join(resource.limit_file(group.version));
+            match fs::write(file, resource.of(limit).to_string()) {
+                // cgroup v1 rejects a memory limit below the current use.
+                Err(error) if error.kind() == io::ErrorKind::ResourceBusy => {
+                    tracing::warn!(
+                        "running tasks use more than the allocatable memory, so their cgroup keeps its old limit"
+                    );
+                }
+                result => result?,
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the current use of a resource, or `None` if it is not accounted. Memory excludes the page cache,
+    /// which the kernel can reclaim, and includes tmpfs, shared memory and kernel memory.
+    pub(crate) fn usage(&self, resource: SharedResource) -> Option<u64> {
+        let group = self.find_by_controller(resource.controller())?;
+        let read = |file: &str| fs::read_to_string(group.directory.join(file)).ok();
+        let number = |file: &str| read(file)?.trim().parse::<u64>().ok();
+        let (total_file, cache_counters) = match (resource, group.version) {
+            (SharedResource::Pids, CgroupVersion::V1 | CgroupVersion::V2) => return number("pids.current"),
+            (SharedResource::Memory, CgroupVersion::V1) => (
+                "memory.usage_in_bytes",
+                ["total_active_file ", "total_inactive_file "],
+            ),
+            (SharedResource::Memory, CgroupVersion::V2) => {
+                ("memory.current", ["active_file ", "inactive_file "])
+            }
+        };
+        // The page cache can grow or shrink between two reads, so the lower total avoids counting it.
+        let (before, statistics, after) = (number(total_file)?, read("memory.stat")?, number(total_file)?);
+        let cache: u64 = cache_counters.iter().map(|name| counter(&statistics, name)).sum();
+        Some(before.min(after).saturating_sub(cache))
+    }
+}

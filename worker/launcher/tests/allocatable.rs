@@ -1,0 +1,154 @@
+//! Tasks without limits share the node's allocatable memory and pids, and one task cannot take them from the others.
+//!
+//! Each node gets small allocatable amounts, so that no test puts the host under pressure.
+#![allow(clippy::unwrap_used, reason = "a test fails when a step fails")]
+
+mod support;
+
+use bulkhead_launcher_protocol::message::{ExitCause, Limits, TaskId, TaskSpec, Tmpfs};
+use std::fs;
+use support::{Layer, Node, is_root, launcher_groups, rootless};
+
+const ALLOCATABLE_BYTES: u64 = 96 << 20;
+
+fn small_node() -> Node {
+    let script = r#"exec "$@" --allocatable-memory 96m --allocatable-pids 80"#;
+    Node::start_with(&["sh", "-c", script, "sh"])
+}
+
+fn unlimited(node: &mut Node, name: &str, arguments: &[&str]) -> TaskSpec {
+    TaskSpec {
+        limits: Limits::default(),
+        ..node.spec(name, vec![Layer::scratch()], arguments)
+    }
+}
+
+/// Starts a task, and waits until it has written output or has exited.
+fn start_and_settle(node: &mut Node, spec: &TaskSpec) {
+    node.start_task(spec).unwrap();
+    while node.log(&spec.task).0.is_empty() && is_alive(node, &spec.task) {
+        std::thread::sleep(std::time::Duration::from_millis(20));
+    }
+}
+
+fn is_alive(node: &mut Node, id: &TaskId) -> bool {
+    node.tasks()
+        .iter()
+        .any(|status| status.task == *id && status.is_alive())
+}
+
+#[test]
+fn tests_in_this_file_also_pass_with_a_rootless_launcher() {
+    rootless::repeat(&["fork_bomb_gets_only_a_share_of_the_pids"]);
+}
+
+#[test]
+fn kernel_limits_all_tasks_together() {
+    if !is_root() {
+        return;
+    }
+    let mut node = small_node();
+    assert_eq!(node.host_info().memory_bytes, ALLOCATABLE_BYTES);
+    let groups = launcher_groups(&node.data());
+    let limit = |files: &[&str]| {
+        let mut paths = groups
+            .iter()
+            .flat_map(|group| files.iter().map(|file| group.join(file)));
+        let text = paths.find_map(|path| fs::read_to_string(path).ok());
+        text.unwrap().trim().parse::<u64>().unwrap()
+    };
+    assert_eq!(
+        limit(&["memory.max", "memory.limit_in_bytes"]),
+        ALLOCATABLE_BYTES + (128 << 20)
+    );
+    assert_eq!(limit(&["pids.max"]), 86);
+
+    let spec = unlimited(&mut node, "inspect", &["inspect"]);
+    assert_eq!(
+        node.inspect_inside(&spec)["memory_limit"],
+        ALLOCATABLE_BYTES.to_string()
+    );
+}
+
+#[test]
+fn memory_hog_is_killed_and_its_neighbor_survives() {
+    if !is_root() {
+        return;
+    }
+    let mut node = small_node();
+    let neighbor = unlimited(&mut node, "neighbor", &["hold-memory", "24"]);
+    start_and_settle(&mut node, &neighbor);
+    let hog = unlimited(&mut node, "hog", &["hog-memory"]);
+    let (exit, ..) = node.run(&hog);
+    assert!(
+        exit.out_of_memory && exit.message.contains("'mem_limit'"),
+        "{exit:?}"
+    );
+    assert!(is_alive(&mut node, &neighbor.task));
+}
+
+/// The neighbor has the largest process and uses the most memory, so the kernel would choose it.
+#[test]
+fn task_that_fills_a_tmpfs_is_killed_instead_of_a_larger_task_with_a_reservation() {
+    if !is_root() {
+        return;
+    }
+    let mut node = small_node();
+    let mut neighbor = unlimited(&mut node, "neighbor", &["hold-memory", "64"]);
+    neighbor.limits.reserved_memory_bytes = 72 << 20;
+    start_and_settle(&mut node, &neighbor);
+    let mut hog = unlimited(&mut node, "hog", &["leak", "/cache/file"]);
+    hog.tmpfs.push(Tmpfs {
+        path: "/cache".into(),
+        size_bytes: 1 << 30,
+    });
+    let (exit, ..) = node.run(&hog);
+    assert!(
+        exit.out_of_memory && exit.message.contains("furthest above its reservation"),
+        "{exit:?}"
+    );
+    assert!(is_alive(&mut node, &neighbor.task));
+}
+
+#[test]
+fn fork_bomb_gets_only_a_share_of_the_pids() {
+    if !is_root() {
+        return;
+    }
+    let mut node = small_node();
+    let bomb = unlimited(&mut node, "bomb", &["fork-bomb", "3600"]);
+    start_and_settle(&mut node, &bomb);
+    let (output, _) = node.log(&bomb.task);
+    assert!(output.starts_with("19 processes, then"), "{output}");
+    let neighbor = unlimited(&mut node, "neighbor", &["threads", "8"]);
+    assert_eq!(node.run(&neighbor).0.cause, ExitCause::Code(0));
+}
+
+#[test]
+fn fork_bomb_with_a_limit_above_the_allocatable_pids_is_killed() {
+    if !is_root() {
+        return;
+    }
+    let mut node = small_node();
+    let neighbor = unlimited(&mut node, "neighbor", &["hold-memory", "1"]);
+    start_and_settle(&mut node, &neighbor);
+    let mut bomb = unlimited(&mut node, "bomb", &["fork-bomb", "3600"]);
+    bomb.limits.pids = 200;
+    let (exit, ..) = node.run(&bomb);
+    assert!(
+        exit.message.contains("more than 80 processes") && !exit.out_of_memory,
+        "{exit:?}"
+    );
+    assert!(is_alive(&mut node, &neighbor.task));
+}
+
+#[test]
+fn failure_to_write_to_the_root_file_system_names_the_key_to_add() {
+    if !is_root() {
+        return;
+    }
+    let mut node = small_node();
+    let spec = unlimited(&mut node, "writer", &["leak", "/file"]);
+    let (exit, ..) = node.run(&spec);
+    assert!(exit.message.contains("'read_only: false'"), "{exit:?}");
+}
