@@ -157,10 +157,12 @@ else
 services:
   page:
     image: web:1
+    restart: always
     ports: ["8083:80"]
     depends_on: [api]
   api:
     image: web:1
+    restart: always
     deploy: {replicas: 2}
     configs: [greeting]
 configs:

@@ -56,7 +56,11 @@ pub fn build_specs(stack: &str, application: &ComposeApplication) -> StackSpecs 
 /// Returns the spec of the only service in a generated stack file, with notes on settings that were not
 /// applied as requested.
 pub fn service_of(document: &Value) -> Result<(ServiceSpec, Vec<String>), String> {
-    let application = read_document(&document.to_string().replace('$', "$$"));
+    let mut application = read_document(&document.to_string().replace('$', "$$"));
+    // The document describes a Swarm service, which always has a restart policy.
+    for service in &mut application.services {
+        service.shown.entry("restart").or_insert(serde_json::json!({}));
+    }
     let describe = |finding: &StackFileFinding| format!("{} ({})", finding.what, finding.help);
     let specs = build_specs("", &application);
     let blocking = application.errors.iter().chain(application.ungrantable_denials());
@@ -101,17 +105,29 @@ fn spec(
     for secret in &mut spec.secrets {
         secret.source = cluster_name(stack, &secret.source, &application.secrets);
     }
-    let is_set = |name: &str, field: &str| {
-        service
-            .shown
-            .get(name)
-            .and_then(|section| section.get(field))
-            .is_some()
-    };
-    if !is_set("restart", "condition") && (is_job(service) || is_awaited(application, service)) {
-        spec.restart.get_or_insert_default().condition = RestartCondition::OnFailure.into();
+    if let Some(condition) = implied_restart_condition(application, service) {
+        spec.restart.get_or_insert_default().condition = condition.into();
+        // Such a file was probably written for Swarm, whose default is to restart.
+        if condition == RestartCondition::None && (spec.global || spec.replicas > 1) {
+            notes.push(
+                "as under Compose, a replica that exits is not restarted; set 'restart: always'".to_owned(),
+            );
+        }
     }
     spec
+}
+
+/// Returns the restart condition of a service that does not specify one, unless that is `any`.
+fn implied_restart_condition(
+    application: &ComposeApplication,
+    service: &ServiceDefinition,
+) -> Option<RestartCondition> {
+    match service.shown.get("restart") {
+        Some(policy) if policy.get("condition").is_some() => None,
+        _ if is_job(service) => Some(RestartCondition::OnFailure),
+        None => Some(RestartCondition::None),
+        Some(_) => is_awaited(application, service).then_some(RestartCondition::OnFailure),
+    }
 }
 
 /// Returns whether the service's tasks run to completion.

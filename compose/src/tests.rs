@@ -464,11 +464,14 @@ fn stack_file_values_of_the_wrong_type_are_reported() {
 }
 
 #[test]
-fn service_that_another_waits_on_to_complete_becomes_a_job_and_empty_entrypoint_is_kept() {
+fn restart_policy_defaults_to_that_of_compose_and_empty_entrypoint_is_kept() {
     let text = "\
 services:
-  migrate: {image: \"a:1\", entrypoint: \"\", command: up}
-  web: {image: \"a:1\", depends_on: {migrate: {condition: service_completed_successfully}}}
+  a-migrate: {image: \"a:1\", entrypoint: \"\", command: up}
+  b-always: {image: \"a:1\", restart: always, depends_on: {e-awaited: {condition: service_completed_successfully}}}
+  c-policy: {image: \"a:1\", entrypoint: null, deploy: {restart_policy: {delay: 1s}}}
+  d-job: {image: \"a:1\", deploy: {mode: replicated-job}}
+  e-awaited: {image: \"a:1\", deploy: {restart_policy: {delay: 1s}}}
 ";
     let directory = tempfile::tempdir().expect("a directory");
     let path = directory.path().join("stack.yml");
@@ -478,12 +481,15 @@ services:
         ..LoadOptions::default()
     });
     let specs = crate::build_specs("shop", &application);
-    let [migrate, web] = &specs.services[..] else {
-        panic!("two: {specs:?}")
-    };
     let condition = |spec: &ServiceSpec| spec.restart.expect("the value is present").condition();
-    assert_eq!(condition(migrate), RestartCondition::OnFailure);
-    assert_eq!(condition(web), RestartCondition::Any);
+    let conditions: Vec<_> = specs.services.iter().map(condition).collect();
+    let (always, on_failure) = (RestartCondition::Any, RestartCondition::OnFailure);
+    assert_eq!(
+        conditions,
+        [RestartCondition::None, always, always, on_failure, on_failure]
+    );
+    assert!(specs.services[2].command.is_empty());
+    let migrate = &specs.services[0];
     assert_eq!(
         (&migrate.command[..], &migrate.arguments[..]),
         (&[String::new()][..], &["up".to_owned()][..])

@@ -2,6 +2,7 @@
 services:
   web:
     image: web:1
+    restart: always
     # Every worker opens port 8080 and balances connections over the replicas.
     ports: ["8080:80"]
     deploy:

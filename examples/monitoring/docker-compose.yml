@@ -3,6 +3,7 @@
 services:
   monitor:
     image: web:1
+    restart: always
     ports: ["9090:80"]
     # Lets the server list the agents' tasks at tcp://cluster.internal:2375.
     x-cluster-api: true
@@ -12,6 +13,7 @@ services:
 
   agent:
     image: web:1
+    restart: always
     deploy:
       mode: global
       update_config:

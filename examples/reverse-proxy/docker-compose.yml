@@ -6,6 +6,7 @@ x-update: &update
 services:
   proxy:
     image: web:1
+    restart: always
     ports: ["8080:80"]
     # Replaces a bind mount of the Docker socket. The proxy can list services, tasks, nodes and networks at
     # tcp://cluster.internal:2375. It cannot change them, and it cannot read secrets or environment variables.
@@ -15,6 +16,7 @@ services:
 
   shop:
     image: web:1
+    restart: always
     deploy:
       replicas: 2
       labels:
@@ -23,6 +25,7 @@ services:
 
   blog:
     image: web:1
+    restart: always
     deploy:
       labels:
         site: blog.example.com
@@ -31,6 +34,7 @@ services:
   # The status page also has a port of its own, so that it is reachable when the proxy is down.
   status:
     image: web:1
+    restart: always
     ports: ["8081:80"]
     deploy:
       labels:

@@ -3,12 +3,14 @@
 services:
   web:
     image: web:1
+    restart: always
     ports: ["8080:80"]
     networks: [front]
     depends_on: [api]
 
   api:
     image: web:1
+    restart: always
     networks: [front, back]
     # Only the workers that run `api` or `db` receive this secret. Tasks read it at /run/secrets/db-password.
     secrets: [db-password]
@@ -18,6 +20,7 @@ services:
 
   db:
     image: web:1
+    restart: always
     networks: [back]
     secrets: [db-password]
     # The volume stays on one node, and `db` always runs there.

@@ -1,7 +1,7 @@
 //! Decides whether a task that exited on its own is restarted. Managers act on this, and the CLI needs it to
 //! wait for a service.
 
-use crate::wire::{RestartCondition, RestartPolicy, TaskState};
+use crate::wire::{RestartCondition, RestartPolicy, TaskState, TaskStatus};
 
 /// Returns the restart condition, with the default applied.
 pub fn condition(policy: &RestartPolicy) -> RestartCondition {
@@ -11,12 +11,42 @@ pub fn condition(policy: &RestartPolicy) -> RestartCondition {
     }
 }
 
-/// Returns whether `policy` restarts a task that terminated in the state `ended` after `restarts` restarts.
-pub fn should_restart(ended: TaskState, restarts: u32, policy: &RestartPolicy) -> bool {
+/// Returns whether `policy` restarts a task that terminated with `status` after `restarts` restarts.
+///
+/// The condition `none` is about the application's own exit. An interrupted task is restarted, because under Docker
+/// it would still be running.
+pub fn should_restart(status: &TaskStatus, restarts: u32, policy: &RestartPolicy) -> bool {
     let wanted = match condition(policy) {
-        RestartCondition::None => false,
-        RestartCondition::OnFailure => ended != TaskState::Complete,
+        RestartCondition::None => status.interrupted && !policy.once,
+        RestartCondition::OnFailure => status.state() != TaskState::Complete,
         RestartCondition::Any | RestartCondition::Unspecified => true,
     };
     wanted && (policy.max_attempts == 0 || restarts < policy.max_attempts)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn condition_none_restarts_only_an_interrupted_task_that_may_run_twice() {
+        for (interrupted, once, expected) in [(false, false, false), (true, false, true), (true, true, false)]
+        {
+            let status = TaskStatus {
+                state: TaskState::Failed.into(),
+                interrupted,
+                ..TaskStatus::default()
+            };
+            let policy = RestartPolicy {
+                condition: RestartCondition::None.into(),
+                once,
+                ..RestartPolicy::default()
+            };
+            assert_eq!(
+                should_restart(&status, 0, &policy),
+                expected,
+                "{interrupted} {once}"
+            );
+        }
+    }
 }

@@ -26,6 +26,7 @@ use crate::commands::{explain, image, task};
 use crate::error::{CliError, Code, Exit};
 use crate::output::{FilterArgs, ListingRow, ObjectListing, text};
 use crate::resource::{self, PrintableObject};
+use crate::view::differences;
 use crate::view::spec::spec_json;
 
 pub(crate) use crate::client::wait::WaitOptions;
@@ -529,6 +530,7 @@ impl PrintableObject for Service {
             "version": meta.version,
             "spec_version": self.versions.last().map_or(0, |v| v.number),
             "spec": spec_json(&spec),
+            "differences_from_compose": differences::of_service(&spec),
             "created_at": text::time(meta.created_at),
             "updated_at": text::time(meta.updated_at),
             "updated_by": meta.last_actor,

@@ -26,6 +26,7 @@ use crate::commands::{config, image, secret};
 use crate::error::{CliError, Code, Exit};
 use crate::output::{FilterArgs, ListingRow, ObjectListing, text};
 use crate::resource;
+use crate::view::differences;
 
 /// Default stack file names, in search order.
 const DEFAULT_FILES: &[&str] = &[
@@ -252,6 +253,12 @@ async fn plan(app: &mut CliInvocation<'_>, wanted: &DeployOptions) -> Result<Exi
             app.print(&format!("    {detail}\n"))?;
         }
     }
+    let changed: Vec<_> = response
+        .changes
+        .iter()
+        .filter_map(|change| change.after.as_ref())
+        .collect();
+    app.print(&differences::of_stack(&changed))?;
     let mut placements = response
         .changes
         .iter()

@@ -86,7 +86,7 @@ pub(crate) const SERVICE: &[SchemaKey<ServiceBuilder>] = &[
     SchemaKey::alias("mem_limit", "as deploy.resources.limits.memory"),
     SchemaKey::alias("mem_reservation", "as deploy.resources.reservations.memory"),
     SchemaKey::alias("pids_limit", "as deploy.resources.limits.pids"),
-    SchemaKey::custom("restart", restart).note("used if deploy.restart_policy is missing"),
+    SchemaKey::custom("restart", restart).note("used if deploy.restart_policy is missing; the default is no"),
     SchemaKey::<ServiceBuilder>::custom("deploy", |reader, node, to| reader.fields(node, DEPLOY, to))
         .export(|object| exported(DEPLOY, object)),
     SchemaKey::alias("scale", "as deploy.replicas"),

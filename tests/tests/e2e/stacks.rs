@@ -28,6 +28,10 @@ services:
   stock:
     image: web:1
     networks: [meeting]
+  migrate:
+    image: web:1
+    entrypoint: ""
+    command: /bin/bulkhead-probe exit 0
 networks:
   meeting: {external: true}
 "#;
@@ -65,7 +69,12 @@ fn stacks_are_deployed_atomically_and_their_services_can_connect_and_roll_back()
     cluster.ok("stack plan -c shop.yml shop"); // a nonzero exit code would mean pending changes
     wait_for_response(&cluster, "api:80/health", "ok");
     wait_for_response(&cluster, "late_stock:80/health", "no such name");
+    cluster
+        .run("stack plan -c late.yml late")
+        .assert_contains("x-egress: connections to external hosts are denied");
+    // Without a restart policy, the migration runs once.
     cluster.ok("stack deploy -c late.yml late");
+    assert_eq!(cluster.list("service ps late_migrate").len(), 1);
     wait_for_response(&cluster, "late_stock:80/health", "ok");
     wait_for_response(&cluster, "stock.late:80/health", "ok");
 

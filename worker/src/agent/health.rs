@@ -139,7 +139,12 @@ impl TaskHealthState {
             1 => "once".to_owned(),
             times => format!("{times} times in a row"),
         };
-        is_unhealthy.then(|| format!("its health check failed {times}: {}", self.reason))
+        let hint = if self.passed {
+            ""
+        } else {
+            " (if it starts slowly, raise 'healthcheck.start_period' or --health-start-period)"
+        };
+        is_unhealthy.then(|| format!("its health check failed {times}: {}{hint}", self.reason))
     }
 }
 

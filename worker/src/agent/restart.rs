@@ -58,7 +58,7 @@ pub(super) fn decide(
     let delay = assignment.spec.restart.map_or(limits::RESTART_DELAY, |policy| {
         Duration::from_millis(policy.delay_ms)
     });
-    restart::should_restart(status.state(), restarts, &policy).then(|| Restart {
+    restart::should_restart(status, restarts, &policy).then(|| Restart {
         at_ms: status.at.saturating_add(millis(delay.max(MIN_DELAY))),
         restarts: restarts.saturating_add(1),
     })

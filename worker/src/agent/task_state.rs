@@ -102,7 +102,11 @@ pub(crate) fn apply_event(before: &Observed, event: &Event, now_ms: i64) -> Opti
         Event::Preparing | Event::Ready | Event::Starting => {}
         Event::Running { pid } => status.pid = *pid,
         Event::Exited { exit, .. } => record_exit(&mut status, exit),
-        Event::Rejected { reason } | Event::Unhealthy { reason } => status.message.clone_from(reason),
+        Event::Rejected { reason } => status.message.clone_from(reason),
+        Event::Unhealthy { reason } => {
+            status.message.clone_from(reason);
+            status.interrupted = true;
+        }
         Event::Restarting { restarts } => {
             // Drop the details of the previous run.
             status = Observed {
@@ -124,6 +128,7 @@ pub(crate) fn apply_event(before: &Observed, event: &Event, now_ms: i64) -> Opti
 fn record_exit(status: &mut Observed, exit: &ExitRecord) {
     status.at = i64::try_from(exit.ended_at_ms).unwrap_or(status.at);
     status.out_of_memory = exit.out_of_memory;
+    status.interrupted = exit.cause == ExitCause::Lost;
     let text = match exit.cause {
         ExitCause::Code(code) => {
             status.exit_code = Some(code);
@@ -153,6 +158,28 @@ mod tests {
             stopped_by_host: false,
             ended_at_ms: 7,
             message: String::new(),
+        }
+    }
+
+    #[test]
+    fn task_is_interrupted_only_if_its_application_did_not_exit() {
+        let exited = |cause| Event::Exited {
+            exit: exit(cause, false),
+            stop_requested: false,
+        };
+        for (event, expected) in [
+            (exited(ExitCause::Code(1)), false),
+            (exited(ExitCause::Signal(9)), false),
+            (exited(ExitCause::Lost), true),
+            (
+                Event::Unhealthy {
+                    reason: String::new(),
+                },
+                true,
+            ),
+        ] {
+            let status = apply_event(&assigned(0), &event, 1).expect("the task terminates");
+            assert_eq!(status.interrupted, expected, "{event:?}");
         }
     }
 

@@ -77,12 +77,9 @@ pub(super) fn replica_outcome<'a>(
     let (Some((task, last)), Some((newest, _))) = (exits.last().copied(), attempts.last()) else {
         return ReplicaOutcome::Undecided;
     };
-    let state = task
-        .status
-        .as_ref()
-        .map(|status| status.state())
-        .unwrap_or_default();
-    let goes_on = restart::should_restart(state, task.restarts, &spec.restart.unwrap_or_default());
+    let status = task.status.clone().unwrap_or_default();
+    let state = status.state();
+    let goes_on = restart::should_restart(&status, task.restarts, &spec.restart.unwrap_or_default());
     let times = exits
         .iter()
         .filter(|(task, _)| !before.contains(&task.id))
@@ -138,11 +135,12 @@ impl LastReplicaExit<'_> {
         let succeeded = state.is_some_and(|status| status.state() == TaskState::Complete);
         let next = match (self.will_restart, succeeded) {
             (true, true) => {
-                "if the task is meant to exit, prevent restarts with '--restart-condition on-failure'"
+                "if the task is meant to exit, set 'restart: on-failure' (--restart-condition on-failure)"
             }
             (true, false) => "the task is restarted until you update or remove the service",
             (false, _) => {
-                "the task will not be restarted: use 'bulkhead service update' to change its image or command"
+                "the task will not be restarted: run it again with 'bulkhead service restart', or set \
+                 'restart: always' (--restart-condition any)"
             }
         };
         format!("'bulkhead service logs {service}' shows its full log; {next}")

@@ -602,11 +602,14 @@ fn first_after<'a>(tasks: &[&'a wire::Task], old: &wire::Task) -> Option<&'a wir
 }
 
 /// Returns whether a task that moves to another node may briefly run on both nodes. Returns `false` for jobs,
-/// whose work would be done twice.
+/// whose work would be done twice. A service that is not always restarted may be a job, unless it publishes a
+/// port or has a health check.
 pub(crate) fn can_overlap_when_moved(spec: &wire::ServiceSpec) -> bool {
     let restart = spec.restart.unwrap_or_default();
-    let runs_to_completion = bulkhead_proto::restart::condition(&restart) != wire::RestartCondition::Any;
-    !runs_to_completion && !restart.once && spec.schedule.is_none()
+    let is_server = bulkhead_proto::restart::condition(&restart) == wire::RestartCondition::Any
+        || !spec.ports.is_empty()
+        || spec.health.as_ref().is_some_and(|check| !check.none);
+    is_server && !restart.once && spec.schedule.is_none()
 }
 
 /// Returns whether an update starts a new task before it stops the old one. Returns `false` if both tasks

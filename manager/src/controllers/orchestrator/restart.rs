@@ -54,7 +54,8 @@ pub(super) fn decide(terminated: &wire::Task, spec: &wire::ServiceSpec) -> Resta
     } else {
         terminated.restarts
     };
-    if !restart::should_restart(state, restarts, &policy) {
+    let status = terminated.status.clone().unwrap_or_default();
+    if !restart::should_restart(&status, restarts, &policy) {
         return RestartDecision::Nothing;
     }
     let delay = match spec.restart {

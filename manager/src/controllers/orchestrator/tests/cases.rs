@@ -382,6 +382,22 @@ fn node_is_marked_ready_or_down_according_to_its_heartbeats() {
 }
 
 #[test]
+fn service_without_restarts_overlaps_when_moved_only_if_it_is_evidently_a_server() {
+    let job = with_restart(TestCluster::spec(1, "good"), RestartCondition::None, 0);
+    let published = wire::ServiceSpec {
+        ports: vec![wire::PublishedPort::default()],
+        ..job.clone()
+    };
+    let checked = wire::ServiceSpec {
+        health: Some(wire::HealthCheck::default()),
+        ..job.clone()
+    };
+    let overlaps =
+        [job, published, checked].map(|spec| crate::controllers::orchestrator::can_overlap_when_moved(&spec));
+    assert_eq!(overlaps, [false, true, true]);
+}
+
+#[test]
 fn cron_service_starts_at_the_scheduled_time_with_its_latest_spec() {
     const HOUR: i64 = 3_600_000;
     let spec = |user: &str| wire::ServiceSpec {
