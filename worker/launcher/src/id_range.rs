@@ -43,6 +43,10 @@ pub(crate) const IMAGE_RANGE: IdRange = IdRange(0);
 /// it need not be reserved.
 pub(crate) const CHECK_RANGE: IdRange = IdRange(BLOCK_COUNT * RANGES_PER_BLOCK);
 
+/// The range of host ids that owns the files of a task's users in bind mounts. It is the same for all tasks and on all
+/// hosts, so that the files keep their owners. No process runs with these ids.
+pub(crate) const BIND_MOUNT_RANGE: IdRange = IdRange(CHECK_RANGE.0 + 1);
+
 /// A range of 65,536 consecutive host uids and gids, identified by its index.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub(crate) struct IdRange(u32);

@@ -39,6 +39,7 @@ use std::path::Path;
 use zeroize::Zeroizing;
 
 mod host;
+mod host_ids;
 mod primitive;
 mod secrets;
 mod skeleton;

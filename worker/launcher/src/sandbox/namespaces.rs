@@ -56,22 +56,8 @@ pub(crate) fn layer_mapping(range: IdRange) -> Result<Option<OwnedFd>, LauncherE
     (range != IMAGE_RANGE).then(mapping).transpose()
 }
 
-/// Returns a user namespace for an id-mapped bind mount. Files that belong to the uid and gid in `owner` show
-/// the same ids in the task as on the host. `base` is the host uid that the task's uid 0 maps to. Files that
-/// the task's root creates belong to `nobody` on the host. The host's root is not mapped.
-pub(crate) fn host_mapping(owner: [u32; 2], base: u32) -> Result<OwnedFd, LauncherError> {
-    // The group of a root-owned path is a system group, such as `shadow`, and is not mapped either.
-    let is_system = owner[0] == 0;
-    let lines = owner.map(|id| {
-        let is_regular_id = (1..NOBODY).contains(&id) && !is_system;
-        let owner_line = is_regular_id.then(|| format!("{id} {} 1\n", base + id));
-        format!("{}{NOBODY} {base} 1", owner_line.unwrap_or_default())
-    });
-    create_mapping([&lines[0], &lines[1]], "create the id mapping for a bind mount")
-}
-
 /// Creates a user namespace that has these uid and gid maps and no process.
-fn create_mapping(maps: [&str; 2], step: &str) -> Result<OwnedFd, LauncherError> {
+pub(super) fn create_mapping(maps: [&str; 2], step: &str) -> Result<OwnedFd, LauncherError> {
     let prepare = |process: &Process| {
         write_maps(process, maps).step(step)?;
         open(process, "user").step(step)

@@ -1,11 +1,7 @@
 //! Bind mounts of host directories and files, and host devices, for a task.
-//!
-//! The owner of an allowlisted directory has the same id in the task as on the host, and can write to it. No
-//! other host id is mapped, so the task has only the permissions of "others" on files of any other user, in
-//! particular root.
 
+use super::host_ids::HostOwner;
 use super::*;
-use crate::sandbox::namespaces::{NOBODY, host_mapping};
 
 /// The limits on a directory of host devices that a task requests, as (number of devices, directory depth).
 const DEVICE_LIMITS: (usize, usize) = (256, 4);
@@ -131,22 +127,26 @@ fn open_bind_mount(
     requested: &BindMount,
     base: u32,
 ) -> Result<PendingMount, LauncherError> {
-    let (opened, owner, mode) = resolve_host_path(allowlist, requested)?;
+    let (opened, current_owner, mode) = resolve_host_path(allowlist, requested)?;
+    let allowed_path = &find_allowlist_entry(allowlist, requested)?.path;
+    let owner = HostOwner::of(allowed_path, current_owner);
     let mut access = NOSUID_NODEV;
     if requested.read_only {
         access |= MOUNT_ATTR_RDONLY;
-    } else if !owner.iter().all(|id| (1..NOBODY).contains(id)) {
-        let [user, group] = owner;
+    } else if owner.is_mapped() {
+        owner
+            .record(allowed_path)
+            .step("record the owner of a host path")?;
+    } else {
+        let [user, group] = owner.0;
         let why = format!(
-            "it belongs to user {user} and group {group}, and tasks cannot write as id 0 or an id above 65533: change its owner with chown USER:GROUP, or mount it read-only"
+            "it belongs to user {user} and group {group}, and tasks cannot write as id 0 or an id above 65534: change its owner with chown USER:GROUP, or mount it read-only"
         );
         return Err(host_path_error(requested, &why));
     }
     // Not recursive: mounts below the path are not covered by the allowlist.
-    let flags =
-        OpenTreeFlags::OPEN_TREE_CLONE | OpenTreeFlags::OPEN_TREE_CLOEXEC | OpenTreeFlags::AT_EMPTY_PATH;
-    let mount = open_tree(&opened, "", flags).step("open a host path")?;
-    let mapping = host_mapping(owner, base)?;
+    let mount = clone_opened(&opened).step("open a host path")?;
+    let mapping = owner.mapping(base)?;
     mount_setattr(mount.as_fd(), access, Some(mapping.as_fd())).step_as(
         LauncherErrorCode::Unsupported,
         "id-map a bind mount, which its file system may not support",

@@ -84,6 +84,11 @@ pub(crate) fn clone_tree(path: &str) -> io::Result<OwnedFd> {
     Ok(open_tree(CWD, path, CLONE_FLAGS)?)
 }
 
+/// Returns a detached, non-recursive bind mount of a file that is already open.
+pub(super) fn clone_opened(file: &OwnedFd) -> io::Result<OwnedFd> {
+    Ok(open_tree(file, "", CLONE_FLAGS | OpenTreeFlags::AT_EMPTY_PATH)?)
+}
+
 /// Like [`clone_tree`], but read-only, `nosuid`, `nodev` and `noexec`.
 pub(super) fn clone_read_only(path: &str) -> io::Result<OwnedFd> {
     let mount = clone_tree(path)?;
