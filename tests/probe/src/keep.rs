@@ -54,6 +54,16 @@ pub fn file(path: &Path) -> String {
     )
 }
 
+/// Tries to replace the file at `path`: by writing to it, and by moving each of its parents away. Describes the
+/// results in one line.
+pub fn tamper(path: &str) -> String {
+    let written =
+        fs::write(path, "evil").map_or_else(|error| error.kind().to_string(), |()| "written".to_owned());
+    let parents = path.rmatch_indices('/').map(|(end, _)| &path[..end]);
+    let moved = parents.filter(|parent| fs::rename(parent, format!("{parent}.moved")).is_ok());
+    format!("{path}: {written}, {} parents moved", moved.count())
+}
+
 fn add(directory: &Path, word: &str) -> io::Result<()> {
     if word.is_empty() {
         return Ok(());

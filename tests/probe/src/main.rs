@@ -24,7 +24,7 @@ use std::time::Duration;
 
 const USAGE: &str = "usage: bulkhead-probe serve [--port N | --dual-stack] | echo | call NAME:PORT[/PATH]... | inspect | syscalls | env | copy | show PATH... | exit CODE | crash |
        keep DIR [WORD] | deep DIR LEVELS | dial ABSTRACT-SOCKET | sleep [SECONDS] | hog-memory | fork-bomb [SECONDS] | log LINES | lines LENGTH COUNT | reopen | ignore-term |
-       threads COUNT | replace-directory PATH | hold-memory MIB | leak PATH";
+       threads COUNT | replace-directory PATH | hold-memory MIB | leak PATH | tamper PATH... | chown ID PATH";
 
 fn main() {
     // Record the inherited descriptors before opening anything else.
@@ -89,6 +89,13 @@ fn main() {
         }
         Some("threads") => run_threads(number(2, 1)),
         Some("replace-directory") => replace_directory(Path::new(&text(2))),
+        Some("tamper") => arguments[2..]
+            .iter()
+            .for_each(|path| println!("{}", keep::tamper(path))),
+        Some("chown") => {
+            let id = u32::try_from(number(2, 0)).ok();
+            std::os::unix::fs::chown(text(3), id, id).expect("change the owner");
+        }
         Some("hog-memory") => hog_memory(),
         Some("hold-memory") => hold_memory(number(2, 1)),
         Some("leak") => leak_to_file(Path::new(&text(2))),

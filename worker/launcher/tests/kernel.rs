@@ -13,6 +13,7 @@ fn tests_in_this_file_also_pass_with_a_rootless_launcher() {
         "main_process_of_a_task_can_create_threads",
         "startup_sandbox_check_passes_and_cleans_up_after_itself",
         "writable_root_allows_replacing_an_image_directory",
+        "root_cannot_change_system_directories_of_a_writable_root",
     ]);
 }
 
@@ -43,6 +44,38 @@ fn writable_root_allows_replacing_an_image_directory() {
         return;
     }
     assert_replaces_directory(Node::start());
+}
+
+#[test]
+fn root_cannot_change_system_directories_of_a_writable_root() {
+    if !is_root() {
+        return;
+    }
+    let mut node = Node::start();
+    let image = Layer::scratch()
+        .file("usr/bin/sh", b"shell", 0o755)
+        .file("usr/lib/libc.so", b"library", 0o644)
+        .file("usr/share/page", b"page", 0o644)
+        .symlink("bin", "usr/bin")
+        .symlink("lib", "/usr/lib")
+        .symlink("lib64", "/");
+    let protected = ["/bin/sh", "/usr/bin/sh", "/lib/libc.so", "/usr/local/sbin/sh"];
+    let writable = ["/usr/share/page", "/etc/new", "/new"];
+    let arguments = [&["tamper"][..], &protected, &writable].concat();
+    let mut spec = node.spec("protected", vec![image], &arguments);
+    (spec.sandbox, spec.writable) = (Sandbox::Baseline, true);
+    let denied =
+        protected.map(|path| format!("{path}: read-only filesystem or storage medium, 0 parents moved\n"));
+    let allowed = writable.map(|path| format!("{path}: written, 0 parents moved\n"));
+    assert_eq!(node.run(&spec).1, denied.concat() + &allowed.concat());
+
+    spec.task = support::task("unprotected");
+    spec.options.writable_system_directories = true;
+    let output = node.run(&spec).1;
+    assert!(
+        output.starts_with("/bin/sh: written, 1 parents moved"),
+        "{output}"
+    );
 }
 
 #[test]

@@ -219,10 +219,10 @@ fn root_user_in_a_baseline_sandbox_has_no_privileges_outside_its_container() {
     let (some, none) = (json!("00000000000404fb"), json!("0000000000000000"));
     assert_eq!(sets, [some.clone(), some.clone(), some, none.clone(), none]);
     assert_eq!(report["status"]["NoNewPrivs"], "1");
-    for path in ["/", "/etc", "/bin"] {
+    for path in ["/", "/etc"] {
         assert_eq!(report["write"][path], "ok", "{path}");
     }
-    let system = ["/", "/etc", "/etc/hosts", "/bin", "/run", "/run/secrets"];
+    let system = ["/", "/etc", "/etc/hosts", "/run", "/run/secrets"];
     let writable_paths = [&system[..], &["/tmp", "/dev/shm", "/dev/null"]].concat();
     assert_isolated(&report, &writable_paths);
 

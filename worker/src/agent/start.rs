@@ -272,6 +272,7 @@ fn options(spec: &wire::ServiceSpec) -> Options {
             .map(|sysctl| (sysctl.name.clone(), sysctl.value.clone()))
             .collect(),
         shm_bytes: spec.shm_bytes,
+        writable_system_directories: spec.read_only == Some(false),
     }
 }
 

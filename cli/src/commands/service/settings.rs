@@ -25,8 +25,8 @@ pub(super) struct ServiceSettingsArgs {
     #[arg(long, value_name = "restricted|baseline", value_parser = SANDBOX.parser())]
     sandbox: Option<i32>,
     /// Mount the root file system read-only, so that only volumes, --tmpfs, /tmp and /dev/shm are writable.
-    /// If false, other writes are kept in memory and lost when the task stops [default: true, except in the
-    /// 'baseline' sandbox]
+    /// If false, other writes are kept in memory and lost when the task stops [default: true; in the
+    /// 'baseline' sandbox, only system directories such as /usr/bin and /usr/lib are read-only]
     #[arg(long, value_name = "true|false", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     read_only: Option<bool>,
     #[command(flatten)]

@@ -43,6 +43,7 @@ mod host_ids;
 mod primitive;
 mod secrets;
 mod skeleton;
+mod system;
 mod volumes;
 mod writable;
 
@@ -100,6 +101,8 @@ pub(crate) struct TaskMounts<'a> {
 pub(crate) struct StagedMounts {
     lower: String,
     writable: bool,
+    /// Whether the system directories need read-only mounts, because the rest of the root is writable.
+    protects_system: bool,
     dev: OwnedFd,
     /// The detached mounts, sorted with parents before children, so that no mount hides another.
     mounts: Vec<PendingMount>,
@@ -233,6 +236,7 @@ impl StagedMounts {
         Ok(StagedMounts {
             lower: format!("/s:{}/b", layers.collect::<String>()),
             writable: spec.writable,
+            protects_system: spec.writable && !spec.options.writable_system_directories,
             dev,
             mounts: placed,
             mount_points: all_mount_points,
@@ -261,6 +265,9 @@ impl StagedMounts {
             drop(root);
             unmount("/r", UnmountFlags::DETACH).step("remount the image's layers")?;
             root = self.mount_root("/v:")?;
+        }
+        if self.protects_system {
+            system::protect(&root).step("make the system directories read-only")?;
         }
 
         attach_below(&root, &self.dev, "dev").step("attach /dev")?;

@@ -69,6 +69,9 @@ pub struct Options {
     pub sysctls: Vec<(String, String)>,
     /// The size of `/dev/shm` in bytes, or 0 for the default of 64 MiB.
     pub shm_bytes: u64,
+    /// Whether a writable root file system includes the system's binary and library directories, such as `/usr/bin`.
+    #[serde(default)]
+    pub writable_system_directories: bool,
 }
 
 /// A resource limit (getrlimit(2)), capped at the launcher's own.

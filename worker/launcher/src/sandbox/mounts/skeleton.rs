@@ -98,6 +98,11 @@ pub(super) fn build_skeleton(
             fs::set_permissions(target, fs::Permissions::from_mode(0o777))?;
         }
     }
+    if spec.writable {
+        for directory in system::BINARY_DIRECTORIES {
+            create_dirs(format!("b{directory}"))?;
+        }
+    }
     // Below the image, so that the image's own directory keeps its owner and mode. If it has none, the task
     // can write to this one.
     fs::create_dir_all(format!("b{}", spec.workdir))?;
