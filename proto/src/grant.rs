@@ -3,6 +3,7 @@
 use std::fmt;
 use std::path::Path;
 
+use crate::mount::is_time_zone;
 use crate::wire::{BindMount, Grant, ServiceSpec};
 
 /// A host resource that a service requests.
@@ -15,10 +16,11 @@ pub enum HostAccess<'a> {
 }
 
 impl<'a> HostAccess<'a> {
-    /// Returns all host resources that `spec` requests.
+    /// Returns the host resources for which `spec` needs a grant.
     pub fn of(spec: &'a ServiceSpec) -> impl Iterator<Item = Self> + use<'a> {
         let network = spec.host_network.then_some(Self::Network);
-        spec.bind_mounts.iter().map(Self::Path).chain(network)
+        let mounts = spec.bind_mounts.iter().filter(|mount| !is_time_zone(mount));
+        mounts.map(Self::Path).chain(network)
     }
 }
 

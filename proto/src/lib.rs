@@ -13,6 +13,7 @@ pub mod grant;
 pub mod ids;
 pub mod limits;
 pub mod method;
+pub mod mount;
 pub mod mutants;
 pub mod object;
 pub mod platform;

@@ -73,6 +73,8 @@ pub const MAX_RESOURCE_PATTERN_BYTES: usize = 512;
 pub const MAX_TASK_VOLUMES: usize = 32;
 /// Maximum number of bind mounts of a task.
 pub const MAX_BIND_MOUNTS: usize = 16;
+/// Maximum number of uploaded files and directories that a task mounts.
+pub const MAX_UPLOAD_MOUNTS: usize = 128;
 /// Maximum length of the reason that an operator gives for granting a service access to a host resource.
 pub const MAX_REASON_CHARS: usize = 500;
 /// Minimum size of a volume, which leaves space for file system metadata.

@@ -45,6 +45,7 @@ pub(crate) fn spec_json(spec: &ServiceSpec) -> Value {
         "tmpfs": list(&spec.tmpfs, |mount| json!({ "path": mount.path, "size_bytes": mount.size_bytes })),
         "volumes": list(&spec.volumes, |mount| json!({ "source": mount.source, "path": mount.path, "read_only": mount.read_only })),
         "bind_mounts": list(&spec.bind_mounts, |mount| json!({ "source": mount.source, "path": mount.path, "read_only": mount.read_only })),
+        "uploads": list(&spec.uploads, |mount| json!({ "path": mount.path, "read_only": mount.read_only })),
         "secrets": list(&spec.secrets, secret_json),
         "configs": list(&spec.configs, config_json),
         "health": spec.health.as_ref().map(health_json),

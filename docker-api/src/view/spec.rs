@@ -60,6 +60,7 @@ pub(super) fn service_spec(spec: &wire::ServiceSpec) -> ServiceSpec {
         image_id: _,
         image_digest: _,
         files_id: _,
+        uploads: _,
         // Docker has similar settings, but these are not reported.
         platform: _,
         shm_bytes: _,

@@ -349,6 +349,10 @@ impl FieldValidator {
             }
             mounted_once(self, &field, &directory.path);
         }
+        for (field, mount) in self.checked_entries("uploads", &spec.uploads, limits::MAX_UPLOAD_MOUNTS) {
+            self.check_mount_point(&field, &mount.path);
+            mounted_once(self, &field, &mount.path);
+        }
         paths
     }
 

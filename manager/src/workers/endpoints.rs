@@ -159,6 +159,7 @@ impl<'a> InboundRules<'a> {
             capabilities_added: _,
             capabilities_dropped: _,
             files_id: _,
+            uploads: _,
             configs: _,
             bind_mounts: _,
             host_network: _,

@@ -127,6 +127,7 @@ impl<'a> PublishedPortSpecFields<'a> {
             capabilities_added: _,
             capabilities_dropped: _,
             files_id: _,
+            uploads: _,
             configs: _,
             bind_mounts: _,
             host_network: _,

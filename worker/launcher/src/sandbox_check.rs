@@ -116,6 +116,7 @@ fn assignment(server: &Server, cgroups: &CgroupSet) -> Assignment {
         tmpfs: Vec::new(),
         volumes: Vec::new(),
         bind_mounts: Vec::new(),
+        image_mounts: Vec::new(),
         host_network: false,
         sandbox: Sandbox::Restricted,
         writable: false,

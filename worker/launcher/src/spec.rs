@@ -19,6 +19,7 @@ const MAX_TMPFS: usize = 16;
 const MAX_SECRETS: usize = 128;
 const MAX_VOLUMES: usize = 32;
 const MAX_BIND_MOUNTS: usize = 16;
+const MAX_IMAGE_MOUNTS: usize = 128;
 const MAX_SECRET_BYTES: u32 = 1_000 * 1024;
 /// The lowest memory limit of a task. Not even a static binary starts with less.
 const MIN_MEMORY_BYTES: u64 = 4 << 20;
@@ -112,6 +113,10 @@ fn validate_mounts(spec: &TaskSpec) -> Result<(), LauncherError> {
     require(
         spec.bind_mounts.len() <= MAX_BIND_MOUNTS,
         "too many bind mounts (the limit is 16)",
+    )?;
+    require(
+        spec.image_mounts.len() <= MAX_IMAGE_MOUNTS,
+        "too many mounts of uploaded files (the limit is 128)",
     )?;
     require(
         spec.bind_mounts.iter().all(|mount| is_clean_path(&mount.source)),
@@ -252,6 +257,7 @@ pub(crate) mod tests {
             tmpfs: Vec::new(),
             volumes: Vec::new(),
             bind_mounts: Vec::new(),
+            image_mounts: Vec::new(),
             host_network: false,
             options: Default::default(),
             limits: Limits::default(),

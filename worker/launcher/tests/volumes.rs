@@ -4,7 +4,7 @@
 mod support;
 
 use bulkhead_launcher_protocol::message::{
-    BindMount, LauncherErrorCode, Reply, Request, Sandbox, TaskSpec, Tmpfs, Volume, VolumeId,
+    BindMount, ImageMount, LauncherErrorCode, Reply, Request, Sandbox, TaskSpec, Tmpfs, Volume, VolumeId,
 };
 use std::fs;
 use std::os::unix::fs::{MetadataExt, chown, symlink};
@@ -16,6 +16,7 @@ fn tests_in_this_file_also_pass_with_a_rootless_launcher() {
         "new_volume_is_initialized_from_image_and_persists",
         "volume_can_be_mounted_regardless_of_what_the_image_has_at_its_path",
         "task_mounts_can_be_nested_inside_each_other",
+        "image_mount_stays_visible_below_other_mounts_and_can_be_read_only",
         "volume_is_removed_on_request_unless_in_use",
         "image_symlink_cannot_redirect_volume_over_sandbox_mounts",
     ]);
@@ -412,6 +413,94 @@ fn bind_mount_requires_an_allowlisted_path_and_maps_file_ownership_into_the_task
     spec.bind_mounts = vec![host("roots/open", false)];
     let error = node.start_task(&spec).unwrap_err();
     assert!(error.message.contains("chown USER:GROUP"), "{error}");
+}
+
+#[test]
+fn image_mount_stays_visible_below_other_mounts_and_can_be_read_only() {
+    if !is_root() {
+        return;
+    }
+    let mut node = Node::start();
+    let data = |spec: &mut TaskSpec| spec.volumes = vec![at(Some("data"), "/data")];
+    append_and_list(&mut node, "first", vec![Layer::scratch()], ["/data", "one"], data);
+    let files = ["/tmp/a", "/data/conf/b", "/srv/c"];
+    let image = files.iter().fold(Layer::scratch(), |layer, path| {
+        layer.file(&path[1..], b"text", 0o644)
+    });
+    let mut spec = node.spec("second", vec![image], &[&["show"][..], &files].concat());
+    data(&mut spec);
+    (spec.sandbox, spec.writable) = (Sandbox::Baseline, true);
+    for (path, read_only) in [("/tmp/a", false), ("/data/conf", true), ("/srv", true)] {
+        let path = path.to_owned();
+        spec.image_mounts.push(ImageMount { path, read_only });
+    }
+    let expected = "/tmp/a 644 0:0 open text\n/data/conf/b 644 0:0 sealed text\n/srv/c 644 0:0 sealed text\n";
+    assert_eq!(node.run(&spec).1, expected);
+}
+
+#[test]
+fn chown_in_a_bind_mount_works_and_never_yields_a_host_account() {
+    if !is_root() {
+        return;
+    }
+    let mut node = Node::start();
+    let directory = node.dir.path().canonicalize().unwrap().join("shared");
+    fs::create_dir(&directory).unwrap();
+    fs::write(directory.join("file"), "").unwrap();
+    for path in [&directory, &directory.join("file")] {
+        chown(path, Some(1000), Some(1000)).unwrap();
+    }
+    fs::write(
+        node.dir.path().join("allowlist"),
+        format!("{}\n", directory.display()),
+    )
+    .unwrap();
+    node.kill_and_restart();
+    let mut number = 0;
+    let mut run = |arguments: &[&str]| {
+        number += 1;
+        let mut spec = node.spec(&format!("t{number}"), vec![Layer::scratch()], arguments);
+        spec.sandbox = Sandbox::Baseline;
+        spec.bind_mounts = vec![BindMount {
+            source: directory.display().to_string(),
+            path: "/data".into(),
+            read_only: false,
+        }];
+        let (_, output, error) = node.run(&spec);
+        assert_eq!(error, "");
+        output
+    };
+    for (id, on_host) in [("999", 0x7801_0000 + 999), ("0", 65_534), ("1000", 1000)] {
+        run(&["chown", id, "/data"]);
+        let metadata = fs::metadata(&directory).unwrap();
+        assert_eq!((metadata.uid(), metadata.gid()), (on_host, on_host));
+        // The next task sees the new owner, and still knows the original owner of the file.
+        let listing = run(&["keep", "/data", ""]);
+        assert_eq!(listing, format!("{id}:{id} 755\nfile 1000:1000 644 \n"));
+    }
+}
+
+#[test]
+fn time_zone_of_the_host_is_read_only_and_needs_no_allowlist_entry() {
+    if !is_root() {
+        return;
+    }
+    // The launcher gets its own /etc/timezone. The other files of /etc stay visible.
+    let script = r#"mkdir "$3/etc" && echo Europe/Rome >"$3/etc/timezone" &&
+        mount -t overlay -o "lowerdir=$3/etc:/etc" overlay /etc && exec "$@""#;
+    let mut node = Node::start_with(&["unshare", "--mount", "sh", "-c", script, "sh"]);
+    let image = Layer::scratch()
+        .file("utc", b"UTC", 0o644)
+        .symlink("etc/timezone", "/utc");
+    let mut spec = node.spec("zone", vec![image], &["show", "/etc/timezone", "/utc"]);
+    (spec.sandbox, spec.writable) = (Sandbox::Baseline, true);
+    spec.bind_mounts = vec![BindMount {
+        source: "/etc/timezone".into(),
+        path: "/etc/timezone".into(),
+        read_only: false,
+    }];
+    let expected = "/etc/timezone 644 0:0 sealed Europe/Rome\n\n/utc 644 0:0 open UTC\n";
+    assert_eq!(node.run(&spec).1, expected);
 }
 
 #[test]

@@ -183,6 +183,7 @@ impl TaskRoutes {
             capabilities_added: _,
             capabilities_dropped: _,
             files_id: _,
+            uploads: _,
             configs: _,
             bind_mounts: _,
             host_network: _,

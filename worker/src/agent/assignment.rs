@@ -151,6 +151,7 @@ impl Assignment {
             capabilities_added: _,
             capabilities_dropped: _,
             files_id: _,
+            uploads: _,
             configs: _,
             bind_mounts: _,
             host_network: _,

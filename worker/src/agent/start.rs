@@ -3,16 +3,14 @@
 use super::assignment::{self, Assignment, Image};
 use bulkhead_launcher_client::launcher_task_id;
 use bulkhead_launcher_protocol::message::{
-    BindMount, Limits, MAX_DESTINATIONS, Network, Options, Sandbox, TaskSpec, Tmpfs, Ulimit, Volume,
-    WORKLOAD_API_PATH,
+    BindMount, ImageMount, Limits, MAX_DESTINATIONS, Network, Options, Sandbox, TaskSpec, Tmpfs, Ulimit,
+    Volume, WORKLOAD_API_PATH,
 };
+use bulkhead_proto::mount::{normalize_path, unmounted_image_volumes};
 use bulkhead_proto::template::{self, TemplatePlaceholder};
 use bulkhead_proto::{limits, wire};
 use bulkhead_proxy::{DISCOVERY_API, DNS_SERVER, Services, TaskRoutes, task_address};
-use std::path::Path;
 
-/// Mount points that the sandbox provides. Image volumes at or below these paths are ignored.
-const RESERVED_PATHS: [&str; 5] = ["/proc", "/sys", "/dev", "/tmp", "/run/secrets"];
 /// Default time between SIGTERM and SIGKILL.
 const STOP_GRACE_MS: u64 = limits::STOP_GRACE.as_secs() * 1_000;
 
@@ -30,6 +28,7 @@ pub fn task_spec(assignment: &Assignment, image: &Image, services: &Services) ->
         working_dir,
         tmpfs: tmpfs_mounts,
         bind_mounts,
+        uploads,
         host_network,
         limit,
         default_limit,
@@ -113,6 +112,7 @@ pub fn task_spec(assignment: &Assignment, image: &Image, services: &Services) ->
         tmpfs: tmpfs_mounts.iter().map(tmpfs).collect(),
         volumes: volumes(assignment, image),
         bind_mounts: bind_mounts.iter().map(host_path).collect(),
+        image_mounts: uploads.iter().map(image_mount).collect(),
         host_network: *host_network,
         options: options(spec),
         limits: task_limits(
@@ -291,6 +291,13 @@ fn host_path(mount: &wire::BindMount) -> BindMount {
     }
 }
 
+fn image_mount(mount: &wire::UploadMount) -> ImageMount {
+    ImageMount {
+        path: mount.path.clone(),
+        read_only: mount.read_only,
+    }
+}
+
 /// Returns the service's volumes, plus an anonymous volume for each image volume that no other mount covers.
 fn volumes(assignment: &Assignment, image: &Image) -> Vec<Volume> {
     let spec = &assignment.spec;
@@ -311,25 +318,16 @@ fn volumes(assignment: &Assignment, image: &Image) -> Vec<Volume> {
             read_only: mount.read_only,
         }
     });
-    let mut volumes: Vec<Volume> = volumes.collect();
-    for declared in &image.config.volumes {
-        let path = normalize_path(declared);
-        let within = |directory: &str| Path::new(&path).starts_with(directory);
-        let covered = RESERVED_PATHS.iter().any(|reserved| within(reserved))
-            || volumes.iter().any(|volume| volume.path == path)
-            || spec.tmpfs.iter().any(|mount| mount.path == path)
-            || spec.bind_mounts.iter().any(|mount| within(&mount.path));
-        if !path.is_empty() && !covered && volumes.len() < limits::MAX_TASK_VOLUMES {
-            volumes.push(Volume {
-                volume: None,
-                bytes: 0,
-                must_exist: false,
-                path,
-                read_only: false,
-            });
-        }
-    }
-    volumes
+    let anonymous = unmounted_image_volumes(spec, &image.config.volumes)
+        .into_iter()
+        .map(|path| Volume {
+            volume: None,
+            bytes: 0,
+            must_exist: false,
+            path,
+            read_only: false,
+        });
+    volumes.chain(anonymous).take(limits::MAX_TASK_VOLUMES).collect()
 }
 
 /// Returns `value`, or `default` if `value` is unset (the zero value).
@@ -341,20 +339,6 @@ pub(crate) fn or_default<T: Default + PartialEq>(value: T, default: T) -> T {
 /// web servers, usually switch to another user themselves.
 fn starts_as_root(user: &str) -> bool {
     matches!(user.split(':').next(), Some("" | "0" | "root"))
-}
-
-/// Normalizes a path as container engines do: makes it absolute and resolves `.` and `..`. Returns an empty
-/// string for the root.
-fn normalize_path(path: &str) -> String {
-    let mut parts = Vec::new();
-    for part in path.split('/') {
-        match part {
-            "" | "." => {}
-            ".." => drop(parts.pop()),
-            name => parts.push(name),
-        }
-    }
-    parts.iter().map(|part| format!("/{part}")).collect()
 }
 
 /// Returns a task's host name, `SERVICE-SLOT`, where SLOT is the replica number. The service name is
@@ -548,15 +532,15 @@ mod tests {
     }
 
     #[test]
-    fn working_directory_is_normalized() {
-        for (path, expected) in [
-            ("", ""),
-            ("/", ""),
-            ("/app/", "/app"),
-            ("app", "/app"),
-            ("/a/../b//c/.", "/b/c"),
-        ] {
-            assert_eq!(normalize_path(path), expected, "{path}");
+    fn system_directories_are_writable_only_if_read_only_is_false() {
+        for (read_only, expected) in [(None, false), (Some(true), false), (Some(false), true)] {
+            let service = wire::ServiceSpec {
+                command: words("/x"),
+                read_only,
+                ..Default::default()
+            };
+            let spec = spec_of(service, wire::ImageConfig::default()).expect("spec");
+            assert_eq!(spec.options.writable_system_directories, expected);
         }
     }
 

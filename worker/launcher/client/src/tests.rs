@@ -23,6 +23,7 @@ fn spec(argument: &str) -> TaskSpec {
         writable: false,
         volumes: Vec::new(),
         bind_mounts: Vec::new(),
+        image_mounts: Vec::new(),
         host_network: false,
         options: Default::default(),
         tmpfs: vec![],

@@ -28,7 +28,9 @@ pub use id::{DiffId, InvalidIdError, TaskId, VolumeId};
 pub use layer::{LayerRecord, UnpackLayer};
 pub use network::{DeniedTraffic, Network, NetworkDestination, WORKLOAD_API_PATH};
 use serde::{Deserialize, Serialize};
-pub use spec::{BindMount, FileOwner, Limits, Options, Sandbox, SecretFile, TaskSpec, Tmpfs, Ulimit, Volume};
+pub use spec::{
+    BindMount, FileOwner, ImageMount, Limits, Options, Sandbox, SecretFile, TaskSpec, Tmpfs, Ulimit, Volume,
+};
 pub use status::{ExitCause, ExitRecord, Profile, TaskState, TaskStatus};
 use std::io;
 

@@ -15,8 +15,8 @@ use crate::safe_fs::{FsIdGuard, change_owner, create_file, open_directory};
 use crate::sandbox::cgroup::CgroupSet;
 use crate::sandbox::disk::{CONTENT_DIR, EncryptedDisk};
 use bulkhead_launcher_protocol::message::{
-    AllowedPath, BindMount, FileOwner, LauncherError, LauncherErrorCode, Sandbox, TaskSpec, Tmpfs,
-    WORKLOAD_API_PATH,
+    AllowedPath, BindMount, FileOwner, ImageMount, LauncherError, LauncherErrorCode, Sandbox, TaskSpec,
+    Tmpfs, WORKLOAD_API_PATH,
 };
 use libc::{MOUNT_ATTR_NODEV, MOUNT_ATTR_NOEXEC, MOUNT_ATTR_NOSUID, MOUNT_ATTR_RDONLY};
 use nix::sched::{CloneFlags, unshare};
@@ -40,10 +40,12 @@ use zeroize::Zeroizing;
 
 mod host;
 mod host_ids;
+mod image;
 mod primitive;
 mod secrets;
 mod skeleton;
 mod system;
+mod time_zone;
 mod volumes;
 mod writable;
 
@@ -52,6 +54,7 @@ use primitive::*;
 pub(crate) use primitive::{NOSUID_NODEV, attach, change_root, clone_tree, new_mount, tmpfs_noswap};
 pub(crate) use skeleton::is_standard_device;
 use skeleton::*;
+use time_zone::TimeZoneFiles;
 pub(crate) use volumes::UNINITIALIZED_MODE;
 pub(crate) use writable::{WritableLayer, tmpfs_supports_xattrs};
 
@@ -104,8 +107,9 @@ pub(crate) struct StagedMounts {
     /// Whether the system directories need read-only mounts, because the rest of the root is writable.
     protects_system: bool,
     dev: OwnedFd,
-    /// The detached mounts, sorted with parents before children, so that no mount hides another.
+    /// The detached mounts.
     mounts: Vec<PendingMount>,
+    image_mounts: Vec<ImageMount>,
     /// All mount points of the task. A mount point that lies inside another mount must be created in that
     /// mount.
     mount_points: Vec<MountPoint>,
@@ -134,6 +138,8 @@ enum MountKind {
     Secrets,
     /// A bind mount of a host directory or file, with the mode of its [`MountPoint`].
     Host(u32),
+    /// A path of the image that is mounted on itself.
+    Image,
     /// A secret or config, with its owner if the spec sets one.
     File(Option<FileOwner>),
     Volume {
@@ -181,6 +187,7 @@ impl StagedMounts {
         let upper = task.writable_layer.map(|layer| layer.mount(spec, base, mapping));
         let upper = upper.transpose().step("create the writable layer")?;
         let names = resolver_files(spec);
+        let time_zone = TimeZoneFiles::read(spec).step("read the host's time zone")?;
 
         enter_stage(base)?;
         // Only root can create device nodes. Do it now, while the tree contains nothing that could redirect a
@@ -193,6 +200,7 @@ impl StagedMounts {
         let owner = FsIdGuard::become_id(base);
         build_skeleton(spec, &all_mount_points, &groups, &names)
             .step("create the mount points of the task's root file system")?;
+        placed.extend(time_zone.stage().step("copy the host's time zone")?);
         fill_dev(dev.as_fd()).step("populate /dev")?;
         let mut workload_api = None;
         if spec.network.as_ref().is_some_and(|network| network.workload_api) {
@@ -227,7 +235,6 @@ impl StagedMounts {
         }
         drop(owner);
 
-        placed.sort_by(|a, b| a.path.cmp(&b.path));
         let stage = openat(CWD, "/", OFlags::PATH | OFlags::CLOEXEC, Mode::empty())
             .step("make the staging root read-only")?;
         mount_setattr(stage.as_fd(), MOUNT_ATTR_RDONLY | DATA_ONLY, None)
@@ -239,6 +246,7 @@ impl StagedMounts {
             protects_system: spec.writable && !spec.options.writable_system_directories,
             dev,
             mounts: placed,
+            image_mounts: spec.image_mounts.clone(),
             mount_points: all_mount_points,
             workload_api,
         })
@@ -266,6 +274,10 @@ impl StagedMounts {
             unmount("/r", UnmountFlags::DETACH).step("remount the image's layers")?;
             root = self.mount_root("/v:")?;
         }
+        let of_image = self.image_mounts.iter().map(|wanted| image::open(&root, wanted));
+        let of_image: Vec<PendingMount> = of_image
+            .collect::<io::Result<_>>()
+            .step("open an uploaded file")?;
         if self.protects_system {
             system::protect(&root).step("make the system directories read-only")?;
         }
@@ -273,7 +285,10 @@ impl StagedMounts {
         attach_below(&root, &self.dev, "dev").step("attach /dev")?;
         let terminals = new_devpts().step("mount /dev/pts")?;
         attach_below(&root, &terminals, "dev/pts").step("mount /dev/pts")?;
-        for placed in &self.mounts {
+        // Attach parents before their children, so that no mount hides another.
+        let mut mounts: Vec<&PendingMount> = self.mounts.iter().chain(&of_image).collect();
+        mounts.sort_by(|a, b| a.path.cmp(&b.path));
+        for placed in mounts {
             placed.attach(&root, &self.mount_points)?;
         }
         make_read_only(&self.dev).step("make /dev read-only")?;
@@ -316,7 +331,7 @@ impl StagedMounts {
     pub(crate) fn apply_ownership(&self, spec: &TaskSpec, user: &ResolvedUser) -> Result<(), LauncherError> {
         for PendingMount { mount, kind, .. } in &self.mounts {
             match kind {
-                MountKind::Internal | MountKind::Host(_) => {}
+                MountKind::Internal | MountKind::Host(_) | MountKind::Image => {}
                 MountKind::Secrets => secrets::apply_ownership(mount, spec, user)?,
                 MountKind::File(owner) => {
                     if let Some(owner) = owner {
@@ -354,6 +369,7 @@ impl PendingMount {
                 let attached = target.and_then(|target| attach_to(mount, &target));
                 attached.step("attach a bind mount, secret or config")
             }
+            MountKind::Image => image::attach(mount, root, path).step("attach an uploaded file"),
             MountKind::Volume { .. } => {
                 volumes::attach(mount, root, path, mount_points).step("attach a volume")
             }

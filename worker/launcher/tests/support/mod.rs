@@ -350,6 +350,7 @@ impl Node {
             tmpfs: Vec::new(),
             volumes: Vec::new(),
             bind_mounts: Vec::new(),
+            image_mounts: Vec::new(),
             host_network: false,
             options: Default::default(),
             limits: Limits {

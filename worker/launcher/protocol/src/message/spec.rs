@@ -31,6 +31,9 @@ pub struct TaskSpec {
     pub volumes: Vec<Volume>,
     /// The bind mounts of host paths and devices.
     pub bind_mounts: Vec<BindMount>,
+    /// The paths of the image that get a mount of their own.
+    #[serde(default)]
+    pub image_mounts: Vec<ImageMount>,
     /// Whether the task uses the host's network namespace instead of its own.
     pub host_network: bool,
     /// The privileges of the task inside its sandbox.
@@ -114,12 +117,13 @@ impl TaskSpec {
         !self.secrets.is_empty() || self.volumes.iter().any(|volume| volume.bytes > 0)
     }
 
-    /// Returns the mount points of the task's tmpfs mounts, volumes and bind mounts.
+    /// Returns the mount points of the task's tmpfs mounts, volumes, bind mounts and image mounts.
     pub fn mount_points(&self) -> impl Iterator<Item = &str> {
         let in_memory = self.tmpfs.iter().map(|mount| mount.path.as_str());
         let on_disk = self.volumes.iter().map(|mount| mount.path.as_str());
         let of_host = self.bind_mounts().map(|mount| mount.path.as_str());
-        in_memory.chain(on_disk).chain(of_host)
+        let of_image = self.image_mounts.iter().map(|mount| mount.path.as_str());
+        in_memory.chain(on_disk).chain(of_host).chain(of_image)
     }
 
     /// Returns the bind mounts, excluding devices.
@@ -162,6 +166,21 @@ impl BindMount {
     pub fn is_device(&self) -> bool {
         self.source.starts_with("/dev/")
     }
+
+    /// Returns whether the task only asks for the host's time zone, which needs no allowlist entry.
+    pub fn is_time_zone(&self) -> bool {
+        self.source == self.path && matches!(&*self.source, "/etc/localtime" | "/etc/timezone")
+    }
+}
+
+/// A file or directory of the image that is mounted at its own path, on top of any volume or tmpfs that would hide it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct ImageMount {
+    /// Absolute path inside the task.
+    pub path: String,
+    /// Whether the mount is read-only even if the root file system is writable.
+    pub read_only: bool,
 }
 
 /// The resource limits of a task.

@@ -38,7 +38,7 @@ impl HostMounts {
         for requested in &spec.bind_mounts {
             if requested.is_device() {
                 host.devices.extend(find_devices(allowlist, requested)?);
-            } else {
+            } else if !requested.is_time_zone() {
                 host.mounts.push(open_bind_mount(allowlist, requested, base)?);
             }
         }

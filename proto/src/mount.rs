@@ -1,0 +1,113 @@
+//! Rules about a service's mounts that the CLI, the managers and the workers share.
+
+use std::path::Path;
+
+use crate::wire::{BindMount, ServiceSpec};
+
+/// Mount points that the sandbox provides. Image volumes at or below these paths are ignored.
+const SANDBOX_PATHS: [&str; 5] = ["/proc", "/sys", "/dev", "/tmp", "/run/secrets"];
+
+/// Returns whether a bind mount only gives the task the host's time zone. The task gets a read-only copy of the file,
+/// so the mount needs neither a grant nor an allowlist entry.
+pub fn is_time_zone(mount: &BindMount) -> bool {
+    mount.source == mount.path && matches!(&*mount.source, "/etc/localtime" | "/etc/timezone")
+}
+
+/// Returns the paths of an image's `VOLUME` instructions for which the service has no mount. Each becomes an anonymous
+/// volume.
+///
+/// Unlike in Docker, a named volume also covers the paths below its mount point. An anonymous volume there would divert
+/// the data from the volume that is meant to keep it.
+pub fn unmounted_image_volumes(spec: &ServiceSpec, image_volumes: &[String]) -> Vec<String> {
+    let mut paths = Vec::new();
+    for path in image_volumes.iter().map(|path| normalize_path(path)) {
+        let is_within = |directory: &str| Path::new(&path).starts_with(directory);
+        let is_mounted = SANDBOX_PATHS.into_iter().any(is_within)
+            || spec.tmpfs.iter().any(|mount| mount.path == path)
+            || spec.uploads.iter().any(|mount| mount.path == path)
+            || spec.bind_mounts.iter().any(|mount| is_within(&mount.path))
+            || spec.volumes.iter().any(|mount| {
+                let is_persistent = !mount.source.is_empty() && !mount.read_only;
+                mount.path == path || is_persistent && is_within(&mount.path)
+            });
+        if !path.is_empty() && !is_mounted && !paths.contains(&path) {
+            paths.push(path);
+        }
+    }
+    paths
+}
+
+/// Normalizes a path as container engines do: makes it absolute and resolves `.` and `..`. Returns an empty
+/// string for the root.
+pub fn normalize_path(path: &str) -> String {
+    let mut parts = Vec::new();
+    for part in path.split('/') {
+        match part {
+            "" | "." => {}
+            ".." => drop(parts.pop()),
+            name => parts.push(name),
+        }
+    }
+    parts.iter().map(|part| format!("/{part}")).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::grant::HostAccess;
+    use crate::wire::VolumeMount;
+
+    #[test]
+    fn image_volume_below_a_named_volume_stays_in_that_volume() {
+        for (source, read_only, expected) in [
+            ("data", false, &["/database"][..]),
+            ("data", true, &["/data/db", "/database"]),
+            ("", false, &["/data/db", "/database"]),
+        ] {
+            let spec = ServiceSpec {
+                volumes: vec![VolumeMount {
+                    source: source.into(),
+                    path: "/data".into(),
+                    read_only,
+                }],
+                ..Default::default()
+            };
+            let declared = ["/data", "/data/db", "/database", "/database/"].map(String::from);
+            assert_eq!(unmounted_image_volumes(&spec, &declared), expected);
+        }
+    }
+
+    #[test]
+    fn only_time_zone_files_need_no_grant() {
+        for (source, path, needs_grant) in [
+            ("/etc/localtime", "/etc/localtime", false),
+            ("/etc/timezone", "/etc/timezone", false),
+            ("/etc/shadow", "/etc/localtime", true),
+            ("/etc/localtime/../shadow", "/etc/localtime/../shadow", true),
+            ("/etc", "/etc", true),
+        ] {
+            let spec = ServiceSpec {
+                bind_mounts: vec![BindMount {
+                    source: source.into(),
+                    path: path.into(),
+                    read_only: true,
+                }],
+                ..Default::default()
+            };
+            assert_eq!(HostAccess::of(&spec).next().is_some(), needs_grant, "{source}");
+        }
+    }
+
+    #[test]
+    fn path_is_normalized() {
+        for (path, expected) in [
+            ("", ""),
+            ("/", ""),
+            ("/app/", "/app"),
+            ("app", "/app"),
+            ("/a/../b//c/.", "/b/c"),
+        ] {
+            assert_eq!(normalize_path(path), expected, "{path}");
+        }
+    }
+}
