@@ -26,13 +26,6 @@ pub enum ComposeError {
         target: String,
         reason: String,
     },
-    /// The file at `target` in the service's tasks is below a volume or tmpfs mount.
-    #[error("the file would be hidden by the mount at {mount}")]
-    HiddenByMount {
-        service: String,
-        target: String,
-        mount: String,
-    },
 }
 
 impl ComposeError {
@@ -40,7 +33,7 @@ impl ComposeError {
     pub fn code(&self) -> Code {
         match self {
             Self::InvalidQuantity { .. } => Code::BadQuantity,
-            Self::InvalidConstraint { .. } | Self::HiddenByMount { .. } => Code::BadField,
+            Self::InvalidConstraint { .. } => Code::BadField,
             Self::UnreadableFile { .. } => Code::Unreadable,
         }
     }
@@ -50,7 +43,7 @@ impl ComposeError {
         match self {
             Self::InvalidQuantity { quantity, .. } => (*quantity).to_owned(),
             Self::InvalidConstraint { .. } => "constraint".to_owned(),
-            Self::UnreadableFile { service, target, .. } | Self::HiddenByMount { service, target, .. } => {
+            Self::UnreadableFile { service, target, .. } => {
                 format!("{service}: {target}")
             }
         }
@@ -65,9 +58,6 @@ impl ComposeError {
             }
             Self::UnreadableFile { .. } => {
                 "put large files into the image, or into a volume with 'bulkhead volume import'"
-            }
-            Self::HiddenByMount { .. } => {
-                "mount the file at another path, and configure the application to read it there"
             }
         }
     }

@@ -74,6 +74,8 @@ kinds! {
     UndefinedSecret = "undefined-secret", Error;
     /// Services that depend on each other in a cycle.
     DependencyCycle = "dependency-cycle", Error;
+    /// A writable local path that may hold either data or configuration.
+    AmbiguousMount = "ambiguous-mount", Error;
     /// A privileged container.
     Privileged = "privileged", Denied;
     /// An additional Linux capability.

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 use std::fs;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use bulkhead_oci::write_tar;
 use bulkhead_proto::wire::FileOwner;
@@ -13,10 +13,13 @@ use crate::input::read_limited;
 use crate::model::{ComposeApplication, ResourceDefinition, ServiceDefinition};
 use crate::syntax::variables::InterpolationVariables;
 use crate::value::file::owned_by_root;
+use crate::value::mount::mount_points;
 
 /// Maximum total size of the local files that are uploaded with one service.
 const MAX_TOTAL_BYTES: usize = 64 << 20;
 const MAX_ENTRIES: usize = 10_000;
+/// The name of the file with which a layer hides the content that lower layers have in a directory.
+const OPAQUE_WHITEOUT: &str = ".wh..wh..opq";
 
 /// The entries of the layer, by path without the leading '/'. An entry without content is a directory.
 type LayerEntries = BTreeMap<String, (Option<Vec<u8>>, FileOwner)>;
@@ -35,12 +38,24 @@ pub fn build_layer(
         target: target.to_owned(),
         reason,
     };
-    for local in &service.local_files {
-        let added = add_local_path(&directory.join(&local.source), &local.target, &mut entries);
-        added.map_err(|reason| unreadable(&local.target, reason))?;
-    }
     let spec = &service.spec;
-    let mut targets: Vec<&String> = service.local_files.iter().map(|local| &local.target).collect();
+    for local in &service.local_files {
+        let source = directory.join(&local.source);
+        let nested: Vec<PathBuf> = mount_points(spec)
+            .filter_map(|path| Some(source.join(Path::new(path).strip_prefix(&local.target).ok()?)))
+            .collect();
+        // A bind mount hides the image's files. A nested volume such as `node_modules` still needs them as its content.
+        let hides_image = source.is_dir() && nested.is_empty();
+        let in_volumes = local.excluded.iter().map(|path| directory.join(path));
+        let skipped: Vec<PathBuf> = in_volumes.chain(nested).collect();
+        let added = add_local_path(&source, &local.target, &skipped, &mut entries);
+        added.map_err(|reason| unreadable(&local.target, reason))?;
+        if hides_image {
+            let whiteout = format!("{}/{OPAQUE_WHITEOUT}", local.target);
+            let added = add(&mut entries, &whiteout, Some(Vec::new()), owned_by_root(0o644));
+            added.map_err(|reason| unreadable(&local.target, reason))?;
+        }
+    }
     for config in spec
         .configs
         .iter()
@@ -53,18 +68,6 @@ pub fn build_layer(
         };
         let added = content.and_then(|content| add(&mut entries, &config.path, Some(content), owner));
         added.map_err(|reason| unreadable(&config.path, reason))?;
-        targets.push(&config.path);
-    }
-    for target in targets {
-        let volumes = spec.volumes.iter().map(|mount| &mount.path);
-        let mut mounted = volumes.chain(spec.tmpfs.iter().map(|mount| &mount.path));
-        if let Some(over) = mounted.find(|path| Path::new(target).starts_with(path)) {
-            return Err(ComposeError::HiddenByMount {
-                service: service.name.clone(),
-                target: target.clone(),
-                mount: over.clone(),
-            });
-        }
     }
     if entries.is_empty() {
         return Ok(None);
@@ -99,8 +102,13 @@ pub fn config_content(
     }
 }
 
-/// Adds a file, or a directory recursively.
-fn add_local_path(path: &Path, target: &str, entries: &mut LayerEntries) -> Result<(), String> {
+/// Adds a file, or a directory recursively except for the paths in `skipped`.
+fn add_local_path(
+    path: &Path,
+    target: &str,
+    skipped: &[PathBuf],
+    entries: &mut LayerEntries,
+) -> Result<(), String> {
     use std::os::unix::fs::PermissionsExt as _;
     let describe = |error: std::io::Error| format!("{}: {error}", path.display());
     // Follows a top-level symlink, which was checked when the stack file was read. Symlinks inside
@@ -117,13 +125,16 @@ fn add_local_path(path: &Path, target: &str, entries: &mut LayerEntries) -> Resu
     add(entries, target, None, owned_by_root(0o755))?;
     for inner in fs::read_dir(path).map_err(describe)? {
         let inner = inner.map_err(describe)?;
+        if skipped.contains(&inner.path()) {
+            continue;
+        }
         let name = inner.file_name().into_string();
         let name = name.map_err(|_| "a file's name is not UTF-8".to_owned())?;
         if inner.file_type().map_err(describe)?.is_symlink() {
             let why = "symbolic links are not uploaded; put the file itself there";
             return Err(format!("{}: {why}", inner.path().display()));
         }
-        add_local_path(&inner.path(), &format!("{target}/{name}"), entries)?;
+        add_local_path(&inner.path(), &format!("{target}/{name}"), skipped, entries)?;
     }
     Ok(())
 }
@@ -149,7 +160,7 @@ fn add(
 
 #[cfg(test)]
 mod tests {
-    use bulkhead_proto::wire::{ConfigReference, VolumeMount};
+    use bulkhead_proto::wire::ConfigReference;
 
     use super::*;
     use crate::model::LocalFile;
@@ -172,6 +183,7 @@ mod tests {
         let beside = LocalFile {
             source: "conf".into(),
             target: "/conf".into(),
+            excluded: Vec::new(),
         };
         let mut service = ServiceDefinition {
             name: "web".into(),
@@ -208,6 +220,7 @@ mod tests {
             .collect();
         let expected = [
             "conf 755 0:0 0",
+            "conf/.wh..wh..opq 644 0:0 0",
             "conf/d 755 0:0 0",
             "conf/d/a.ini 644 0:0 1",
             "etc 755 0:0 0",
@@ -215,14 +228,7 @@ mod tests {
         ];
         assert_eq!(listing, expected);
 
-        service.spec.volumes.push(VolumeMount {
-            path: "/etc".into(),
-            ..Default::default()
-        });
-        let error = build_layer(directory.path(), &application, &service, &none).expect_err("hidden");
-        assert!(error.to_string().contains("hidden by the mount"), "{error}");
         std::os::unix::fs::symlink("/etc/passwd", directory.path().join("conf/link")).expect("linked");
-        service.spec.volumes.pop();
         assert!(build_layer(directory.path(), &application, &service, &none).is_err());
     }
 }

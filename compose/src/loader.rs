@@ -348,6 +348,7 @@ fn assemble(reader: &mut StackFileReader<'_>, whole: &YamlNode, profiles: &[Stri
     if members.any(|network| network.name == "default") {
         application.networks.entry("default".to_owned()).or_default();
     }
+    crate::local_mount::resolve(reader, &mut application);
     check_references(reader, &application, &dependencies);
     resource::report_host_access(reader, whole, &application);
     check_cycles(reader, &application, &dependencies);

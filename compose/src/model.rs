@@ -39,6 +39,9 @@ pub struct ComposeApplication {
     pub secrets: Resources,
     pub denied: Vec<StackFileFinding>,
     pub warned: Vec<StackFileFinding>,
+    /// The local paths that become volumes, and those whose upload was inferred.
+    #[serde(skip)]
+    pub local_directories: Vec<LocalDirectory>,
 }
 
 impl ComposeApplication {
@@ -86,6 +89,22 @@ pub struct ServiceDefinition {
 pub(crate) struct LocalFile {
     pub(crate) source: String,
     pub(crate) target: String,
+    /// The directories below `source` that are not uploaded, because volumes hold them. Like `source`, they are relative
+    /// to the stack file's directory.
+    pub(crate) excluded: Vec<String>,
+}
+
+/// A local path that services mount, and the volume for its data.
+#[derive(Debug, Clone)]
+pub struct LocalDirectory {
+    /// The path relative to the stack file's directory, such as `./data`.
+    pub path: String,
+    /// The volume's key, without the stack's name.
+    pub volume: String,
+    /// Whether the services mount the volume. If not, the path is uploaded with each deployment.
+    pub is_persistent: bool,
+    /// Whether the path has files with which a new volume must start.
+    pub has_content: bool,
 }
 
 /// A network, volume, config or secret.

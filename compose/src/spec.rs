@@ -2,7 +2,7 @@
 //! name, its networks and volumes, and the other services. A note records each deviation from the file.
 
 use bulkhead_proto::selector;
-use bulkhead_proto::wire::{DependencyState, RestartCondition, ServiceSpec, TmpfsMount};
+use bulkhead_proto::wire::{DependencyState, RestartCondition, ServiceSpec, TmpfsMount, UploadMount};
 use serde_json::Value;
 
 use crate::finding::StackFileFinding;
@@ -97,8 +97,13 @@ fn spec(
         spec.ports.clear();
     }
     volumes(stack, application, &mut spec, notes);
-    spec.configs
-        .retain(|config| application.is_cluster_config(&config.name));
+    let uploaded = spec
+        .configs
+        .extract_if(.., |config| !application.is_cluster_config(&config.name));
+    spec.uploads.extend(uploaded.map(|config| UploadMount {
+        path: config.path,
+        read_only: true,
+    }));
     for config in &mut spec.configs {
         config.name = cluster_name(stack, &config.name, &application.configs);
     }
@@ -194,9 +199,14 @@ fn volumes(stack: &str, application: &ComposeApplication, spec: &mut ServiceSpec
             volume.source = cluster_name(stack, &volume.source, &application.volumes);
             let name = &volume.source;
             if is_shared && !name.contains(SLOT) {
+                let how = if known.is_some() {
+                    "set"
+                } else {
+                    "declare a volume, and set"
+                };
                 notes.push(format!(
                     "its replicas share the volume {name} and run on the node that has it; for one volume \
-                     per replica, set name: {name}-{SLOT} on the volume"
+                     per replica, {how} name: {name}-{SLOT} on the volume"
                 ));
             }
         }

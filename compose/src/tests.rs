@@ -161,7 +161,7 @@ services:
       - /var/run/docker.sock:/var/run/docker.sock:ro
       - /proc:/host/proc:ro
       - /proc:/other
-      - ../up:/up
+      - ..:/up
       - store:/store
       - home:/home
   b: {image: \"b:1\", network_mode: host}

@@ -24,7 +24,7 @@ use crate::error::{CliError, CliResultExt as _, Code};
 use crate::output::new_file::parent_directory;
 use crate::output::text;
 
-const CHUNK_BYTES: usize = 32 << 10;
+pub(crate) const CHUNK_BYTES: usize = 32 << 10;
 const CHUNK_QUEUE_CAPACITY: usize = 8;
 /// Maximum number of bytes that are kept from the end of the remote copy process's stderr.
 const MAX_MESSAGE_BYTES: usize = 4 << 10;

@@ -1,5 +1,7 @@
 //! `bulkhead stack`: deploys, inspects and removes applications that are defined in Compose files.
 
+mod storage;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
@@ -179,7 +181,9 @@ pub(crate) async fn run(command: StackCommand, app: &mut CliInvocation<'_>) -> R
         StackCommand::Export { stack } => export(app, &stack).await?,
         StackCommand::Logs(logs) => return service::logs::of_stack(logs, app).await,
         StackCommand::Rm { stacks, waiting } => {
-            return service::rm(app, member_names(app, &stacks).await?, waiting).await;
+            let names = member_names(app, &stacks).await?;
+            storage::report_kept_volumes(app, &names).await?;
+            return service::rm(app, names, waiting).await;
         }
     }
     Ok(Exit::Done)
@@ -208,12 +212,14 @@ async fn deploy(
     let mut stack = LoadedStack::prepare(app, wanted)?;
     let mut connection = app.connect()?;
     stack.check_grants(app, &mut connection).await?;
+    let volumes = storage::report_local_volumes(app, &mut connection, &stack).await?;
     for (name, policy) in stack.images_to_pull(wanted) {
         image::resolve(app, &mut connection, &name, policy).await?;
     }
     stack.store_secrets(app, &mut connection).await?;
     stack.store_configs(&mut connection).await?;
     stack.attach_files(app, &mut connection, true).await?;
+    storage::seed_volumes(app, &mut connection, &stack, wanted, &volumes).await?;
     let response = stack.send_deploy(&mut connection, wanted, false).await?;
     for change in &response.changes {
         if change.orphaned {
@@ -226,6 +232,7 @@ async fn deploy(
             app.info(&message);
         }
     }
+    storage::report_anonymous_volumes(app, &mut connection, &response.changes).await?;
     let names: Vec<String> = stack.specs.services.into_iter().map(|spec| spec.name).collect();
     service::wait_for(app, &mut connection, &names, waiting).await
 }
@@ -234,6 +241,7 @@ async fn plan(app: &mut CliInvocation<'_>, wanted: &DeployOptions) -> Result<Exi
     let mut stack = LoadedStack::prepare(app, wanted)?;
     let mut connection = app.connect()?;
     stack.check_grants(app, &mut connection).await?;
+    storage::report_local_volumes(app, &mut connection, &stack).await?;
     for (name, policy) in stack.images_to_pull(wanted) {
         if let Some(digest) = image::preview(app, &mut connection, &name, policy).await? {
             let users = stack
@@ -253,6 +261,7 @@ async fn plan(app: &mut CliInvocation<'_>, wanted: &DeployOptions) -> Result<Exi
             app.print(&format!("    {detail}\n"))?;
         }
     }
+    storage::report_anonymous_volumes(app, &mut connection, &response.changes).await?;
     let changed: Vec<_> = response
         .changes
         .iter()

@@ -1,6 +1,7 @@
 //! `volume`: data that outlives the tasks that use it.
 
 mod replace;
+mod seed;
 
 use std::time::Duration;
 
@@ -22,6 +23,7 @@ use crate::error::{CliError, Code};
 use crate::output::new_file::binary_stdout;
 use crate::output::{FilterArgs, text};
 use crate::resource::{self, PrintableObject, RemovalOutput, SelectorArgs};
+pub(crate) use seed::seed;
 
 /// Subcommands of `volume`.
 #[derive(Debug, Subcommand)]

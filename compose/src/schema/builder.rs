@@ -3,6 +3,7 @@
 use bulkhead_proto::wire::{Resources, ServiceSpec};
 use serde_json::Value as Json;
 
+use crate::local_mount::LocalMount;
 use crate::location::SourceLocation;
 use crate::model;
 use crate::schema::reader::KeyValueEntry;
@@ -21,6 +22,7 @@ pub(crate) struct ServiceBuilder {
     pub(crate) environment: Vec<KeyValueEntry>,
     /// The `stack config` output for all mounts.
     pub(crate) mounts: Vec<Json>,
+    pub(crate) local_mounts: Vec<LocalMount>,
     pub(crate) depends_on: Vec<(String, SourceLocation)>,
 }
 

@@ -1,15 +1,16 @@
 //! Reads a service's mounts: volumes, tmpfs, local files next to the stack file, configs, secrets and bind
 //! mounts.
 
-use std::path::{Component, Path, PathBuf};
+use std::path::Path;
 
-use bulkhead_proto::wire::{ConfigReference, FileOwner, ServiceSpec, TmpfsMount};
+use bulkhead_proto::mount::is_time_zone;
+use bulkhead_proto::wire::{BindMount, ConfigReference, FileOwner, ServiceSpec, TmpfsMount};
 use serde_json::{Value as Json, json};
 
 use crate::finding::FindingKind;
 use crate::json::without_empty;
+use crate::local_mount::{LocalMount, LocalPath};
 use crate::location::SourceLocation;
-use crate::model::LocalFile;
 use crate::schema::builder::ServiceBuilder;
 use crate::schema::field::SchemaField::{Bool, Size, Text};
 use crate::schema::key::SchemaKey;
@@ -30,6 +31,7 @@ struct MountSpec {
     target: String,
     read_only: bool,
     no_copy: bool,
+    persist: Option<bool>,
     size: Option<u64>,
 }
 
@@ -41,6 +43,7 @@ const LONG_SYNTAX: &[SchemaKey<MountSpec>] = &[
     SchemaKey::field("source", Text(|object| object.source.get_or_insert_default())),
     SchemaKey::field("target", Text(|object| &mut object.target)),
     SchemaKey::field("read_only", Bool(|object| &mut object.read_only)),
+    SchemaKey::field("x-persist", Bool(|object| object.persist.get_or_insert_default())),
     SchemaKey::custom("volume", |reader, node, to| {
         reader.fields(node, VOLUME_OPTIONS, to)
     }),
@@ -123,17 +126,18 @@ impl MountSpec {
         };
         crate::value::mount::clear(&mut to.spec, target);
         to.mounts.retain(|known| known["target"] != target);
-        reader.service.local_files.retain(|known| known.target != target);
+        to.local_mounts.retain(|known| known.target != target);
         let is_path = self
             .source
             .as_ref()
             .is_some_and(|source| source.starts_with(['/', '.', '~']));
-        to.mounts.push(match self.kind {
+        let shown = match self.kind {
             Some("tmpfs") => self.add_tmpfs(target, &mut to.spec),
-            Some("bind") if self.source.is_some() => self.add_path(reader, location, target, &mut to.spec),
-            None if is_path => self.add_path(reader, location, target, &mut to.spec),
+            Some("bind") if self.source.is_some() => self.add_path(reader, location, target, to),
+            None if is_path => self.add_path(reader, location, target, to),
             _ => self.volume(reader, location, target, &mut to.spec),
-        });
+        };
+        to.mounts.push(shown);
     }
 
     // Each of the next three methods adds one kind of mount to the spec, and returns its `stack config` output.
@@ -174,31 +178,41 @@ impl MountSpec {
         }))
     }
 
-    /// Adds a mount of a path: a local file next to the stack file, or a bind mount.
+    /// Adds a mount of a path: a local path, or a bind mount.
     fn add_path(
         &self,
         reader: &mut StackFileReader<'_>,
         location: &SourceLocation,
         target: &str,
-        spec: &mut ServiceSpec,
+        to: &mut ServiceBuilder,
     ) -> Json {
         let source = self.source.as_deref().unwrap_or("");
         let read_only = self.read_only;
-        let Some(source) = resolve_local_path(reader.directory, &location.source.directory, source) else {
-            report_bind_mount(reader, location, source, read_only);
-            ServiceMount::host(&normalize(source), target, read_only).add_to(spec);
-            return json!({ "kind": "host", "source": source, "target": target, "read_only": read_only });
-        };
-        if !read_only {
-            let what = "each task writes to its own copy, which is lost when the task stops";
-            let help =
-                "add :ro if the service only reads these files, or use a volume for data that must persist";
-            reader.add(FindingKind::WritableCopy, location, what, help);
+        let home = reader.variables.get("HOME");
+        if let Some(source) = LocalPath::resolve(reader.directory, &location.source.directory, home, source) {
+            let shown =
+                json!({ "kind": "beside", "source": source.name, "target": target, "read_only": read_only });
+            to.local_mounts.push(LocalMount {
+                source,
+                target: target.to_owned(),
+                read_only,
+                persist: self.persist,
+                location: location.clone(),
+            });
+            return shown;
         }
-        let shown = json!({ "kind": "beside", "source": source, "target": target, "read_only": read_only });
-        let target = target.to_owned();
-        reader.service.local_files.push(LocalFile { source, target });
-        shown
+        let mount = BindMount {
+            source: normalize(source),
+            path: target.to_owned(),
+            read_only,
+        };
+        if !source.starts_with('/') || !is_time_zone(&mount) {
+            report_bind_mount(reader, location, source, read_only);
+        } else if !read_only {
+            reader.note(format!("{target} is mounted read-only"));
+        }
+        ServiceMount::Host(mount).add_to(&mut to.spec);
+        json!({ "kind": "host", "source": source, "target": target, "read_only": read_only })
     }
 }
 
@@ -217,18 +231,17 @@ fn report_bind_mount(
         let what = format!("'{source}' exposes information about every process on the host");
         let help = "'bulkhead node inspect' shows a node's resources";
         reader.add(FindingKind::HostFigures, location, what, help);
-    } else if source.starts_with(['/', '~']) {
+    } else if source.starts_with('/') {
         let what = format!("'{source}' is a host path, which requires a grant");
         let help = "use a volume and fill it with 'bulkhead volume import'; or add the path to the host's allowlist \
          and run 'bulkhead grant create bind-mount'";
         reader.add(FindingKind::BindMount, location, what, help);
-        if source.starts_with('/') {
-            reader.findings.mark_grantable(FindingKind::BindMount, location);
-        }
+        reader.findings.mark_grantable(FindingKind::BindMount, location);
     } else {
-        let what = format!("'{source}' does not exist in this file's directory");
-        let help = "create the path if it should be uploaded with the stack; for data that tasks write, \
-            use a volume";
+        let what =
+            format!("'{source}' is outside the stack file's directory, which a stack file may not read");
+        let help = "move it into that directory; or mount a named volume, and fill it with \
+            'tar -C DIRECTORY -c . | bulkhead volume import NAME --node NODE'";
         reader.add(FindingKind::BindMount, location, what, help);
     }
 }
@@ -239,27 +252,6 @@ pub(crate) fn report_docker_socket(reader: &mut StackFileReader<'_>, location: &
     let help = "an application that reads the cluster's state, such as a reverse proxy, should use x-cluster-api: \
      true instead, with tcp://cluster.internal:2375 as the socket";
     reader.add(FindingKind::DockerSocket, location, what, help);
-}
-
-/// Returns the path relative to the stack file's directory, if it exists and stays within that directory.
-fn resolve_local_path(directory: &Path, from: &Path, source: &str) -> Option<String> {
-    if source.starts_with(['/', '~']) {
-        return None;
-    }
-    // Reject symlinks that point outside the directory.
-    let whole = from.join(source).canonicalize().ok()?;
-    whole.strip_prefix(directory.canonicalize().ok()?).ok()?;
-    let mut plain = PathBuf::new();
-    let inner = from.strip_prefix(directory).unwrap_or(Path::new(""));
-    for part in inner.join(source).components() {
-        match part {
-            Component::Normal(part) => plain.push(part),
-            Component::ParentDir => drop(plain.pop()),
-            Component::CurDir | Component::RootDir | Component::Prefix(_) => {}
-        }
-    }
-    let plain = plain.to_str()?.to_owned();
-    Some(if plain.is_empty() { ".".to_owned() } else { plain })
 }
 
 /// Removes empty and `.` components from a path.

@@ -8,6 +8,7 @@ use serde_json::Value as Json;
 use crate::error::ComposeError;
 use crate::finding::{FindingKind, StackFileFindings};
 use crate::json::is_empty;
+use crate::local_mount::LocalMount;
 use crate::location::SourceLocation;
 use crate::model::{ServiceDefinition, StringMap};
 use crate::syntax::merge::keyed;
@@ -31,6 +32,8 @@ pub(crate) struct StackFileReader<'a> {
     /// The resource names that services refer to. Each name comes with the kind of error to report if the
     /// stack file does not define that resource.
     pub(crate) references: Vec<(FindingKind, String, SourceLocation)>,
+    /// The mounts of local paths, each with the name of its service. They are resolved after the last service.
+    pub(crate) local_mounts: Vec<(String, LocalMount)>,
 }
 
 impl<'a> StackFileReader<'a> {
@@ -45,6 +48,7 @@ impl<'a> StackFileReader<'a> {
             directory,
             service: ServiceDefinition::default(),
             references: Vec::new(),
+            local_mounts: Vec::new(),
         }
     }
 

@@ -543,6 +543,10 @@ impl ServiceBuilder {
         spec.ulimits.sort_by_key(|limit| limit.name.clone());
         spec.resources.sort_by_key(|resource| resource.name.clone());
         reader.show("mounts", self.mounts);
+        let local_mounts = self.local_mounts.into_iter();
+        reader
+            .local_mounts
+            .extend(local_mounts.map(|mount| (name.to_owned(), mount)));
         spec.environment = environment::finish(reader, self.environment, name);
         ServiceDefinition {
             name: name.to_owned(),

@@ -49,6 +49,14 @@ impl ServiceMount {
     }
 }
 
+/// Returns the paths of a spec's volumes, tmpfs mounts and bind mounts.
+pub(crate) fn mount_points(spec: &ServiceSpec) -> impl Iterator<Item = &str> {
+    let volumes = spec.volumes.iter().map(|mount| &*mount.path);
+    let in_memory = spec.tmpfs.iter().map(|mount| &*mount.path);
+    let of_host = spec.bind_mounts.iter().map(|mount| &*mount.path);
+    volumes.chain(in_memory).chain(of_host)
+}
+
 /// Removes any mount at `path` from `spec`.
 pub(crate) fn clear(spec: &mut ServiceSpec, path: &str) {
     spec.volumes.retain(|mount| mount.path != path);

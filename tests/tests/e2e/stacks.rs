@@ -112,3 +112,44 @@ fn stacks_are_deployed_atomically_and_their_services_can_connect_and_roll_back()
     cluster.ok("stack rm shop late");
     assert_eq!(cluster.ok("service ls -q"), "");
 }
+
+#[test]
+fn local_data_directory_is_seeded_once_while_configuration_follows_each_deployment() {
+    if !may_run() {
+        return;
+    }
+    let cluster = TestCluster::up(1, 2);
+    cluster.pack("web:1");
+    let write = |name: &str, content: &str| {
+        let path = cluster.directory().join(name);
+        std::fs::create_dir_all(path.parent().expect("a parent")).expect("create the directory");
+        std::fs::write(path, content).expect("written");
+    };
+    let in_task = |command: &str| cluster.ok(&format!("exec shop_db -- /bin/bulkhead-probe {command}"));
+    write(
+        "shop.yml",
+        r#"
+services:
+  db:
+    image: web:1
+    user: "0"
+    volumes: ["./data:/data", "./conf:/etc/app"]
+    deploy: {placement: {constraints: [node.name == worker-2]}, update_config: {monitor: 100ms}}
+"#,
+    );
+    write("data/kept", "seed\n");
+    write("conf/db.conf", "first");
+    let plan = cluster.run("stack plan -c shop.yml shop");
+    plan.assert_contains("+ volume shop_local.data");
+    cluster.ok("stack deploy -c shop.yml shop");
+    assert!(in_task("keep /data row").contains("seed row"));
+
+    write("data/kept", "stale\n");
+    write("conf/db.conf", "second");
+    cluster.ok("stack deploy -c shop.yml shop");
+    assert!(in_task("show /etc/app/db.conf").contains("second"));
+    cluster.ok("stack rm shop");
+    let deployment = cluster.ok("stack deploy -c shop.yml shop");
+    assert!(deployment.contains("./data on worker-2"), "{deployment}");
+    assert!(in_task("keep /data").contains("seed row"));
+}

@@ -136,8 +136,11 @@ fn choose(mut volumes: Vec<StoredVolume>, args: &RestoreVolumesArgs) -> Result<V
     ))
 }
 
-/// Returns the cluster's volume that has the name of a volume in a backup. Creates it if it does not exist.
-async fn find_or_create(connection: &mut ApiConnection, stored: &Volume) -> Result<Volume, CliError> {
+/// Returns the cluster's volume that has the name of `stored`. Creates it if it does not exist.
+pub(super) async fn find_or_create(
+    connection: &mut ApiConnection,
+    stored: &Volume,
+) -> Result<Volume, CliError> {
     let request = CreateVolumeRequest {
         size_bytes: stored.size_bytes,
         labels: stored.labels.clone(),
@@ -171,7 +174,7 @@ async fn current_node(connection: &mut ApiConnection, volume: &Volume) -> Result
 }
 
 /// Replaces a volume with a new one on `node`. `fill` must run the import that it is given.
-async fn replace(
+pub(super) async fn replace(
     connection: &mut ApiConnection,
     original: &Volume,
     node: String,

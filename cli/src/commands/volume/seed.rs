@@ -1,0 +1,125 @@
+//! Fills a new volume with a copy of a local directory.
+
+use std::fs;
+use std::io::{self, BufWriter, Write};
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
+
+use bulkhead_proto::wire::Volume;
+
+use super::replace::{find_or_create, replace};
+use crate::client::connection::ApiConnection;
+use crate::commands::copy::{self, CopyWarnings};
+use crate::error::{CliError, Code};
+
+/// The highest uid or gid that exists in a task.
+const MAX_TASK_ID: u32 = 65_534;
+
+/// Copies `directory` to the volume `name` on `node`. Fails if a task has ever used the volume.
+///
+/// The copy gets the volume's name only when it is complete, so an interrupted copy leaves the volume unused.
+pub(crate) async fn seed(
+    connection: &mut ApiConnection,
+    name: &str,
+    node: String,
+    directory: PathBuf,
+) -> Result<CopyWarnings, CliError> {
+    let wanted = Volume {
+        name: name.to_owned(),
+        ..Volume::default()
+    };
+    let volume = find_or_create(connection, &wanted).await?;
+    if !volume.node_id.is_empty() {
+        let (subject, reason) = (
+            format!("volume {name}"),
+            "another command has just created the volume",
+        );
+        return Err(CliError::new(
+            Code::Conflict,
+            subject,
+            reason,
+            "repeat the command",
+        ));
+    }
+    let fill = async |connection: &mut ApiConnection, import| {
+        copy::send(connection, import, move |archive| {
+            write_archive(&directory, archive)
+        })
+        .await
+    };
+    replace(connection, &volume, node, fill).await
+}
+
+/// Writes a directory as a tar archive, with owners, modes and times. Symlinks are not followed. Sockets, pipes and
+/// devices hold no data, and are skipped.
+fn write_archive(directory: &Path, output: impl Write) -> io::Result<()> {
+    let mut archive = tar::Builder::new(BufWriter::with_capacity(copy::CHUNK_BYTES, output));
+    archive.follow_symlinks(false);
+    let mut pending = vec![(directory.canonicalize()?, PathBuf::from("."))];
+    while let Some((path, name)) = pending.pop() {
+        let children = append(&mut archive, &path, &name)
+            .map_err(|error| io::Error::new(error.kind(), format!("{}: {error}", path.display())))?;
+        pending.extend(children);
+    }
+    archive.into_inner()?.flush()
+}
+
+/// Appends one entry, and returns the paths and archive names of its children.
+fn append(
+    archive: &mut tar::Builder<impl Write>,
+    path: &Path,
+    name: &Path,
+) -> io::Result<Vec<(PathBuf, PathBuf)>> {
+    let metadata = fs::symlink_metadata(path)?;
+    if metadata.uid().max(metadata.gid()) > MAX_TASK_ID {
+        let reason = format!(
+            "its owner or group is above {MAX_TASK_ID}, the highest ID in a task; change it with chown"
+        );
+        return Err(io::Error::other(reason));
+    }
+    if metadata.is_dir() || metadata.is_file() || metadata.is_symlink() {
+        archive.append_path_with_name(path, name)?;
+    }
+    if !metadata.is_dir() {
+        return Ok(Vec::new());
+    }
+    fs::read_dir(path)?
+        .map(|entry| entry.map(|entry| (entry.path(), name.join(entry.file_name()))))
+        .collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::{PermissionsExt as _, symlink};
+    use std::os::unix::net::UnixListener;
+
+    use super::*;
+
+    #[test]
+    fn archive_keeps_modes_and_symlinks_and_skips_sockets() {
+        let directory = tempfile::tempdir().expect("a directory");
+        let at = |name: &str| directory.path().join(name);
+        fs::write(at("table"), "rows").expect("the file is writable");
+        for (name, mode) in [("", 0o750), ("table", 0o600)] {
+            fs::set_permissions(at(name), fs::Permissions::from_mode(mode)).expect("set the mode");
+        }
+        symlink("/etc", at("link")).expect("create the symlink");
+        let _socket = UnixListener::bind(at("socket")).expect("bind the socket");
+        let mut bytes = Vec::new();
+        write_archive(directory.path(), &mut bytes).expect("the directory is readable");
+
+        let mut archive = tar::Archive::new(&bytes[..]);
+        let entries = archive.entries().expect("a tar archive").map(|entry| {
+            let entry = entry.expect("an entry");
+            let mode = entry.header().mode().expect("a mode") & 0o777;
+            format!(
+                "{} {mode:o} {}",
+                entry.path().expect("a path").display(),
+                entry.size()
+            )
+        });
+        let mut listing: Vec<String> = entries.collect();
+        listing.sort();
+        assert_eq!(listing, [". 750 0", "link 777 0", "table 600 4"]);
+    }
+}

@@ -1,0 +1,118 @@
+//! Resolves the source of a mount on the operator's machine.
+//!
+//! A stack file is untrusted, so nothing outside its directory is read.
+
+use std::fs;
+use std::io::ErrorKind;
+use std::path::{Component, Path, PathBuf};
+
+use super::purpose::LocalContent;
+
+/// Files that only keep an empty directory in version control.
+const PLACEHOLDERS: [&str; 4] = [".DS_Store", ".gitignore", ".gitkeep", ".keep"];
+/// Maximum number of directory entries that are inspected.
+const MAX_INSPECTED_ENTRIES: usize = 10_000;
+
+/// A path that is in the stack file's directory, or does not exist.
+#[derive(Debug, Clone)]
+pub(crate) struct LocalPath {
+    /// The normalized path relative to the stack file's directory. A missing path outside it is kept as written.
+    pub(crate) name: String,
+    pub(super) content: LocalContent,
+}
+
+impl LocalPath {
+    /// Resolves `source`, which is relative to the directory `from` or starts with `~/`. Returns `None` for an absolute
+    /// path, and for an existing path outside the stack file's `directory`, including the target of a symlink.
+    pub(crate) fn resolve(directory: &Path, from: &Path, home: Option<&str>, source: &str) -> Option<Self> {
+        let directory = directory.canonicalize().ok()?;
+        let path = match source.strip_prefix("~/") {
+            Some(rest) => Path::new(home?).join(rest),
+            None if source.starts_with(['/', '~']) => return None,
+            None => from.canonicalize().ok()?.join(source),
+        };
+        let path = normalize(&path);
+        if fs::symlink_metadata(&path).is_err_and(|error| error.kind() == ErrorKind::NotFound) {
+            let inner = path.strip_prefix(&directory).ok().and_then(Path::to_str);
+            return Some(Self {
+                name: inner.unwrap_or(source.trim_end_matches('/')).to_owned(),
+                content: LocalContent::Missing,
+            });
+        }
+        let path = path.canonicalize().ok()?;
+        let name = path.strip_prefix(&directory).ok()?.to_str()?;
+        Some(Self {
+            name: if name.is_empty() { "." } else { name }.to_owned(),
+            content: inspect(&path),
+        })
+    }
+
+    /// Returns the path as a stack file would write it.
+    pub(super) fn display(&self) -> String {
+        if self.name == "." || self.name.starts_with("../") || self.name.starts_with("~/") {
+            self.name.clone()
+        } else {
+            format!("./{}", self.name)
+        }
+    }
+
+    /// Returns the key of the volume that replaces the path: `local.db.data` for `./db/data`.
+    pub(super) fn volume_key(&self) -> String {
+        let parts = self.name.split('/').map(|part| match part {
+            "." => "project".to_owned(),
+            ".." => "parent".to_owned(),
+            "~" => "home".to_owned(),
+            name => name.replace(
+                |letter: char| !letter.is_ascii_alphanumeric() && letter != '_',
+                "-",
+            ),
+        });
+        format!("local.{}", parts.collect::<Vec<_>>().join("."))
+    }
+
+    /// Returns whether `other` is below this path.
+    pub(super) fn contains(&self, other: &Self) -> bool {
+        let is_below = match &*self.name {
+            "." => other.display().starts_with("./"),
+            name => Path::new(&other.name).starts_with(name),
+        };
+        is_below && self.name != other.name
+    }
+}
+
+fn normalize(path: &Path) -> PathBuf {
+    let mut normalized = PathBuf::new();
+    for part in path.components() {
+        if part == Component::ParentDir {
+            normalized.pop();
+        } else {
+            normalized.push(part);
+        }
+    }
+    normalized
+}
+
+fn inspect(path: &Path) -> LocalContent {
+    if !path.is_dir() {
+        let is_empty = fs::metadata(path).is_ok_and(|metadata| metadata.len() == 0);
+        return if is_empty {
+            LocalContent::EmptyFile
+        } else {
+            LocalContent::File
+        };
+    }
+    let Ok(entries) = fs::read_dir(path) else {
+        return LocalContent::UnreadableDirectory;
+    };
+    let names: Vec<String> = entries
+        .take(MAX_INSPECTED_ENTRIES)
+        .flatten()
+        .map(|entry| entry.file_name().to_string_lossy().into_owned())
+        .filter(|name| !PLACEHOLDERS.contains(&name.as_str()))
+        .collect();
+    if names.is_empty() {
+        LocalContent::EmptyDirectory
+    } else {
+        LocalContent::Directory(names)
+    }
+}

@@ -1,0 +1,183 @@
+//! Infers whether a writable local path holds data that tasks write, or files that the stack's author maintains.
+//!
+//! Under Docker the difference does not matter, because the container uses the path itself. In a cluster, data must
+//! stay in a volume, and configuration and code must be uploaded with each deployment.
+
+use std::path::Path;
+
+/// Words that name a data directory. A word that ends in `data`, such as `pgdata`, does too.
+const DATA_WORDS: &str =
+    "acme backup backups cache database db downloads files letsencrypt log logs media pihole
+    state storage store upload uploads volume volumes";
+/// Words that name a directory of configuration, code or static content.
+const SOURCE_WORDS: &str =
+    "app assets bin cfg code conf config configs configuration dashboards dist etc htdocs
+    html project provisioning public rules scripts site src static templates www";
+/// The directories below which images keep configuration.
+const CONFIGURATION_ROOTS: [&str; 2] = ["/etc", "/usr/local/etc"];
+/// The directories in which each application has a subdirectory for its data.
+const DATA_ROOTS: [&str; 3] = ["/var/lib", "/var/log", "/var/opt"];
+/// The directory from which database images read scripts. Its source often has a name such as `db`.
+const INIT_SCRIPTS: &str = "/docker-entrypoint-initdb.d";
+/// A directory that some images only read, and in which many others keep all their state.
+const CONFIG_OR_STATE: &str = "/config";
+/// Files that applications write.
+const DATA_FILES: &str = "PG_VERSION WiredTiger acme.json ibdata1";
+const DATA_EXTENSIONS: &str = "aof db mdb rdb sqlite sqlite3";
+/// Files at the top of a source tree.
+const SOURCE_FILES: &str =
+    "Cargo.toml Containerfile Dockerfile Gemfile composer.json go.mod package.json pom.xml
+    pyproject.toml requirements.txt";
+
+/// The purpose of a local path.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum PathPurpose {
+    /// Tasks write the files, which must outlive them.
+    Data,
+    /// The author maintains the files: configuration, code or static content.
+    Source,
+}
+
+/// The content of a local path.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum LocalContent {
+    /// The path does not exist.
+    Missing,
+    /// A directory that is empty, apart from placeholders such as `.gitkeep`.
+    EmptyDirectory,
+    /// A directory with these entries.
+    Directory(Vec<String>),
+    /// A directory that the user cannot list, such as one that a database container has taken over.
+    UnreadableDirectory,
+    /// A file without content.
+    EmptyFile,
+    /// Any other file.
+    File,
+}
+
+/// Returns the purpose of the local path `source`, which tasks can write at `targets`. Returns `None` if there is no
+/// evidence, or if the evidence is contradictory.
+pub(super) fn infer(source: &str, content: &LocalContent, targets: &[&str]) -> Option<PathPurpose> {
+    match content {
+        LocalContent::Missing | LocalContent::EmptyDirectory | LocalContent::UnreadableDirectory => {
+            Some(PathPurpose::Data)
+        }
+        // An empty file is usually created for the application to fill.
+        LocalContent::EmptyFile => None,
+        LocalContent::File => {
+            let is_data =
+                is_data_file(file_name(source)) || targets.iter().any(|path| is_data_file(file_name(path)));
+            (!is_data).then_some(PathPurpose::Source)
+        }
+        LocalContent::Directory(_) if targets.iter().all(|target| *target == INIT_SCRIPTS) => {
+            Some(PathPurpose::Source)
+        }
+        LocalContent::Directory(entries) => {
+            let mut evidence: Vec<PathPurpose> =
+                entries.iter().filter_map(|name| purpose_of_entry(name)).collect();
+            evidence.extend(purpose_of_name(file_name(source)));
+            evidence.extend(targets.iter().flat_map(|target| purposes_of_target(target)));
+            let first = *evidence.first()?;
+            evidence.iter().all(|purpose| *purpose == first).then_some(first)
+        }
+    }
+}
+
+fn purposes_of_target(target: &str) -> impl Iterator<Item = PathPurpose> {
+    let path = Path::new(target);
+    let is_configuration = CONFIGURATION_ROOTS.iter().any(|root| path.starts_with(root));
+    let is_data = DATA_ROOTS
+        .iter()
+        .any(|root| path.parent() == Some(Path::new(root)));
+    let by_location = [
+        is_configuration.then_some(PathPurpose::Source),
+        (is_data || target == CONFIG_OR_STATE).then_some(PathPurpose::Data),
+    ];
+    by_location
+        .into_iter()
+        .flatten()
+        .chain(purpose_of_name(file_name(target)))
+}
+
+/// Returns the purpose that a directory's name suggests. The last known word decides, as in `app-data` or `db_config`.
+fn purpose_of_name(name: &str) -> Option<PathPurpose> {
+    let name = name.to_lowercase();
+    name.rsplit(|letter: char| !letter.is_ascii_alphabetic())
+        .find_map(|word| {
+            if word.ends_with("data") || is_listed(DATA_WORDS, word) {
+                Some(PathPurpose::Data)
+            } else {
+                is_listed(SOURCE_WORDS, word).then_some(PathPurpose::Source)
+            }
+        })
+}
+
+fn purpose_of_entry(name: &str) -> Option<PathPurpose> {
+    if is_data_file(name) {
+        Some(PathPurpose::Data)
+    } else {
+        is_listed(SOURCE_FILES, name).then_some(PathPurpose::Source)
+    }
+}
+
+fn is_data_file(name: &str) -> bool {
+    let extension = name.rsplit_once('.').map_or("", |(_, extension)| extension);
+    is_listed(DATA_FILES, name) || is_listed(DATA_EXTENSIONS, extension)
+}
+
+fn is_listed(list: &str, word: &str) -> bool {
+    list.split_whitespace().any(|listed| listed == word)
+}
+
+fn file_name(path: &str) -> &str {
+    path.rsplit_once('/').map_or(path, |(_, name)| name)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::PathPurpose::{Data, Source};
+    use super::*;
+
+    #[test]
+    fn directory_purpose_follows_unanimous_evidence() {
+        for (source, entries, target, expected) in [
+            ("data", "seed.txt", "/data", Some(Data)),
+            ("pg", "PG_VERSION base", "/x", Some(Data)),
+            ("mysql", "a", "/var/lib/mysql", Some(Data)),
+            ("uploads", "a.png", "/app/uploads", Some(Data)),
+            ("app-data", "a", "/srv", Some(Data)),
+            ("prometheus", "prometheus.yml", "/etc/prometheus", Some(Source)),
+            ("mosquitto", "mosquitto.conf", "/mosquitto/config", Some(Source)),
+            (
+                "dashboards",
+                "a.json",
+                "/var/lib/grafana/dashboards",
+                Some(Source),
+            ),
+            ("db", "schema.sql", "/docker-entrypoint-initdb.d", Some(Source)),
+            (".", "Dockerfile app.py", "/code", Some(Source)),
+            ("backend", "package.json db logs", "/usr/src/app", Some(Source)),
+            ("frontend", "index.html", "/usr/share/nginx/html", Some(Source)),
+            ("things", "a", "/things", None),
+            ("data", "a", "/etc/todos", None),
+            ("certbot", "live", "/etc/letsencrypt", None),
+            ("config", "configuration.yaml", "/config", None),
+            (".", "Dockerfile db.sqlite3", "/code", None),
+        ] {
+            let content = LocalContent::Directory(entries.split(' ').map(String::from).collect());
+            assert_eq!(infer(source, &content, &[target]), expected, "{source}:{target}");
+        }
+    }
+
+    #[test]
+    fn file_that_an_application_writes_is_not_taken_for_configuration() {
+        for (source, content, expected) in [
+            ("nginx.conf", LocalContent::File, Some(Source)),
+            ("app.sqlite", LocalContent::File, None),
+            ("acme.json", LocalContent::File, None),
+            ("state.json", LocalContent::EmptyFile, None),
+        ] {
+            assert_eq!(infer(source, &content, &["/file"]), expected, "{source}");
+        }
+    }
+}

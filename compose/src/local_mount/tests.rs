@@ -1,0 +1,189 @@
+use std::fs;
+
+use tempfile::TempDir;
+
+use crate::{ComposeApplication, FindingKind, LoadOptions, build_layer, build_specs, load};
+
+/// A loaded stack file. Its directory is `app`, and its services are called `s0`, `s1` and so on.
+struct TestStack {
+    root: TempDir,
+    application: ComposeApplication,
+}
+
+impl TestStack {
+    /// Loads services with these `volumes` lists, after creating `files` with some content.
+    fn load(files: &[&str], services: &[&str]) -> Self {
+        let root = tempfile::tempdir().expect("a directory");
+        let directory = root.path().join("app");
+        let services = services.iter().enumerate();
+        let services =
+            services.map(|(number, mounts)| format!("  s{number}: {{image: 'a:1', volumes: [{mounts}]}}\n"));
+        let text = format!("services:\n{}", services.collect::<String>());
+        for (name, content) in files
+            .iter()
+            .map(|name| (*name, "content"))
+            .chain([("stack.yml", &*text)])
+        {
+            let path = directory.join(name);
+            fs::create_dir_all(path.parent().expect("a parent")).expect("create directories");
+            fs::write(path, content).expect("the file is writable");
+        }
+        let (application, _) = load(&LoadOptions {
+            files: vec![directory.join("stack.yml")],
+            variables: vec![("HOME".into(), root.path().display().to_string())],
+            ..LoadOptions::default()
+        });
+        Self { root, application }
+    }
+
+    /// Returns the volume mounts of all services in Docker's short syntax.
+    fn volumes(&self) -> Vec<String> {
+        assert_eq!(self.application.errors, []);
+        let specs = build_specs("shop", &self.application).services;
+        let mounts = specs.iter().flat_map(|spec| &spec.volumes);
+        mounts
+            .map(|mount| {
+                format!(
+                    "{}:{}{}",
+                    mount.source,
+                    mount.path,
+                    if mount.read_only { ":ro" } else { "" }
+                )
+            })
+            .collect()
+    }
+
+    /// Returns the paths in the layer that is uploaded for the first service.
+    fn uploaded(&self) -> Vec<String> {
+        let (directory, application) = (self.root.path().join("app"), &self.application);
+        let layer = build_layer(
+            &directory,
+            application,
+            &application.services[0],
+            &Default::default(),
+        );
+        let layer = layer.expect("the layer is built").unwrap_or_default();
+        let mut archive = tar::Archive::new(&layer[..]);
+        let entries = archive.entries().expect("a tar archive");
+        entries
+            .map(|entry| {
+                entry
+                    .expect("an entry")
+                    .path()
+                    .expect("a path")
+                    .display()
+                    .to_string()
+            })
+            .collect()
+    }
+}
+
+#[test]
+fn data_directory_becomes_a_volume_that_is_seeded_only_if_it_has_content() {
+    for (files, has_content) in [
+        (&[][..], false),
+        (&["data/.gitkeep"], false),
+        (&["data/table"], true),
+    ] {
+        let stack = TestStack::load(files, &["'./data:/data'"]);
+        assert_eq!(stack.volumes(), ["shop_local.data:/data"]);
+        assert_eq!(stack.uploaded(), [""; 0]);
+        assert_eq!(stack.application.local_directories[0].has_content, has_content);
+    }
+}
+
+#[test]
+fn services_that_mount_one_directory_share_its_volume() {
+    let stack = TestStack::load(&[], &["'./shared/:/in:ro'", "'../app/shared:/out'"]);
+    assert_eq!(
+        stack.volumes(),
+        ["shop_local.shared:/in:ro", "shop_local.shared:/out"]
+    );
+}
+
+#[test]
+fn source_tree_is_uploaded_without_the_directories_that_volumes_hold() {
+    let files = ["Dockerfile", "node_modules/a/index.js", "data/PG_VERSION"];
+    let stack = TestStack::load(
+        &files,
+        &[
+            "'.:/code', /code/node_modules",
+            "'./data:/var/lib/postgresql/data'",
+        ],
+    );
+    assert_eq!(stack.uploaded(), ["code", "code/Dockerfile", "code/stack.yml"]);
+    assert_eq!(stack.application.warned[0].kind, FindingKind::WritableCopy);
+    let notes = build_specs("shop", &stack.application).notes;
+    assert!(
+        notes.iter().any(|note| note.contains(". and ./data overlap")),
+        "{notes:?}"
+    );
+}
+
+#[test]
+fn uploaded_directory_hides_the_directory_of_the_image() {
+    let stack = TestStack::load(&["conf/a.conf"], &["'./conf:/etc/app'"]);
+    assert_eq!(
+        stack.uploaded(),
+        ["etc", "etc/app", "etc/app/.wh..wh..opq", "etc/app/a.conf"]
+    );
+}
+
+#[test]
+fn file_below_a_data_directory_gets_its_own_mount() {
+    let stack = TestStack::load(&["a.conf"], &["'./data:/data', './a.conf:/data/a.conf:ro'"]);
+    assert_eq!(stack.uploaded(), ["data", "data/a.conf"]);
+    let upload = &stack.application.services[0].spec.uploads[0];
+    assert_eq!((&*upload.path, upload.read_only), ("/data/a.conf", true));
+}
+
+#[test]
+fn mount_with_unclear_purpose_is_rejected_until_x_persist_is_set() {
+    let files = ["things/a"];
+    let errors = TestStack::load(&files, &["'./things:/things'"])
+        .application
+        .errors;
+    assert_eq!(errors[0].kind, FindingKind::AmbiguousMount);
+    let mount = |persist| format!("{{type: bind, source: ./things, target: /things, x-persist: {persist}}}");
+    assert!(errors[0].help.contains(&mount(true)), "{errors:?}");
+    assert_eq!(
+        TestStack::load(&files, &[&mount(true)]).volumes(),
+        ["shop_local.things:/things"]
+    );
+    let scratch = TestStack::load(&files, &[&mount(false)]);
+    assert!(scratch.volumes().is_empty() && scratch.application.warned.is_empty());
+}
+
+#[test]
+fn unusable_local_path_is_an_error() {
+    for (files, mounts, expected) in [
+        (&[][..], "'./conf:/conf:ro'", FindingKind::Unreadable),
+        (&[], "'./a.conf:/etc/a.conf'", FindingKind::Unreadable),
+        (&["app.db"], "'./app.db:/app.db'", FindingKind::AmbiguousMount),
+        (&[], "'./a-b:/one', './a+b:/two'", FindingKind::BadValue),
+    ] {
+        let errors = TestStack::load(files, &[mounts]).application.errors;
+        let kinds: Vec<FindingKind> = errors.iter().map(|error| error.kind).collect();
+        assert_eq!(kinds, [expected], "{mounts}");
+    }
+}
+
+#[test]
+fn path_outside_the_stack_directory_becomes_a_volume_only_if_it_does_not_exist() {
+    let mounts = ["'../data:/one', '~/data:/two'"];
+    let expected = ["shop_local.parent.data:/one", "shop_local.home.data:/two"];
+    assert_eq!(TestStack::load(&[], &mounts).volumes(), expected);
+    let existing = TestStack::load(&["../data/private"], &mounts).application;
+    assert_eq!(existing.ungrantable_denials().count(), 2);
+    assert!(existing.local_directories.is_empty());
+}
+
+#[test]
+fn time_zone_files_are_not_denied() {
+    let stack = TestStack::load(
+        &[],
+        &["'/etc/localtime:/etc/localtime:ro', '/etc/timezone:/etc/timezone'"],
+    );
+    assert_eq!(stack.application.denied, []);
+    assert_eq!(stack.application.services[0].spec.bind_mounts.len(), 2);
+}
