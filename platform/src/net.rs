@@ -5,7 +5,7 @@
 
 mod connection;
 pub mod dial;
-mod resolver;
+pub mod resolver;
 
 pub use connection::Connection;
 

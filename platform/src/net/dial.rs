@@ -125,6 +125,14 @@ pub fn split(address: &str) -> Result<(&str, u16), DialError> {
 /// # Errors
 /// Fails if the address is malformed or the name does not resolve.
 pub async fn resolve(address: &str) -> Result<Vec<SocketAddr>, DialError> {
+    resolve_with(address, &[]).await
+}
+
+/// Like [`resolve`], but queries `dns_servers` instead of this machine's DNS servers, unless the list is empty.
+///
+/// # Errors
+/// Fails if the address is malformed or the name does not resolve.
+pub async fn resolve_with(address: &str, dns_servers: &[IpAddr]) -> Result<Vec<SocketAddr>, DialError> {
     let (host, port) = split(address)?;
     if let Ok(ip) = host.parse() {
         return Ok(vec![SocketAddr::new(ip, port)]);
@@ -133,7 +141,7 @@ pub async fn resolve(address: &str) -> Result<Vec<SocketAddr>, DialError> {
         host: host.to_owned(),
         source,
     };
-    let found = with_timeout(RESOLVE_TIMEOUT, resolver::look_up(host))
+    let found = with_timeout(RESOLVE_TIMEOUT, resolver::look_up(host, dns_servers))
         .await
         .map_err(name_error)?;
     if found.is_empty() {

@@ -11,15 +11,19 @@ use hickory_resolver::config::{NameServerConfig, ResolveHosts, ResolverConfig, R
 use hickory_resolver::net::NetError;
 use hickory_resolver::net::runtime::TokioRuntimeProvider;
 use hickory_resolver::proto::op::Query;
-use hickory_resolver::proto::rr::{Name, RecordType};
+use hickory_resolver::proto::rr::{Name, Record, RecordType};
 use hickory_resolver::system_conf::read_system_conf;
 use hickory_resolver::{Hosts, TokioResolver};
 
 /// Timeout of one DNS query. The resolver retransmits a lost datagram within this time.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Returns the addresses of `host`, or an empty list if the name does not exist.
-pub(super) async fn look_up(host: &str) -> io::Result<Vec<IpAddr>> {
+/// Returns the addresses of `host`, or an empty list if it has none. If `servers` is not empty, those DNS servers are
+/// queried instead of this machine's.
+///
+/// # Errors
+/// Fails if the name is malformed, or if no DNS server responds.
+pub async fn look_up(host: &str, servers: &[IpAddr]) -> io::Result<Vec<IpAddr>> {
     // `localhost` always resolves to loopback (RFC 6761, section 6.3), and IPv4 comes first.
     if host.trim_end_matches('.').eq_ignore_ascii_case("localhost") {
         return Ok(vec![Ipv4Addr::LOCALHOST.into(), Ipv6Addr::LOCALHOST.into()]);
@@ -31,16 +35,40 @@ pub(super) async fn look_up(host: &str) -> io::Result<Vec<IpAddr>> {
     if !addresses.is_empty() {
         return Ok(addresses);
     }
-    let (config, mut options) = read_system_conf().unwrap_or_else(|_| {
-        // The default of resolv.conf(5) is a DNS server on this machine.
-        let local_server = NameServerConfig::udp_and_tcp(Ipv4Addr::LOCALHOST.into());
+    let (config, options) = configuration(servers);
+    Box::pin(query_dns(config, options, name)).await
+}
+
+/// Returns the records of one type for a fully qualified name, or `None` if the name does not exist. If `servers` is
+/// not empty, those DNS servers are queried instead of this machine's.
+///
+/// # Errors
+/// Fails if no DNS server responds.
+pub async fn look_up_records(
+    name: Name,
+    record_type: RecordType,
+    servers: &[IpAddr],
+) -> io::Result<Option<Vec<Record>>> {
+    let (config, options) = configuration(servers);
+    Box::pin(query_records(config, options, name, record_type)).await
+}
+
+fn configuration(servers: &[IpAddr]) -> (ResolverConfig, ResolverOpts) {
+    let only = |servers: &[IpAddr]| {
+        let servers = servers.iter().copied().map(NameServerConfig::udp_and_tcp);
         (
-            ResolverConfig::from_name_servers(vec![local_server]),
+            ResolverConfig::from_name_servers(servers.collect()),
             ResolverOpts::default(),
         )
-    });
+    };
+    let (config, mut options) = if servers.is_empty() {
+        // The default of resolv.conf(5) is a DNS server on this machine.
+        read_system_conf().unwrap_or_else(|_| only(&[Ipv4Addr::LOCALHOST.into()]))
+    } else {
+        only(servers)
+    };
     options.timeout = QUERY_TIMEOUT;
-    Box::pin(query_dns(config, options, name)).await
+    (config, options)
 }
 
 fn find_in_hosts(hosts: &Hosts, name: &Name) -> Vec<IpAddr> {
@@ -53,12 +81,37 @@ fn find_in_hosts(hosts: &Hosts, name: &Name) -> Vec<IpAddr> {
     addresses
 }
 
-/// Queries all DNS servers concurrently, and returns the first answer that has addresses.
-async fn query_dns(
-    mut config: ResolverConfig,
-    mut options: ResolverOpts,
+async fn query_dns(config: ResolverConfig, options: ResolverOpts, name: Name) -> io::Result<Vec<IpAddr>> {
+    match build_resolver(config, options)?.lookup_ip(name).await {
+        Ok(lookup) => Ok(lookup.iter().collect()),
+        Err(error) if error.is_no_records_found() => Ok(Vec::new()),
+        Err(error) => Err(to_io_error(error)),
+    }
+}
+
+async fn query_records(
+    config: ResolverConfig,
+    options: ResolverOpts,
     name: Name,
-) -> io::Result<Vec<IpAddr>> {
+    record_type: RecordType,
+) -> io::Result<Option<Vec<Record>>> {
+    match build_resolver(config, options)?.lookup(name, record_type).await {
+        Ok(lookup) => Ok(Some(lookup.answers().to_vec())),
+        Err(error) if error.is_nx_domain() => Ok(None),
+        Err(error) if error.is_no_records_found() => Ok(Some(Vec::new())),
+        Err(error) => Err(to_io_error(error)),
+    }
+}
+
+fn to_io_error(error: NetError) -> io::Error {
+    match error {
+        NetError::Timeout => io::ErrorKind::TimedOut.into(),
+        error => io::Error::other(error),
+    }
+}
+
+/// Builds a resolver that queries all DNS servers concurrently, and returns the first answer that has records.
+fn build_resolver(mut config: ResolverConfig, mut options: ResolverOpts) -> io::Result<TokioResolver> {
     // Only the search list of resolv.conf applies, not the domain of this machine's host name.
     config.domain = None;
     // A public DNS server must not hide a name that a private one knows.
@@ -71,13 +124,7 @@ async fn query_dns(
     options.use_hosts_file = ResolveHosts::Never;
 
     let builder = TokioResolver::builder_with_config(config, TokioRuntimeProvider::default());
-    let resolver = builder.with_options(options).build().map_err(io::Error::other)?;
-    match resolver.lookup_ip(name).await {
-        Ok(lookup) => Ok(lookup.iter().collect()),
-        Err(error) if error.is_no_records_found() => Ok(Vec::new()),
-        Err(NetError::Timeout) => Err(io::ErrorKind::TimedOut.into()),
-        Err(error) => Err(io::Error::other(error)),
-    }
+    builder.with_options(options).build().map_err(io::Error::other)
 }
 
 #[cfg(test)]
@@ -119,7 +166,7 @@ mod tests {
         port
     }
 
-    async fn query(ports: &[u16], host: &str) -> io::Result<Vec<IpAddr>> {
+    fn test_configuration(ports: &[u16]) -> (ResolverConfig, ResolverOpts) {
         let servers = ports.iter().map(|&port| {
             let mut server = NameServerConfig::udp(Ipv4Addr::LOCALHOST.into());
             server.connections[0].port = port;
@@ -128,7 +175,30 @@ mod tests {
         let config = ResolverConfig::from_parts(None, vec![name("corp.example")], servers.collect());
         let mut options = ResolverOpts::default();
         options.timeout = QUERY_TIMEOUT;
+        (config, options)
+    }
+
+    async fn query(ports: &[u16], host: &str) -> io::Result<Vec<IpAddr>> {
+        let (config, options) = test_configuration(ports);
         Box::pin(query_dns(config, options, name(host))).await
+    }
+
+    #[tokio::test]
+    async fn record_lookup_distinguishes_a_missing_name_from_a_missing_record_type() {
+        let server = start_server("db.example.org.").await;
+        for (host, record_type, expected) in [
+            ("db.example.org.", RecordType::A, Some(1)),
+            ("db.example.org.", RecordType::TXT, Some(0)),
+            ("web.example.org.", RecordType::TXT, None),
+        ] {
+            let (config, options) = test_configuration(&[server]);
+            let records = Box::pin(query_records(config, options, name(host), record_type)).await;
+            assert_eq!(
+                records.expect(host).map(|records| records.len()),
+                expected,
+                "{host} {record_type}"
+            );
+        }
     }
 
     #[tokio::test]
