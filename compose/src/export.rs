@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use bulkhead_proto::grant::is_device;
 use bulkhead_proto::text::is_alphanumeric_or;
 use bulkhead_proto::wire::{
-    ConfigReference, Dependency, DependencyState, FileOwner, NetworkMember, ServiceSpec,
+    ConfigReference, Dependency, DependencyState, FileOwner, NetworkMember, ServiceSpec, Upstream,
 };
 use serde_json::{Value, json};
 
@@ -40,7 +40,8 @@ pub fn document(stack: &str, services: &[ServiceSpec], names: &NamesById) -> (Va
 fn unexportable_settings(spec: &ServiceSpec) -> impl Iterator<Item = &'static str> {
     let health = spec.health.clone().unwrap_or_default();
     let schedule = spec.schedule.clone().unwrap_or_default();
-    let has_calls = !spec.upstreams.is_empty() || !spec.allow_from.is_empty();
+    let has_calls =
+        !spec.upstreams.iter().all(|upstream| is_link(spec, upstream)) || !spec.allow_from.is_empty();
     let has_tls = spec.secrets.iter().any(|secret| secret.tls_port != 0);
     let is_once = spec.restart.unwrap_or_default().once;
     let all = [
@@ -57,6 +58,13 @@ fn unexportable_settings(spec: &ServiceSpec) -> impl Iterator<Item = &'static st
         is_once.then_some("at-most-once execution (--at-most-once)"),
     ];
     all.into_iter().flatten()
+}
+
+/// Returns whether `links` can express an upstream: it is an alias for all ports of a service in the same stack.
+fn is_link(spec: &ServiceSpec, upstream: &Upstream) -> bool {
+    upstream.port == 0
+        && !upstream.alias.is_empty()
+        && upstream.service.starts_with(&format!("{}_", spec.stack))
 }
 
 struct StackExporter<'a> {
@@ -92,6 +100,10 @@ impl StackExporter<'_> {
             .iter()
             .map(|dependency| self.dependency(dependency))
             .collect();
+        let links = spec.upstreams.iter().filter(|upstream| is_link(spec, upstream));
+        service["links"] = links
+            .map(|link| format!("{}:{}", self.short(&link.service), link.alias))
+            .collect();
         service["volumes"] = self.volumes(spec);
         service["configs"] = spec.configs.iter().map(|config| self.config(config)).collect();
         service["secrets"] = self.secrets(spec);
@@ -106,7 +118,8 @@ impl StackExporter<'_> {
 
     fn dependency(&self, dependency: &Dependency) -> (String, Value) {
         let condition = match dependency.state() {
-            DependencyState::Unspecified => "service_started",
+            DependencyState::Started => "service_started",
+            DependencyState::Unspecified => "service_healthy",
             DependencyState::Completed => "service_completed_successfully",
         };
         (self.short(&dependency.service), json!({ "condition": condition }))
@@ -223,6 +236,15 @@ services:
     labels: {traefik.enable: "true"}
     user: "1000:1000"
     init: true
+    group_add: [audio, 44]
+    hostname: "web{{.Task.Slot}}"
+    domainname: lan
+    container_name: front
+    links: ["db:ledger"]
+    extra_hosts: ["a.example.com:192.0.2.1"]
+    dns: 127.0.0.11
+    dns_search: [example.com]
+    dns_opt: ["ndots:2"]
     read_only: true
     shm_size: 128m
     stop_signal: SIGINT

@@ -5,6 +5,7 @@
 mod environment;
 mod host_access;
 mod mount;
+mod names;
 mod port;
 
 pub(crate) mod builder;

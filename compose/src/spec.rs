@@ -89,6 +89,9 @@ fn spec(
     for dependency in &mut spec.depends_on {
         dependency.service = prefixed(stack, &dependency.service);
     }
+    for link in &mut spec.upstreams {
+        link.service = prefixed(stack, &link.service);
+    }
     networks(stack, application, service, &mut spec);
     if spec.host_network && !spec.ports.is_empty() {
         let note = "the service uses the host's network, where every port that it opens is exposed: \
@@ -152,8 +155,8 @@ fn is_awaited(application: &ComposeApplication, service: &ServiceDefinition) -> 
     })
 }
 
-/// Resolves the networks of a service. Omits a network of the stack if no other service is attached to it.
-/// Docker's predefined `host` network turns on host networking.
+/// Resolves the networks of a service. A network of the stack is optional if no other service is attached to it: it
+/// only connects the service's replicas. Docker's predefined `host` network turns on host networking.
 fn networks(
     stack: &str,
     application: &ComposeApplication,
@@ -171,13 +174,16 @@ fn networks(
         .iter()
         .filter(|other| other.name != service.name);
     let others: Vec<_> = others.flat_map(|other| &other.spec.networks).collect();
-    spec.networks.retain(|member| {
-        known(&member.name).is_some_and(|network| network.external)
-            || others.iter().any(|other| other.name == member.name)
-    });
-    for network in &mut spec.networks {
-        network.name = cluster_name(stack, &network.name, &application.networks);
+    for member in &mut spec.networks {
+        let is_external = known(&member.name).is_some_and(|network| network.external);
+        member.optional = !is_external && others.iter().all(|other| other.name != member.name);
+        member.name = cluster_name(stack, &member.name, &application.networks);
     }
+    // The managers create only networks with the stack's prefix and a valid name.
+    let can_be_created =
+        |name: &str| name.starts_with(&format!("{stack}_")) && selector::validate_member_name(name).is_ok();
+    spec.networks
+        .retain(|member| !member.optional || can_be_created(&member.name));
 }
 
 /// Resolves volume names. A tmpfs-backed volume becomes a separate tmpfs mount in each task.

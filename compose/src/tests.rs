@@ -198,7 +198,7 @@ fn stack_file_warnings_are_reported_once_per_location() {
     let text = "\
 x-both: &both
   image: web
-  container_name: web
+  mac_address: web
   environment: {DB_PASSWORD: secret, NOTE: \"$NOSUCH\"}
 services:
   a:
@@ -210,7 +210,7 @@ services:
 ";
     let expected = [
         "latest :2 x-both.image",
-        "ignored :3 x-both.container_name",
+        "ignored :3 x-both.mac_address",
         "password-in-environment :4 x-both.environment.DB_PASSWORD",
         "unset-variable :4 x-both.environment.NOTE",
         "loopback-port :8 services.a.ports[0]",

@@ -123,7 +123,7 @@ fn apply_differences(current: &ServiceSpec, before: &ServiceSpec, after: &Servic
             stop_signal, stop_grace_ms, health, ulimits, sysctls, shm_bytes, capabilities_added,
             capabilities_dropped, volumes, tmpfs, bind_mounts, secrets, configs, ports, networks, host_network,
             constraints, spread, max_replicas_per_node, reservation, limit, resources, restart, update, rollback,
-            force_update,
+            force_update, hostname, extra_hosts, dns, dns_search, dns_options, groups,
         ],
         kept: [
             // A service cannot be renamed or moved to another stack.
@@ -132,7 +132,7 @@ fn apply_differences(current: &ServiceSpec, before: &ServiceSpec, after: &Servic
             image_name, image_id, image_digest,
             // Docker's API cannot express these.
             files_id, sandbox, upstreams, allow_from, egress, policy, workload_api, cluster_api, depends_on,
-            schedule, priority, pack, platform, uploads,
+            schedule, priority, pack, platform, uploads, domainname,
         ],
     }
 }

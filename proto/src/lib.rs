@@ -7,6 +7,7 @@ pub mod code;
 #[cfg(test)]
 mod compatibility;
 pub mod constraint;
+pub mod dns;
 mod docker_syntax;
 pub mod egress;
 pub mod grant;
@@ -23,6 +24,7 @@ pub mod restart;
 mod role;
 pub mod selector;
 pub mod signal;
+pub mod slot;
 pub mod spiffe;
 mod state_digest;
 pub mod status_error;

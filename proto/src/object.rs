@@ -432,6 +432,12 @@ impl wire::Task {
     pub fn is_serving(&self) -> bool {
         self.state() == TaskState::Running && self.desired() == wire::DesiredState::Running
     }
+
+    /// Returns whether the task is assigned to a node and should run, but has not passed its health check yet.
+    pub fn is_starting(&self) -> bool {
+        let should_run = self.desired() == wire::DesiredState::Running;
+        should_run && !self.node_id.is_empty() && self.state() < TaskState::Running
+    }
 }
 
 impl wire::Node {

@@ -1,21 +1,56 @@
 //! Expands per-task placeholders in a text. The syntax is Docker's: `{{.Task.Slot}}`, optionally with spaces
 //! inside, and `{{env "NAME"}}`.
 
-use crate::limits;
+use crate::{NodeId, ServiceId, TaskId, limits};
 
 /// The supported placeholders, other than environment variables.
-pub const NAMES: [&str; 6] = [
+pub const NAMES: [&str; 7] = [
     "{{.Service.ID}}",
     "{{.Service.Name}}",
+    "{{.Node.ID}}",
     "{{.Node.Hostname}}",
     "{{.Task.ID}}",
     "{{.Task.Name}}",
     "{{.Task.Slot}}",
 ];
 
+/// The values of the placeholders for one task. A placeholder whose value is `None` is left unchanged.
+#[derive(Debug, Clone, Default)]
+pub struct TemplateValues<'a> {
+    pub service_id: Option<ServiceId>,
+    pub service_name: &'a str,
+    pub slot: u32,
+    pub task_id: Option<TaskId>,
+    pub node_id: Option<NodeId>,
+    pub node_hostname: Option<&'a str>,
+    /// The service's environment, as `NAME=value`.
+    pub environment: &'a [String],
+}
+
+impl TemplateValues<'_> {
+    /// Replaces the placeholders in `text`.
+    pub fn expand(&self, text: &str) -> String {
+        expand(text, |placeholder| match placeholder {
+            TemplatePlaceholder::Name("Service.ID") => self.service_id.map(|id| id.to_string()),
+            TemplatePlaceholder::Name("Service.Name") => Some(self.service_name.to_owned()),
+            TemplatePlaceholder::Name("Node.ID") => self.node_id.map(|id| id.to_string()),
+            TemplatePlaceholder::Name("Node.Hostname") => self.node_hostname.map(str::to_owned),
+            TemplatePlaceholder::Name("Task.ID") => self.task_id.map(|id| id.to_string()),
+            TemplatePlaceholder::Name("Task.Name") => Some(format!("{}.{}", self.service_name, self.slot)),
+            TemplatePlaceholder::Name("Task.Slot") => Some(self.slot.to_string()),
+            TemplatePlaceholder::Name(_) => None,
+            TemplatePlaceholder::Variable(name) => {
+                let mut entries = self.environment.iter();
+                let value = entries.find_map(|entry| entry.strip_prefix(name)?.strip_prefix('='));
+                Some(value.unwrap_or_default().to_owned())
+            }
+        })
+    }
+}
+
 /// A parsed placeholder.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum TemplatePlaceholder<'a> {
+enum TemplatePlaceholder<'a> {
     /// An entry of [`NAMES`], without the leading dot and the braces.
     Name(&'a str),
     /// An environment variable of the task.
@@ -28,7 +63,7 @@ const MAX_EXPANDED_BYTES: usize = 2 * limits::MAX_CONFIG_BYTES;
 
 /// Replaces each placeholder with the result of `value`. Unknown placeholders and those without a value are
 /// left unchanged.
-pub fn expand(text: &str, value: impl Fn(TemplatePlaceholder<'_>) -> Option<String>) -> String {
+fn expand(text: &str, value: impl Fn(TemplatePlaceholder<'_>) -> Option<String>) -> String {
     let mut filled = String::with_capacity(text.len());
     let mut rest = text;
     while let Some((before, written, after)) = split_at_placeholder(rest) {

@@ -4,6 +4,7 @@ pub mod assignment;
 pub mod assignments;
 pub(crate) mod exec;
 pub mod health;
+mod names;
 pub mod plan;
 pub mod records;
 pub mod reporter;

@@ -6,6 +6,7 @@ pub(crate) mod difference;
 mod docker_flags;
 pub(crate) mod file_refs;
 pub(crate) mod logs;
+mod names;
 mod rebalance;
 mod settings;
 mod spec;

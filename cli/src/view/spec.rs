@@ -2,7 +2,7 @@
 
 use bulkhead_compose::value::file::SECRETS_DIR;
 use bulkhead_compose::value::quantity::millis_or_never_text;
-use bulkhead_compose::value::service::egress_text;
+use bulkhead_compose::value::service::{egress_text, extra_host_text};
 use bulkhead_proto::constraint;
 use bulkhead_proto::wire::{
     ConfigReference, FileOwner, HealthCheck, PublishMode, PublishedPort, Schedule, SecretReference,
@@ -53,6 +53,7 @@ pub(crate) fn spec_json(spec: &ServiceSpec) -> Value {
             "working_dir": spec.working_dir,
             "stop_signal": nonzero(spec.stop_signal),
             "init": spec.init,
+            "groups": spec.groups,
             "ulimits": list(&spec.ulimits, |ulimit| json!({ "name": ulimit.name, "soft": bound(ulimit.soft), "hard": bound(ulimit.hard) })),
             "sysctls": spec.sysctls.iter().map(|sysctl| (&*sysctl.name, &*sysctl.value)).collect::<Value>(),
             "shm_bytes": nonzero(spec.shm_bytes),
@@ -96,6 +97,14 @@ pub(crate) fn spec_json(spec: &ServiceSpec) -> Value {
         "rollback": spec.rollback.map(update_json),
         "depends_on": list(&spec.depends_on, |dependency| dependency.service.clone()),
         "stop_grace_ms": spec.stop_grace_ms,
+    });
+    all["names"] = json!({
+        "hostname": spec.hostname,
+        "domainname": spec.domainname,
+        "extra_hosts": list(&spec.extra_hosts, extra_host_text),
+        "dns": spec.dns,
+        "dns_search": spec.dns_search,
+        "dns_options": spec.dns_options,
     });
     for (key, value) in second_half.as_object().into_iter().flatten() {
         all[key] = value.clone();

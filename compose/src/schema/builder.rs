@@ -18,6 +18,7 @@ pub(crate) struct ServiceBuilder {
     pub(crate) spec: ServiceSpec,
     pub(crate) labels: model::StringMap,
     pub(crate) sysctls: model::StringMap,
+    pub(crate) container_name: String,
     /// The environment variables. If a name occurs twice, the later variable wins.
     pub(crate) environment: Vec<KeyValueEntry>,
     /// The `stack config` output for all mounts.

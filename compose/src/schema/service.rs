@@ -12,13 +12,11 @@ use crate::json::without_empty;
 use crate::model::ServiceDefinition;
 use crate::schema::builder::ServiceBuilder;
 use crate::schema::deploy::DEPLOY;
-use crate::schema::field::SchemaField::{
-    Bool, DefaultedTime, DisplayOnly, Number, Pairs, Size, Text, Texts, Time,
-};
+use crate::schema::field::SchemaField::{Bool, DefaultedTime, Number, Pairs, Size, Text, Texts, Time};
 use crate::schema::host_access::{DEVICE_NOTE, GPU_HINT, GRANT_DEVICE, report_host_network};
 use crate::schema::key::{SchemaKey, exported};
 use crate::schema::reader::StackFileReader;
-use crate::schema::{environment, mount, port};
+use crate::schema::{environment, mount, names, port};
 use crate::syntax::yaml::YamlNode;
 use crate::value::keyword::RESTART_CONDITION;
 use crate::value::mount::ServiceMount;
@@ -27,7 +25,6 @@ use crate::value::quantity::nonzero;
 use crate::value::service as value;
 
 const NODE_MANAGED_NOTE: &str = "managed by the node";
-const DNS_NOTE: &str = "the cluster resolves DNS names";
 
 /// The default capabilities of root in a task. Stack files often set `cap_drop: [ALL]` and then add some of
 /// these capabilities back.
@@ -95,13 +92,13 @@ pub(crate) const SERVICE: &[SchemaKey<ServiceBuilder>] = &[
     })
     .export(|object| exported(HEALTH, object.spec.health.get_or_insert_default())),
     SchemaKey::field("user", Text(|object| &mut object.spec.user)),
-    SchemaKey::field(
-        "group_add",
-        DisplayOnly(|reader, node| reader.plain_texts(node).into()),
-    )
-    .not_implemented("name the group in user, as USER:GROUP"),
-    SchemaKey::field("hostname", DisplayOnly(|reader, node| reader.text(node).into()))
-        .not_implemented("a task's host name comes from its service and slot"),
+    SchemaKey::field("group_add", Texts(|object| &mut object.spec.groups)),
+    SchemaKey::<ServiceBuilder>::field("hostname", Text(|object| &mut object.spec.hostname))
+        .note("placeholders such as {{.Task.Slot}} are expanded; other services resolve it; the default is STACK-SERVICE-SLOT"),
+    SchemaKey::field("domainname", Text(|object| &mut object.spec.domainname)),
+    SchemaKey::<ServiceBuilder>::field("container_name", Text(|object| &mut object.container_name))
+        .note("a DNS alias in all networks of the service; commands still name a task NAME.SLOT"),
+    SchemaKey::custom("links", names::links).note("DNS aliases for this service only; the services must share a network"),
     SchemaKey::field("working_dir", Text(|object| &mut object.spec.working_dir)),
     SchemaKey::field("init", Bool(|object| &mut object.spec.init)),
     SchemaKey::<ServiceBuilder>::field(
@@ -126,13 +123,13 @@ pub(crate) const SERVICE: &[SchemaKey<ServiceBuilder>] = &[
     SchemaKey::custom("ulimits", ulimits).export(|object| ulimits_json(&object.spec.ulimits)),
     SchemaKey::<ServiceBuilder>::field("sysctls", Pairs(|object| &mut object.sysctls))
         .note("namespaced parameters only"),
-    SchemaKey::field("dns", DisplayOnly(|reader, node| reader.plain_texts(node).into()))
-        .not_implemented(DNS_NOTE),
-    SchemaKey::field(
-        "extra_hosts",
-        DisplayOnly(|reader, node| json!(reader.plain_pairs(node))),
-    )
-    .not_implemented(DNS_NOTE),
+    SchemaKey::<ServiceBuilder>::field("dns", Texts(|object| &mut object.spec.dns))
+        .note("the DNS servers for external names; x-egress must allow their port 53"),
+    SchemaKey::field("dns_search", Texts(|object| &mut object.spec.dns_search)),
+    SchemaKey::field("dns_opt", Texts(|object| &mut object.spec.dns_options)),
+    SchemaKey::custom("extra_hosts", names::extra_hosts)
+        .note("entries of /etc/hosts; x-egress must allow their addresses")
+        .export(|object| object.spec.extra_hosts.iter().map(value::extra_host_text).collect()),
     SchemaKey::unread("extends"),
     SchemaKey::unread("profiles").note("a service with a profile is skipped unless --profile enables it"),
     SchemaKey::unread("build").note("images are built elsewhere; has no effect if 'image' is set"),
@@ -191,17 +188,14 @@ pub(crate) const SERVICE: &[SchemaKey<ServiceBuilder>] = &[
         }
     })
     .denied(""),
-    SchemaKey::unread("container_name").ignored_with_warning("tasks are named after their service: NAME.1"),
-    SchemaKey::unread("links external_links")
+    SchemaKey::unread("external_links")
         .ignored_with_warning("services in the same network find each other by name"),
     SchemaKey::unread("expose")
         .ignored_with_warning("services in the same network can reach all of each other's ports"),
     SchemaKey::unread("logging")
         .ignored_with_warning("use 'bulkhead service logs'; logs are limited in size"),
     SchemaKey::unread("develop").ignored_with_warning("it only applies to development machines"),
-    SchemaKey::unread("domainname").ignored_with_warning("DNS names come from the service names"),
     SchemaKey::unread("mac_address").ignored_with_warning("a task has no network interface of its own"),
-    SchemaKey::unread("dns_search dns_opt").ignored_with_warning("names are resolved exactly as written"),
     SchemaKey::unread("oom_kill_disable")
         .ignored_with_warning("a task that exceeds its memory limit is killed"),
     SchemaKey::unread("cpu_shares")
@@ -452,7 +446,7 @@ fn depends_on(reader: &mut StackFileReader<'_>, node: &YamlNode, to: &mut Servic
             Some("service_completed_successfully") => ("completed", DependencyState::Completed),
             // A task counts as running once its health check passed.
             Some("service_healthy") => ("healthy", DependencyState::Unspecified),
-            _ => ("started", DependencyState::Unspecified),
+            _ => ("started", DependencyState::Started),
         };
         let service = name.to_string();
         let state = state.into();
@@ -529,6 +523,7 @@ impl ServiceBuilder {
                 ..NetworkMember::default()
             });
         }
+        names::finish(reader, &mut spec, name, &self.container_name);
         spec.health.take_if(|health| *health == HealthCheck::default());
         for dropped in &mut spec.capabilities_dropped {
             *dropped = value::capability_name(dropped);

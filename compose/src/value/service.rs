@@ -1,12 +1,13 @@
 //! Defaults and parsers for the settings of a service.
 
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 
 use bulkhead_proto::egress::{Egress, EgressError};
-use bulkhead_proto::limits;
 use bulkhead_proto::wire::{
     self, Constraint, Label, RestartCondition, RestartPolicy, ServiceSpec, UpdatePolicy,
 };
+use bulkhead_proto::{dns, limits};
 
 use crate::error::ComposeError;
 use crate::value::quantity::in_millis;
@@ -107,6 +108,24 @@ pub fn egress(text: &str) -> Result<wire::Egress, String> {
 /// Formats an egress destination in the syntax that [`egress`] parses.
 pub fn egress_text(destination: &wire::Egress) -> String {
     Egress::try_from(destination).map_or_else(|_| destination.host.clone(), |parsed| parsed.to_string())
+}
+
+/// Parses an entry of `/etc/hosts` in Docker's syntax: `NAME:ADDRESS` or `NAME=ADDRESS`.
+pub fn extra_host(text: &str) -> Result<wire::ExtraHost, &'static str> {
+    const HELP: &str = "write NAME:ADDRESS, like db.example.com:192.0.2.1";
+    let (name, address) = text.split_once(['=', ':']).ok_or(HELP)?;
+    let address = address.trim().trim_start_matches('[').trim_end_matches(']');
+    let is_address = address == dns::HOST_GATEWAY || address.parse::<IpAddr>().is_ok();
+    let host = wire::ExtraHost {
+        name: name.trim().to_owned(),
+        address: address.to_owned(),
+    };
+    is_address.then_some(host).ok_or(HELP)
+}
+
+/// Formats an entry of `/etc/hosts` in the syntax that [`extra_host`] parses.
+pub fn extra_host_text(host: &wire::ExtraHost) -> String {
+    format!("{}={}", host.name, host.address)
 }
 
 #[cfg(test)]

@@ -95,6 +95,9 @@ pub(crate) struct ContainerSpec {
     pub(crate) user: Value,
     pub(crate) groups: Value,
     pub(crate) hostname: Value,
+    /// Lines of `/etc/hosts`: an address, followed by names.
+    #[serde(deserialize_with = "lenient::or_default")]
+    pub(crate) hosts: Vec<String>,
     pub(crate) init: Value,
     pub(crate) read_only: Value,
     pub(crate) stop_signal: Value,
@@ -120,11 +123,13 @@ pub(crate) struct ContainerSpec {
     pub(crate) configs: Vec<ConfigReference>,
 }
 
-/// The DNS servers of a container.
+/// The resolver settings of a container.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
 pub(crate) struct DnsConfig {
     pub(crate) nameservers: Value,
+    pub(crate) search: Value,
+    pub(crate) options: Value,
 }
 
 /// A resource limit of a container's processes.

@@ -82,6 +82,9 @@ pub(super) fn to_compose_file(
         "stop_signal": container.stop_signal,
         "stop_grace_period": duration(container.stop_grace_period),
         "dns": container.dns_config.nameservers,
+        "dns_search": container.dns_config.search,
+        "dns_opt": container.dns_config.options,
+        "extra_hosts": container.hosts.iter().flat_map(|line| extra_hosts(line)).collect::<Value>(),
         "sysctls": container.sysctls,
         "cap_add": container.capability_add,
         "cap_drop": container.capability_drop,
@@ -104,6 +107,13 @@ pub(super) fn to_compose_file(
         "configs": declared.configs,
         "networks": declared.networks,
     })))
+}
+
+/// Converts a line of `/etc/hosts` to entries of `extra_hosts`.
+fn extra_hosts(line: &str) -> impl Iterator<Item = String> {
+    let mut words = line.split_whitespace();
+    let address = words.next().unwrap_or_default();
+    words.map(move |name| format!("{name}={address}"))
 }
 
 /// Removes the digest from an image reference that also has a tag. The cluster pins the tag to a digest itself.

@@ -7,7 +7,7 @@ use bulkhead_proto::{constraint, wire};
 
 use super::{NANOS_PER_MILLI, generic_resources, id, labels};
 use crate::response::{
-    ConfigReference, ContainerSpec, EmptyJsonObject, EndpointPortConfig, EndpointSpec, FileTarget,
+    ConfigReference, ContainerSpec, DnsConfig, EmptyJsonObject, EndpointPortConfig, EndpointSpec, FileTarget,
     HealthConfig, Mount, NetworkAttachmentConfig, Placement, PlacementPreference, ReplicatedService,
     ResourceRequirements, Resources, RestartPolicy, SecretReference, ServiceMode, ServiceSpec, SpreadOver,
     TaskSpec, TmpfsOptions, Ulimit, UpdateConfig,
@@ -44,6 +44,12 @@ pub(super) fn service_spec(spec: &wire::ServiceSpec) -> ServiceSpec {
         configs,
         ulimits,
         sysctls,
+        hostname,
+        extra_hosts,
+        dns,
+        dns_search,
+        dns_options,
+        groups,
         capabilities_added,
         capabilities_dropped,
         limit,
@@ -64,6 +70,7 @@ pub(super) fn service_spec(spec: &wire::ServiceSpec) -> ServiceSpec {
         // Docker has similar settings, but these are not reported.
         platform: _,
         shm_bytes: _,
+        domainname: _,
         host_network: _,
         // Docker has no equivalent.
         sandbox: _,
@@ -83,6 +90,11 @@ pub(super) fn service_spec(spec: &wire::ServiceSpec) -> ServiceSpec {
         .map(volume_mount)
         .chain(tmpfs.iter().map(tmpfs_mount))
         .chain(bind_mounts.iter().map(bind_mount));
+    let dns_config = DnsConfig {
+        nameservers: dns.clone(),
+        search: dns_search.clone(),
+        options: dns_options.clone(),
+    };
     let container_spec = ContainerSpec {
         image: image_name.clone(),
         labels: labels(&[], stack),
@@ -91,6 +103,13 @@ pub(super) fn service_spec(spec: &wire::ServiceSpec) -> ServiceSpec {
         env: environment.clone(),
         dir: working_dir.clone(),
         user: user.clone(),
+        groups: groups.clone(),
+        hostname: hostname.clone(),
+        hosts: extra_hosts
+            .iter()
+            .map(|wire::ExtraHost { name, address }| format!("{address} {name}"))
+            .collect(),
+        dns_config: (dns_config != DnsConfig::default()).then_some(dns_config),
         init: *init,
         stop_grace_period: stop_grace_ms * NANOS_PER_MILLI,
         mounts: mounts.collect(),
@@ -312,6 +331,8 @@ fn network_attachment(network: &wire::NetworkMember) -> NetworkAttachmentConfig 
         aliases,
         // Docker refers to the network by ID.
         name: _,
+        // Docker has no equivalent.
+        optional: _,
     } = network;
     NetworkAttachmentConfig {
         target: id(network_id),

@@ -6,6 +6,8 @@
 //! spec records what was requested. Errors never contain the values of environment variables, which may be
 //! misplaced secrets.
 
+mod names;
+
 use std::collections::BTreeSet;
 use std::fmt;
 use std::net::IpAddr;
@@ -95,6 +97,7 @@ pub fn validate_spec(spec: &ServiceSpec) -> Result<(), Vec<FieldError>> {
     check.check_arguments("arguments", &spec.arguments);
     check.check_environment(&spec.environment);
     check.check_user(&spec.user);
+    check.check_groups(&spec.groups);
     check.check_enum::<wire::Sandbox>("sandbox", spec.sandbox);
     let mounted = check.check_mounts(spec);
     check.check_host_network(spec);
@@ -102,6 +105,7 @@ pub fn validate_spec(spec: &ServiceSpec) -> Result<(), Vec<FieldError>> {
     check.check_ports(&spec.ports);
     check.check_upstreams(spec);
     check.check_networks(spec);
+    check.check_names(spec);
     check.check_policy(spec);
     check.check_egress(spec);
     check.check_constraints(spec);
@@ -286,14 +290,18 @@ impl FieldValidator {
 
     /// Checks `user` or `user:group`. Each part is a numeric id or a name defined in the image.
     fn check_user(&mut self, user: &str) {
-        let is_good = |part: &str| {
-            let digits = part.bytes().all(|b| b.is_ascii_digit());
-            is_word(part, limits::MAX_NAME_CHARS)
-                && (!digits || part.parse::<u32>().is_ok_and(|id| id <= limits::MAX_USER_ID))
-        };
-        if !user.is_empty() && !user.splitn(2, ':').all(is_good) {
+        if !user.is_empty() && !user.splitn(2, ':').all(is_account) {
             let hint = "use USER or USER:GROUP, each a name defined in the image or an id from 0 to 65534";
             self.add("user", format!("{} is not a valid user", quoted(user)), hint);
+        }
+    }
+
+    fn check_groups(&mut self, groups: &[String]) {
+        for (field, group) in self.checked_entries("groups", groups, MAX_LIST_ENTRIES) {
+            if !is_account(group) {
+                let hint = "use a name defined in the image, or an id from 0 to 65534";
+                self.add(&field, format!("{} is not a valid group", quoted(group)), hint);
+            }
         }
     }
 
@@ -454,17 +462,7 @@ impl FieldValidator {
 
     /// Checks the service's upstreams and allowed clients. Those services need not exist yet.
     fn check_upstreams(&mut self, spec: &ServiceSpec) {
-        let aliases = spec
-            .upstreams
-            .iter()
-            .map(|upstream| &upstream.alias)
-            .filter(|alias| !alias.is_empty());
-        let called: Vec<_> = spec
-            .upstreams
-            .iter()
-            .map(|upstream| &upstream.service)
-            .chain(aliases)
-            .collect();
+        let called: Vec<_> = spec.upstreams.iter().map(|upstream| &upstream.service).collect();
         for (field, names) in [
             ("upstreams", called),
             ("allow_from", spec.allow_from.iter().collect()),
@@ -476,7 +474,14 @@ impl FieldValidator {
         let mut known = BTreeSet::new();
         for (field, call) in with_field_paths("upstreams", &spec.upstreams) {
             self.at_most(&field, call.port, u16::MAX.into());
-            self.check_unique(known.insert((&call.service, call.port)), &field, &call.service);
+            self.check_unique(
+                known.insert((&call.service, call.port, &call.alias)),
+                &field,
+                &call.service,
+            );
+            if !call.alias.is_empty() {
+                self.check_alias(&field, &call.alias);
+            }
             let conflicts = |other: &wire::Upstream| {
                 other.service == call.alias || (other.alias == call.alias && other.service != call.service)
             };
@@ -498,12 +503,7 @@ impl FieldValidator {
             self.check_name(&field, &network.name);
             self.check_unique(known.insert(&network.name), &field, &network.name);
             for alias in &network.aliases {
-                let is_lower = !alias.contains(|c: char| c.is_ascii_uppercase());
-                if !is_word(alias, limits::MAX_NAME_CHARS) || !is_lower || alias.split('.').any(str::is_empty)
-                {
-                    let problem = format!("{} is not a valid alias", quoted(alias));
-                    self.add(&field, problem, "use a-z, 0-9, '-', '_' and '.'");
-                }
+                self.check_alias(&field, alias);
             }
         }
         for (field, dependency) in with_field_paths("depends_on", &spec.depends_on) {
@@ -743,6 +743,13 @@ fn with_field_paths<'a, T>(field: &'a str, list: &'a [T]) -> impl Iterator<Item 
 /// Returns whether `text` consists of 1 to `max_len` letters, digits, '.', '_' and '-'.
 fn is_word(text: &str, max_len: usize) -> bool {
     (1..=max_len).contains(&text.len()) && is_alphanumeric_or(text, "._-")
+}
+
+/// Returns whether `text` is the name or the numeric id of a user or group.
+fn is_account(text: &str) -> bool {
+    let is_number = text.bytes().all(|b| b.is_ascii_digit());
+    is_word(text, limits::MAX_NAME_CHARS)
+        && (!is_number || text.parse::<u32>().is_ok_and(|id| id <= limits::MAX_USER_ID))
 }
 
 /// Returns whether `path` can be used safely in an HTTP request line.

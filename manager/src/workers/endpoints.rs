@@ -3,13 +3,12 @@
 //! The upstream service decides which clients may connect to it. A node learns a service's endpoints only if
 //! one of its tasks declares that upstream and is allowed by it, so the nodes to notify of a change can be
 //! derived from the upstream alone. Services that share a network may connect to each other without declaring
-//! anything.
+//! anything, and so may the replicas of a service that is in a network.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 
 use bulkhead_identity::x509::workload::WorkloadPath;
-use bulkhead_proto::egress::Host;
 use bulkhead_proto::wire::{
     AccessPolicy, Kind, NetworkMember, Node, Service, ServiceAliases, ServiceEndpoints, ServiceSpec, Task,
     TaskEndpoint, TaskKey, TaskState, UpstreamCheck, UpstreamServices,
@@ -17,7 +16,7 @@ use bulkhead_proto::wire::{
 use bulkhead_proto::{NodeId, TaskId, limits, policy};
 use bulkhead_raft::state::{Key, ObjectDifference, State, StateObject as _, current_spec};
 
-use super::{host_ports, ownership};
+use super::{dns_names, host_ports, ownership};
 use crate::queries;
 
 /// Maximum number of tasks to scan for a service's endpoints. Larger than the endpoint limit, because most
@@ -49,7 +48,7 @@ pub(crate) fn services_for_node(state: &State, node: NodeId) -> UpstreamServices
         };
         if has_inbound_rules(local) {
             let entry = services.entry(&local.name).or_insert_with(|| empty_entry(local));
-            let members = network_peers(state, local).map(|(_, spec)| &spec.name);
+            let members = network_members(state, local).map(|(_, spec)| &spec.name);
             let members = members.filter(|name| !local.allow_from.contains(name));
             entry.allow_from = local.allow_from.iter().chain(members).cloned().collect();
             entry.policy.clone_from(&local.policy);
@@ -60,7 +59,10 @@ pub(crate) fn services_for_node(state: &State, node: NodeId) -> UpstreamServices
             .filter_map(|upstream| service_by_name(state, &upstream.service));
         let declared = declared.filter(|(_, upstream_spec)| may_connect(local, upstream_spec));
         let declared = declared.map(|(upstream, upstream_spec)| (upstream, upstream_spec, Vec::new()));
-        for (upstream, upstream_spec, aliases) in declared.chain(peers_with_aliases(state, local)) {
+        let members: Vec<_> = network_members(state, local).collect();
+        let aliases = dns_names::aliases(local, &members).into_iter().zip(members);
+        let members = aliases.map(|(aliases, (member, member_spec))| (member, member_spec, aliases));
+        for (upstream, upstream_spec, aliases) in declared.chain(members) {
             let entry = services
                 .entry(&upstream_spec.name)
                 .or_insert_with(|| empty_entry(upstream_spec));
@@ -70,16 +72,17 @@ pub(crate) fn services_for_node(state: &State, node: NodeId) -> UpstreamServices
                     names: aliases,
                 });
             }
+            if entry.local_sources.is_empty() {
+                let tasks = reachable_tasks(state, upstream, &node);
+                entry.slots = dns_names::slots(state, upstream, upstream_spec, &tasks);
+                entry.tasks = tasks
+                    .iter()
+                    .filter_map(|task| task_endpoint(state, task))
+                    .collect();
+                entry.tasks.sort_unstable_by(|a, b| a.task_id.cmp(&b.task_id));
+            }
             if !entry.local_sources.contains(&local.name) {
                 entry.local_sources.push(local.name.clone());
-            }
-            if entry.tasks.is_empty() {
-                let mut tasks: Vec<_> = serving_tasks(state, upstream, node.as_bytes())
-                    .filter_map(|task| task_endpoint(state, task))
-                    .take(limits::MAX_UPSTREAM_ENDPOINTS)
-                    .collect();
-                tasks.sort_unstable_by(|a, b| a.task_id.cmp(&b.task_id));
-                entry.tasks = tasks;
             }
         }
     }
@@ -89,12 +92,14 @@ pub(crate) fn services_for_node(state: &State, node: NodeId) -> UpstreamServices
     }
 }
 
-/// The fields of a service's spec that decide which clients may connect to the service.
+/// The fields of a service's spec that decide which clients may connect to the service, and by which names.
 #[derive(PartialEq)]
 struct InboundRules<'a> {
     allow_from: &'a [String],
     policy: Option<&'a AccessPolicy>,
     networks: &'a [NetworkMember],
+    /// The replica count, host name and domain name, from which the names of the slots are derived.
+    slots: (u32, &'a str, &'a str),
 }
 
 impl<'a> InboundRules<'a> {
@@ -106,6 +111,9 @@ impl<'a> InboundRules<'a> {
             allow_from,
             policy,
             networks,
+            replicas,
+            hostname,
+            domainname,
             // These give the service's DNS names, and never change.
             name: _,
             stack: _,
@@ -116,7 +124,6 @@ impl<'a> InboundRules<'a> {
             workload_api: _,
             cluster_api: _,
             // Only the managers use these, to schedule and update tasks.
-            replicas: _,
             global: _,
             max_replicas_per_node: _,
             constraints: _,
@@ -155,6 +162,11 @@ impl<'a> InboundRules<'a> {
             init: _,
             ulimits: _,
             sysctls: _,
+            extra_hosts: _,
+            dns: _,
+            dns_search: _,
+            dns_options: _,
+            groups: _,
             shm_bytes: _,
             capabilities_added: _,
             capabilities_dropped: _,
@@ -168,6 +180,7 @@ impl<'a> InboundRules<'a> {
             allow_from,
             policy: policy.as_ref(),
             networks,
+            slots: (*replicas, hostname, domainname),
         }
     }
 }
@@ -178,6 +191,7 @@ fn has_inbound_rules(spec: &ServiceSpec) -> bool {
         allow_from,
         policy,
         networks,
+        slots: _,
     } = InboundRules::from_spec(spec);
     !allow_from.is_empty() || policy.is_some() || !networks.is_empty()
 }
@@ -186,17 +200,17 @@ fn may_connect(client: &ServiceSpec, upstream: &ServiceSpec) -> bool {
     policy::callers(upstream).any(|name| name == client.name) || share_network(client, upstream)
 }
 
-/// Returns the other services on the networks of `spec`, without duplicates.
-fn network_peers<'a>(
+/// Returns the services on the networks of `spec`, without duplicates. They include the service itself.
+fn network_members<'a>(
     state: &'a State,
     spec: &'a ServiceSpec,
 ) -> impl Iterator<Item = (&'a Service, &'a ServiceSpec)> {
     let networks = spec.networks.iter();
     let keys = networks.filter_map(|network| Key::parse(Kind::Network, &network.network_id));
     let services = keys.flat_map(|key| state.users::<Service>(key));
-    let others = services.filter_map(|service| Some((service, current_spec(service)?)));
-    let others: BTreeMap<&str, _> = others.map(|peer| (&*peer.1.name, peer)).collect();
-    others.into_values().filter(|(_, peer)| peer.name != spec.name)
+    let members = services.filter_map(|service| Some((service, current_spec(service)?)));
+    let members: BTreeMap<&str, _> = members.map(|member| (&*member.1.name, member)).collect();
+    members.into_values()
 }
 
 /// Returns whether two services share a network.
@@ -210,87 +224,6 @@ fn share_network(one: &ServiceSpec, other: &ServiceSpec) -> bool {
     })
 }
 
-/// Returns the services that share a network with `local`. Each comes with its additional DNS names, or with
-/// its full name if it has no others.
-///
-/// Each DNS name resolves to one service. An alias cannot shadow the name of another service or of the client
-/// itself. It also cannot shadow an egress destination or an upstream service that the client declares.
-fn peers_with_aliases<'a>(
-    state: &'a State,
-    local: &'a ServiceSpec,
-) -> impl Iterator<Item = (&'a Service, &'a ServiceSpec, Vec<String>)> {
-    let members: Vec<_> = network_peers(state, local).collect();
-    let hosts = local.egress.iter().filter_map(|egress| egress.host.parse().ok());
-    let hosts: Vec<Host> = hosts.filter(|host| *host != Host::Any).collect();
-    let mut names = dns_names(local, local);
-    names.retain(|(rank, _)| *rank != DnsNamePrecedence::Alias);
-    let is_reserved = |name: &str| {
-        let mut upstreams = local.upstreams.iter();
-        let is_egress = hosts.iter().any(|host| host.matches_name(name));
-        is_egress
-            || names.iter().any(|(_, reserved)| reserved == name)
-            || upstreams.any(|upstream| upstream.service == name || upstream.alias == name)
-    };
-    let mut owners: BTreeMap<String, (DnsNamePrecedence, usize)> = BTreeMap::new();
-    for (number, (_, peer)) in members.iter().enumerate() {
-        for (rank, name) in dns_names(local, peer) {
-            let owner = owners.entry(name).or_insert((rank, number));
-            *owner = (rank, number).min(*owner);
-        }
-    }
-    let mut known = vec![Vec::new(); members.len()];
-    for (name, (rank, number)) in owners {
-        if rank != DnsNamePrecedence::Full && !is_reserved(&name) {
-            known[number].push(name);
-        }
-    }
-    let both = members.into_iter().zip(known);
-    both.map(|((service, spec), names)| {
-        if names.is_empty() {
-            (service, spec, vec![spec.name.clone()])
-        } else {
-            (service, spec, names)
-        }
-    })
-}
-
-/// Precedence of a DNS name. If several services claim a name, the earliest variant wins.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum DnsNamePrecedence {
-    Full,
-    /// The name without the stack prefix, for a client in the same stack.
-    Short,
-    /// The name qualified with the stack, such as `db.shop`.
-    WithStack,
-    Alias,
-}
-
-/// Returns the DNS names under which `client` can reach a service on a shared network.
-fn dns_names(client: &ServiceSpec, upstream: &ServiceSpec) -> Vec<(DnsNamePrecedence, String)> {
-    let is_common = |network: &&NetworkMember| {
-        client
-            .networks
-            .iter()
-            .any(|member| member.network_id == network.network_id)
-    };
-    let common = upstream.networks.iter().filter(is_common);
-    let aliases = common.flat_map(|network| network.aliases.iter().cloned());
-    let stack = &upstream.stack;
-    let unprefixed = upstream.name.strip_prefix(&**stack);
-    let unprefixed = unprefixed.and_then(|rest| rest.strip_prefix('_'));
-    let short = unprefixed.filter(|_| client.stack == *stack).map(str::to_owned);
-    let with_stack = unprefixed.map(|name| format!("{name}.{stack}"));
-    let names = [
-        (DnsNamePrecedence::Full, Some(upstream.name.clone())),
-        (DnsNamePrecedence::Short, short),
-        (DnsNamePrecedence::WithStack, with_stack),
-    ];
-    let names = names.into_iter().filter_map(|(rank, name)| Some((rank, name?)));
-    names
-        .chain(aliases.map(|alias| (DnsNamePrecedence::Alias, alias)))
-        .collect()
-}
-
 fn empty_entry(spec: &ServiceSpec) -> ServiceEndpoints {
     ServiceEndpoints {
         name: spec.name.clone(),
@@ -299,6 +232,8 @@ fn empty_entry(spec: &ServiceSpec) -> ServiceEndpoints {
         tasks: Vec::new(),
         local_sources: Vec::new(),
         aliases: Vec::new(),
+        stack: spec.stack.clone(),
+        slots: Vec::new(),
     }
 }
 
@@ -307,20 +242,32 @@ fn service_by_name<'a>(state: &'a State, name: &str) -> Option<(&'a Service, &'a
     Some((service, current_spec(service)?))
 }
 
-/// Returns the serving tasks of a service in id order, starting at the id `from` and wrapping around. The
-/// list for one node starts at that node's id. Ids are random, so different nodes get different subsets of a
-/// large service.
-pub(crate) fn serving_tasks<'a>(
-    state: &'a State,
-    service: &'a Service,
-    from: &'a [u8],
-) -> impl Iterator<Item = &'a Task> {
+/// Returns the tasks of a service to which a node's tasks may connect: the serving ones, followed by the starting
+/// ones. The members of a quorum must reach each other before any of them is healthy.
+fn reachable_tasks<'a>(state: &'a State, service: &'a Service, node: &'a NodeId) -> Vec<&'a Task> {
+    let scan = || scan_tasks(state, service, node.as_bytes());
+    let serving = scan().filter(|task| task.is_serving());
+    let starting = scan().filter(|task| task.is_starting());
+    serving
+        .chain(starting)
+        .take(limits::MAX_UPSTREAM_ENDPOINTS)
+        .collect()
+}
+
+/// Returns the serving tasks of a service in id order.
+pub(crate) fn serving_tasks<'a>(state: &'a State, service: &'a Service) -> impl Iterator<Item = &'a Task> {
+    scan_tasks(state, service, &[]).filter(|task| task.is_serving())
+}
+
+/// Returns the tasks of a service in id order, starting at the id `from` and wrapping around. The list for one node
+/// starts at that node's id. Ids are random, so different nodes get different subsets of a large service.
+fn scan_tasks<'a>(state: &'a State, service: &'a Service, from: &'a [u8]) -> impl Iterator<Item = &'a Task> {
     let all = service.key().into_iter().flat_map(move |key| {
         let after = state.users_from::<Task>(key, from);
         let before = state.users::<Task>(key);
         after.chain(before.take_while(move |task| task.id[..] < *from))
     });
-    all.take(MAX_SCANNED_TASKS).filter(|task| task.is_serving())
+    all.take(MAX_SCANNED_TASKS)
 }
 
 /// Returns the task's endpoint, or `None` if its node's mesh address is not known yet.
@@ -330,6 +277,7 @@ pub(crate) fn task_endpoint(state: &State, task: &Task) -> Option<TaskEndpoint> 
         task_id: task.id.clone(),
         address: mesh_address(node)?.to_string(),
         suspect: node.is_silent(),
+        starting: task.is_starting(),
     })
 }
 
@@ -379,25 +327,30 @@ pub fn check_upstreams(state: &State, spec: &ServiceSpec) -> Vec<UpstreamCheck> 
         .upstreams
         .iter()
         .map(|upstream| verdict(&upstream.service, upstream.port));
-    let members = network_peers(state, spec).map(|(_, peer)| &peer.name);
+    let members = network_members(state, spec).map(|(_, peer)| &peer.name);
+    let members = members.filter(|name| **name != spec.name);
     let members = members.filter(|name| spec.upstreams.iter().all(|upstream| upstream.service != **name));
     declared.chain(members.map(|name| verdict(name, 0))).collect()
 }
 
-/// If the change is a task that started or stopped serving, returns the latest spec of its service.
-pub(crate) fn serving_changed<'a>(
+/// If the change is a task for which `predicate` has changed, returns the latest spec of its service.
+pub(crate) fn task_changed<'a>(
     state: &'a State,
     difference: &ObjectDifference<'_>,
+    predicate: fn(&Task) -> bool,
 ) -> Option<&'a ServiceSpec> {
     let (old, new) = difference.of::<Task>()?;
-    let changed = old.is_some_and(Task::is_serving) != new.is_some_and(Task::is_serving);
+    let changed = old.is_some_and(predicate) != new.is_some_and(predicate);
     queries::newest_spec_of(state, old.or(new).filter(|_| changed)?)
 }
 
 /// Returns the names of the services whose workers need new routing data or a new restart policy after a state change.
 /// If a service's endpoints or inbound rules change, the services that connect to it are included.
 pub(crate) fn affected_services<'a>(state: &'a State, difference: &ObjectDifference<'a>) -> Vec<&'a str> {
-    let mut upstreams = Vec::from_iter(serving_changed(state, difference));
+    let mut upstreams = Vec::from_iter(
+        task_changed(state, difference, Task::is_serving)
+            .or_else(|| task_changed(state, difference, Task::is_starting)),
+    );
     let mut new_restart_policy = None;
     if let Some((old, new)) = difference.of::<Node>() {
         let route = |node: &Node| (mesh_address(node), node.is_silent());
@@ -416,7 +369,7 @@ pub(crate) fn affected_services<'a>(state: &'a State, difference: &ObjectDiffere
     }
     let reachable = upstreams.into_iter().filter(|spec| has_inbound_rules(spec));
     let affected = |spec: &'a ServiceSpec| {
-        let members = network_peers(state, spec).map(|(_, peer)| &*peer.name);
+        let members = network_members(state, spec).map(|(_, peer)| &*peer.name);
         policy::callers(spec).chain([&*spec.name]).chain(members)
     };
     let restartable = new_restart_policy.map(|spec| &*spec.name);
@@ -554,7 +507,7 @@ mod tests {
         let state = fixture();
         assert_eq!(
             describe_services(&state, 1),
-            ["api from  here web at 10.0.0.2:7444"]
+            ["api from  here web at 10.0.0.2:7444,10.0.0.3:7444"]
         );
         let api = "api from web,admin here  at ";
         assert_eq!(describe_services(&state, 2), [api]);
@@ -626,9 +579,12 @@ mod tests {
         let expected = [
             "shop_web knows edge_proxy as proxy.edge at 1",
             "shop_web knows shop_db as db,db.shop,tables at 1",
+            "shop_web knows shop_web as web,web.shop at 1",
         ];
         assert_eq!(known(1), expected);
         let expected = [
+            "edge_proxy knows edge_proxy as db,proxy,proxy.edge,shop_db,web at 1",
+            "shop_db knows shop_db as db,db.shop,tables at 1",
             "shop_db knows shop_web as web,web.shop at 1",
             "edge_proxy knows shop_web as web.shop at 1",
         ];
@@ -643,6 +599,44 @@ mod tests {
             .map(|check| (check.service, check.ready_tasks))
             .collect();
         assert_eq!(checks, [("shop_web".to_owned(), 1)]);
+    }
+
+    #[test]
+    fn replicas_of_a_service_are_endpoints_for_each_other_only_if_it_is_in_a_network() {
+        let mut member = service(11, "etcd", &[], &[]);
+        member.versions[0].spec.as_mut().expect("one").networks = vec![NetworkMember {
+            network_id: vec![31; 16],
+            ..Default::default()
+        }];
+        let network = bulkhead_proto::wire::Network {
+            id: vec![31; 16],
+            name: "peers".into(),
+            ..Default::default()
+        };
+        let mut state = State::default();
+        let changes = vec![
+            create(network),
+            create(node(1)),
+            create(node(2)),
+            create(member),
+            create(service(12, "isolated", &[], &[])),
+            create(task(21, 11, 1, TaskState::Starting)),
+            create(task(22, 11, 2, TaskState::Running)),
+            create(task(23, 12, 1, TaskState::Running)),
+        ];
+        commit(&mut state, changes);
+        assert_eq!(
+            describe_services(&state, 1),
+            ["etcd from etcd here etcd at 10.0.0.1:7444,10.0.0.2:7444"]
+        );
+        let sent = services_for_node(&state, NodeId::from_bytes([1; 16]));
+        assert!(
+            sent.services[0]
+                .tasks
+                .iter()
+                .map(|task| task.starting)
+                .eq([true, false])
+        );
     }
 
     #[test]
@@ -696,6 +690,8 @@ mod tests {
             "open connections are allowed to finish"
         );
         assert_eq!(notified(vec![replace(stopping)]), nodes(&[1, 2, 3]));
+        let assigned = task(25, 12, 2, TaskState::Assigned);
+        assert_eq!(notified(vec![create(assigned)]), nodes(&[1, 2, 3]));
         assert_eq!(
             notified(vec![replace(service(12, "api", &[], &["admin"]))]),
             nodes(&[1, 2, 3])

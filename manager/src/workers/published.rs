@@ -11,13 +11,13 @@ use std::time::Duration;
 
 use bulkhead_proto::limits::MAX_UPSTREAM_ENDPOINTS;
 use bulkhead_proto::wire::{
-    Node, PublishMode, Published, PublishedPort, PublishedService, Service, ServiceSpec, TaskEndpoint,
+    Node, PublishMode, Published, PublishedPort, PublishedService, Service, ServiceSpec, Task, TaskEndpoint,
 };
 use bulkhead_raft::state::{ObjectDifference, State, current_spec};
 use prost::Message as _;
 use tokio::time::Instant;
 
-use super::endpoints::{mesh_address, node_ip, serving_changed, serving_tasks, task_endpoint};
+use super::endpoints::{mesh_address, node_ip, serving_tasks, task_changed, task_endpoint};
 
 /// Minimum time between two rebuilds of the list of published ports. Each worker session checks for a new list on every
 /// heartbeat.
@@ -123,6 +123,13 @@ impl<'a> PublishedPortSpecFields<'a> {
             init: _,
             ulimits: _,
             sysctls: _,
+            hostname: _,
+            domainname: _,
+            extra_hosts: _,
+            dns: _,
+            dns_search: _,
+            dns_options: _,
+            groups: _,
             shm_bytes: _,
             capabilities_added: _,
             capabilities_dropped: _,
@@ -170,8 +177,7 @@ fn build_list(state: &State) -> Published {
 /// old and new tasks can have different ports. At most `share` endpoints are returned.
 fn entries(state: &State, service: &Service, share: usize) -> impl Iterator<Item = PublishedService> {
     let mut tasks: BTreeMap<u64, Vec<TaskEndpoint>> = BTreeMap::new();
-    let ready =
-        serving_tasks(state, service, &[]).filter_map(|task| Some((task, task_endpoint(state, task)?)));
+    let ready = serving_tasks(state, service).filter_map(|task| Some((task, task_endpoint(state, task)?)));
     for (task, endpoint) in ready.take(share) {
         tasks.entry(task.spec_version).or_default().push(endpoint);
     }
@@ -206,13 +212,13 @@ fn affects_list(state: &State, difference: &ObjectDifference<'_>) -> bool {
         let [old, new] = [old, new].map(|service| service.and_then(current_spec));
         old.map(PublishedPortSpecFields::from_spec) != new.map(PublishedPortSpecFields::from_spec)
     } else {
-        serving_changed(state, difference).is_some_and(is_published)
+        task_changed(state, difference, Task::is_serving).is_some_and(is_published)
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use bulkhead_proto::wire::{DesiredState, Role, Task, TaskState, WorkerSession};
+    use bulkhead_proto::wire::{DesiredState, Role, TaskState, WorkerSession};
     use bulkhead_raft::state::{create, replace};
 
     use super::super::endpoints::testing::{commit, node, service, task};

@@ -77,7 +77,7 @@ fn look_up<const BYTES: usize>(name: &str, record: u8) -> std::io::Result<[u8; B
     query.extend([0, 0, record, 0, 1]);
     let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0))?;
     socket.set_read_timeout(Some(Duration::from_secs(2)))?;
-    socket.connect((Ipv4Addr::new(10, 64, 0, 1), 53))?;
+    socket.connect((Ipv4Addr::new(127, 0, 0, 11), 53))?;
     socket.send(&query)?;
     let mut response = [0; 512];
     let length = socket.recv(&mut response)?;

@@ -118,6 +118,41 @@ fn connections_between_services_require_permission_from_the_destination() {
     assert_eq!(cluster.pids("far"), before);
 }
 
+#[test]
+fn replicas_reach_each_other_by_host_name_before_they_are_healthy_and_after_replacement() {
+    if !may_run() {
+        return;
+    }
+    let cluster = TestCluster::up(1, 2);
+    cluster.pack("web:1");
+    cluster.ok("network create peers");
+    // A replica is healthy only if a request passes through both replicas.
+    cluster.ok(
+        "service create --name member --replicas 2 --replicas-max-per-node 1 --network peers --hostname m{{.Task.Slot}} \
+         --health-http 80/relay/m1:80/relay/m2:80/health --update-monitor 100ms web:1",
+    );
+    cluster.ok("service create -d --name web --publish 8080:80 --network peers web:1");
+    cluster.until_running("web", 1);
+    let check_names = || {
+        for (name, hostname) in [("m1", "m1"), ("m2", "m2"), ("member-2", "m2")] {
+            wait_for_response(
+                &cluster,
+                &format!("{name}:80/"),
+                &format!("hello from {hostname}"),
+            );
+        }
+    };
+    check_names();
+    let address = call(&cluster, "m1:80/call/m2:80/caller");
+    assert_eq!(call(&cluster, &format!("{address}:80/")), "hello from m1");
+
+    let before = cluster.pids("member");
+    cluster.ok("service restart member");
+    assert_ne!(cluster.pids("member"), before);
+    check_names();
+    assert_eq!(call(&cluster, &format!("{address}:80/")), "hello from m1");
+}
+
 /// Checks that each request is authorized by the policy of the destination service. The test calls the
 /// service `api` from two client services: `near` runs on the same node as `api`, and `far` runs on another
 /// node.

@@ -147,7 +147,7 @@ fn start_in_task(
             copy: spec.copy.as_ref(),
             report,
         };
-        command.run(&confine::resolve_user(&spec.process.user)?)
+        command.run(&confine::resolve_user(&spec.process)?)
     })?;
     confine::become_namespace_root()?;
     Ok((process, ours))

@@ -16,6 +16,7 @@ pub(crate) mod namespaces;
 pub(crate) mod network;
 pub(crate) mod options;
 pub(crate) mod process;
+pub(crate) mod resolver_files;
 pub(crate) mod seccomp;
 pub(crate) mod snapshot;
 pub(crate) mod sys;

@@ -2,7 +2,7 @@
 
 use crate::id_range::IDS_PER_TASK;
 use crate::sandbox::user::User;
-use crate::sandbox::{mounts, options};
+use crate::sandbox::{mounts, options, resolver_files};
 use crate::syntax::{is_clean_path, is_name};
 use bulkhead_launcher_protocol::message::{
     FileOwner, LauncherError, MAX_DESTINATIONS, Network, SecretFile, TaskSpec, WORKLOAD_API_PATH,
@@ -36,6 +36,7 @@ pub(crate) fn validate(spec: &TaskSpec) -> Result<(), LauncherError> {
     validate_command(spec)?;
     validate_mounts(spec)?;
     options::validate(&spec.options)?;
+    resolver_files::validate(&spec.options.resolver)?;
     require(
         spec.options.shm_bytes <= 1 << 36,
         "the size of /dev/shm exceeds 64 GiB",
@@ -81,7 +82,7 @@ fn validate_command(spec: &TaskSpec) -> Result<(), LauncherError> {
         "an environment variable is set twice",
     )?;
 
-    User::parse(&spec.user)?;
+    User::parse(&spec.user)?.with_groups(&spec.options.groups)?;
     require(
         spec.workdir.is_empty() || is_clean_path(&spec.workdir),
         "the working directory is not a normalized absolute path",
@@ -90,8 +91,10 @@ fn validate_command(spec: &TaskSpec) -> Result<(), LauncherError> {
         !is_within(&spec.workdir, "/proc"),
         "the working directory cannot be in /proc",
     )?;
-    let hostname = is_name(&spec.hostname, 63) && !spec.hostname.contains('_');
-    require(hostname, "the hostname must be 1 to 63 letters, digits, - or .")
+    require(
+        is_name(&spec.hostname, 63),
+        "the hostname must be 1 to 63 letters, digits, . _ or -",
+    )
 }
 
 /// Validates the mounts and the use of host resources.

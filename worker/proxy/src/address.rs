@@ -4,12 +4,13 @@
 use bulkhead_launcher_protocol::ipv6;
 use bulkhead_proto::TaskId;
 use bulkhead_proto::egress::SERVICE_NETWORK as TASKS_AND_SERVICES;
+use bulkhead_proto::slot::SlotKey;
 use sha2::{Digest as _, Sha256};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, SocketAddrV4};
 
-/// Address of the DNS server.
-pub const DNS_SERVER: Ipv4Addr = Ipv4Addr::new(10, 64, 0, 1);
+/// Address of the DNS server. It is the address of Docker's embedded DNS server, which configuration files often name.
+pub const DNS_SERVER: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 11);
 /// The first virtual IP address for tasks, and the first for services.
 const FIRST_TASK_ADDRESS: u32 = u32::from_be_bytes([10, 64, 0, 2]);
 const FIRST_SERVICE_ADDRESS: u32 = u32::from_be_bytes([10, 72, 0, 1]);
@@ -17,10 +18,15 @@ const FIRST_SERVICE_ADDRESS: u32 = u32::from_be_bytes([10, 72, 0, 1]);
 /// excludes a few reserved addresses at both ends of a range.
 const RANGE_SIZE: u32 = (1 << 19) - 8;
 
-/// Returns a task's virtual IP address. The services that the task connects to see it as the source address.
-/// Two tasks may have the same address.
+/// Returns a task's virtual IP address, which is that of its slot. The services that the task connects to see it as the
+/// source address.
 pub fn of_task(task: TaskId) -> Ipv4Addr {
-    Ipv4Addr::from_bits(FIRST_TASK_ADDRESS + hash_offset(task.as_bytes()))
+    of_slot(SlotKey::of_task(task))
+}
+
+/// Returns the virtual IP address of a slot. Slots of different services may have the same address.
+pub(crate) fn of_slot(key: SlotKey) -> Ipv4Addr {
+    Ipv4Addr::from_bits(FIRST_TASK_ADDRESS + key.0 % RANGE_SIZE)
 }
 
 /// Returns the virtual IP address for a DNS name that a task resolves. Within one task, no two names share an
@@ -52,7 +58,10 @@ pub(crate) fn of_names<'a>(names: impl Iterator<Item = &'a str>) -> BTreeMap<Str
 pub(crate) fn of_client(client: IpAddr) -> Option<IpAddr> {
     let client = client.to_canonical();
     let is_shown = match client {
-        IpAddr::V4(client) => client != Ipv4Addr::LOCALHOST && !TASKS_AND_SERVICES.matches_address(client),
+        IpAddr::V4(client) => {
+            ![Ipv4Addr::LOCALHOST, DNS_SERVER].contains(&client)
+                && !TASKS_AND_SERVICES.matches_address(client)
+        }
         // A link-local address is meaningless on another link.
         IpAddr::V6(address) => {
             !address.is_loopback() && !address.is_unicast_link_local() && ipv6::to_ipv4(client).is_none()

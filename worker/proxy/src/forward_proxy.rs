@@ -66,6 +66,11 @@ impl ForwardProxy {
         }
     }
 
+    /// Returns whether connections to a host go through the proxy.
+    pub(crate) fn applies_to(&self, host: &str) -> bool {
+        self.proxy_for(host).is_ok_and(|proxy| proxy.is_some())
+    }
+
     /// Connects through the proxy. Returns `None` if no proxy applies to the host.
     pub(crate) async fn connect(&self, host: &str, port: u16) -> io::Result<Option<TcpStream>> {
         match self.proxy_for(host)? {

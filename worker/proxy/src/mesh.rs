@@ -16,7 +16,7 @@ use crate::handover::HostListeners;
 use crate::identity::WorkloadIdentityStore;
 use crate::ingress::BindAddress;
 use crate::ipc::WorkerClient;
-use crate::routing_table::{RoutingTable, VirtualAddressTarget};
+use crate::routing_table::{RoutingTable, TargetReplicas, VirtualAddressTarget};
 use crate::stats::TrafficCounters;
 use bulkhead_launcher_client::{LauncherClient, launcher_task_id};
 use bulkhead_platform::sync::lock;
@@ -122,13 +122,13 @@ impl Mesh {
     }
 
     /// Returns the load balancer for a destination. For a service address, the balancer chooses among all
-    /// replicas. For a task address, that task is its only backend.
+    /// replicas. For a slot's address, the slot's task is its only backend.
     pub(crate) fn balancer(&self, target: &VirtualAddressTarget<'_>) -> Arc<Mutex<Balancer>> {
-        let Some(only) = target.backend else {
+        let TargetReplicas::Slot(backend) = target.replicas else {
             return self.service_balancer(target.service);
         };
         let mut balancer = Balancer::default();
-        balancer.set(&[only]);
+        balancer.set(backend.as_slice());
         Arc::new(Mutex::new(balancer))
     }
 

@@ -5,12 +5,12 @@
 mod cluster_host;
 mod discovery_api;
 mod egress;
+mod name_server;
 pub(crate) mod route;
 mod workload_api;
 
 use crate::address::{self, DNS_SERVER};
 use crate::balancer::Balancer;
-use crate::dns;
 use crate::handshake::{self, PendingClient};
 use crate::inbound::authorize::wait_for_table;
 use crate::inbound::connect::{self, ExternalClient};
@@ -24,8 +24,9 @@ use bulkhead_launcher_client::register;
 use bulkhead_platform::sync::lock;
 use bulkhead_proto::TaskId;
 use bulkhead_proto::port::HostPort;
-use cluster_host::{ClusterHosts, EgressRoute};
+use cluster_host::{ClusterHosts, EgressRoute, dns_servers};
 use egress::{EgressResolver, EgressTarget};
+use name_server::DnsLimits;
 use rustix::net::AddressFamily;
 use rustix::net::sockopt::socket_domain;
 use std::io;
@@ -34,9 +35,10 @@ use std::os::fd::OwnedFd;
 use std::sync::{Arc, Mutex};
 use tokio::net::TcpListener;
 use tokio::sync::Semaphore;
+use tokio::task::JoinSet;
 
 /// Socket address of the DNS server.
-const DNS: SocketAddrV4 = SocketAddrV4::new(DNS_SERVER, 53);
+const DNS: SocketAddrV4 = SocketAddrV4::new(DNS_SERVER, bulkhead_proto::dns::PORT);
 
 /// The way in which the proxy carries a connection or a UDP flow.
 enum Route {
@@ -51,6 +53,7 @@ pub(crate) struct LocalTask {
     pub(crate) id: TaskId,
     pub(crate) mesh: Arc<Mesh>,
     egress: EgressResolver,
+    dns_limits: DnsLimits,
     /// Limits the task's concurrent connections to the discovery API.
     discovery_permits: Arc<Semaphore>,
 }
@@ -61,6 +64,7 @@ impl LocalTask {
             id,
             mesh,
             egress: EgressResolver::default(),
+            dns_limits: DnsLimits::default(),
             discovery_permits: Arc::new(Semaphore::new(discovery_api::MAX_CONNECTIONS)),
         })
     }
@@ -94,6 +98,9 @@ impl LocalTask {
         let Some(routes) = table.local_tasks.get(&self.id) else {
             return client.refuse();
         };
+        if to == DNS {
+            return self.serve_dns_stream(client).await;
+        }
         if table.is_discovery_api(self.id, to) {
             return self.serve_discovery_api(client, to).await;
         }
@@ -193,7 +200,7 @@ impl LocalTask {
                 .filter(|bind| bind.port == port)
                 .collect(),
         };
-        let target = EgressTarget::resolve(host, port, &cluster).await?;
+        let target = EgressTarget::resolve(host, port, &cluster, dns_servers(table, routes)?).await?;
         let EgressRoute::Published(bind) = target.route else {
             return Ok(Route::Egress(target));
         };
@@ -224,6 +231,7 @@ impl LocalTask {
     async fn serve_datagrams(self: &Arc<Self>, socket: OwnedFd, raw: Arc<RawSockets>) -> io::Result<()> {
         let socket = register(socket)?;
         let mut flows = FlowTable::new();
+        let mut dns_queries = JoinSet::new();
         loop {
             let draining = &self.mesh.listeners.draining;
             let Some(ready) = draining.run_until_cancelled(socket.readable()).await else {
@@ -241,11 +249,7 @@ impl LocalTask {
             let raw = raw.clone();
             let send_reply = move |datagram: &[u8]| raw.send_udp(to, from, datagram);
             match address::ipv4_destination(to) {
-                Some(DNS) => {
-                    if let Some(response) = dns::handle_query(&datagram, has_v6, |name| self.resolve(name)) {
-                        send_reply(&response);
-                    }
-                }
+                Some(DNS) => self.serve_dns_datagram(&datagram, has_v6, &mut dns_queries, send_reply),
                 Some(target) => flows.dispatch((from, to), datagram, |received_datagrams| {
                     self.clone().route_flow(
                         SharedSocketClient {
@@ -258,18 +262,6 @@ impl LocalTask {
                 None => {}
             }
         }
-    }
-
-    /// Resolves a name for this task.
-    fn resolve(&self, name: &str) -> Vec<Ipv4Addr> {
-        let table = self.mesh.table();
-        let service = name.strip_prefix("tasks.");
-        let tasks = service
-            .map(|name| table.tasks_of(self.id, name))
-            .unwrap_or_default();
-        let task_routes = table.local_tasks.get(&self.id).filter(|_| tasks.is_empty());
-        let address = task_routes.and_then(|task_routes| self.egress.address(task_routes, name));
-        tasks.into_iter().chain(address).collect()
     }
 
     /// Routes one UDP flow that the task started.

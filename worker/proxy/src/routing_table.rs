@@ -1,19 +1,22 @@
 //! The routing table: the destinations that each local task may connect to, and the sources that may connect
 //! to it. Each update from the worker replaces the whole table.
 
+mod names;
+
 use crate::address;
 use crate::balancer::Backend;
 use bulkhead_identity::tls::ingress_cert::IngressCertificate;
 use bulkhead_launcher_protocol::message::{MAX_DESTINATIONS, NetworkDestination};
-use bulkhead_proto::TaskId;
 use bulkhead_proto::egress::{Egress, Host};
 use bulkhead_proto::mutants::{Bug, is_injected};
 use bulkhead_proto::policy::{self, InboundPolicy, PortAccess};
 use bulkhead_proto::port::HostPort;
+use bulkhead_proto::slot::SlotKey;
 use bulkhead_proto::wire::{
     HostPortGrant, PortCertificate, ProxyConfig, ProxyTask, PublishMode, ServiceAliases, ServiceEndpoints,
-    ServiceSpec, TaskEndpoint, Upstream, UpstreamServices,
+    ServiceSpec, SlotNames, TaskEndpoint, Upstream, UpstreamServices,
 };
+use bulkhead_proto::{TaskId, dns};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, SocketAddrV4};
@@ -23,27 +26,46 @@ pub const DISCOVERY_API: (&str, u16) = ("cluster.internal", 2375);
 
 /// The routing data for a service that either has tasks on this node, or that a task on this node connects
 /// to.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq)]
 pub struct ServiceRoutes {
     /// The service's inbound policy. Set only if it has tasks on this node.
     pub inbound_policy: InboundPolicy,
     /// The names of the services that have tasks on this node and may connect to this service.
     pub allowed_sources: BTreeSet<String>,
-    /// The service's ready tasks, with the mesh addresses of their nodes. Empty if no local task connects to it.
+    /// The service's ready and starting tasks, with the mesh addresses of their nodes. Empty if no local task connects to it.
     pub(crate) tasks: BTreeMap<TaskId, SocketAddr>,
     /// The tasks whose nodes are suspect or down.
     pub(crate) suspects: BTreeSet<TaskId>,
+    /// The tasks that have not passed their health check yet.
+    pub(crate) starting: BTreeSet<TaskId>,
+    /// The service's stack, or an empty string.
+    pub(crate) stack: String,
+    /// The names of the service's slots, by their virtual addresses.
+    pub(crate) slots: BTreeMap<Ipv4Addr, SlotNames>,
     /// The DNS aliases of this service, keyed by client service. A client service is listed if it has tasks
     /// on this node and shares a network with this service.
     pub(crate) aliases: BTreeMap<String, Vec<String>>,
 }
 
 impl ServiceRoutes {
-    /// Returns the tasks that get new connections. Tasks on suspect nodes get them only if there are no others.
+    /// Returns the tasks that get new connections to the service. Tasks on suspect nodes get them only if there are
+    /// no other healthy tasks, and starting tasks only if there is no healthy task at all.
     pub(crate) fn preferred_tasks(&self) -> impl Iterator<Item = (TaskId, SocketAddr)> {
-        let has_others = self.tasks.len() > self.suspects.len();
+        let best = self.tasks.keys().map(|task| self.rank(*task)).min();
         let tasks = self.tasks.iter().map(|(task, at)| (*task, *at));
-        tasks.filter(move |(task, _)| !(has_others && self.suspects.contains(task)))
+        tasks.filter(move |(task, _)| Some(self.rank(*task)) == best)
+    }
+
+    /// Returns the task of the slot that has this virtual address. During an update, a slot can have two tasks.
+    fn task_at(&self, slot_address: Ipv4Addr) -> Option<(TaskId, SocketAddr)> {
+        let tasks = self.tasks.iter().map(|(task, at)| (*task, *at));
+        let in_slot = tasks.filter(|(task, _)| address::of_task(*task) == slot_address);
+        in_slot.min_by_key(|(task, _)| self.rank(*task))
+    }
+
+    /// Returns the key by which tasks are ordered for new connections. The lowest is the best.
+    fn rank(&self, task: TaskId) -> (bool, bool) {
+        (self.starting.contains(&task), self.suspects.contains(&task))
     }
 }
 
@@ -61,13 +83,24 @@ pub fn parse_services(message: &UpstreamServices) -> Services {
             local_sources,
             tasks,
             aliases,
+            stack,
+            slots,
         } = service;
+        let starting = tasks.iter().filter(|endpoint| endpoint.starting);
         let routes = ServiceRoutes {
             inbound_policy: InboundPolicy::new(allow_from, policy.as_ref()),
             allowed_sources: local_sources.iter().cloned().collect(),
             tasks: parse_endpoints(tasks).map(|(task, at, _)| (task, at)).collect(),
             suspects: parse_endpoints(tasks)
                 .filter_map(|(task, _, suspect)| suspect.then_some(task))
+                .collect(),
+            starting: starting
+                .filter_map(|endpoint| endpoint.task_id[..].try_into().ok())
+                .collect(),
+            stack: stack.clone(),
+            slots: slots
+                .iter()
+                .map(|slot| (address::of_slot(SlotKey(slot.key)), slot.clone()))
                 .collect(),
             aliases: aliases
                 .iter()
@@ -88,6 +121,7 @@ pub(crate) fn parse_endpoints(
              task_id,
              address,
              suspect,
+             starting: _, // published ports never get such tasks, and `parse_services` reads this itself
          }| {
             let id = TaskId::try_from(task_id.as_slice()).ok()?;
             Some((id, address.parse().ok()?, *suspect))
@@ -119,6 +153,10 @@ pub struct TaskRoutes {
     /// The DNS names that are known when the task starts, with their virtual IP addresses. They name the
     /// services and external hosts that the task may connect to.
     pub names: BTreeMap<String, Ipv4Addr>,
+    /// The DNS names that the task resolves to its own address, the canonical one first.
+    pub(crate) own_names: Vec<String>,
+    /// The DNS servers for the task's external names. If there are none, the node's servers are used.
+    pub(crate) dns_servers: Vec<IpAddr>,
 }
 
 impl TaskRoutes {
@@ -132,6 +170,8 @@ impl TaskRoutes {
             egress,
             workload_api,
             cluster_api,
+            // `dns::external_servers` reads this.
+            dns: _,
             // The managers resolve these and send the result in `UpstreamServices`.
             name: _,
             stack: _,
@@ -179,6 +219,12 @@ impl TaskRoutes {
             init: _,
             ulimits: _,
             sysctls: _,
+            hostname: _,
+            domainname: _,
+            extra_hosts: _,
+            dns_search: _,
+            dns_options: _,
+            groups: _,
             shm_bytes: _,
             capabilities_added: _,
             capabilities_dropped: _,
@@ -209,6 +255,10 @@ impl TaskRoutes {
         TaskRoutes {
             service: service.to_owned(),
             names: address::of_names(names),
+            own_names: Vec::new(),
+            dns_servers: dns::external_servers(spec)
+                .filter(|server| dns::may_query(spec, *server))
+                .collect(),
             upstreams: all_upstreams,
             published: published.collect(),
             workload_api: *workload_api,
@@ -308,9 +358,15 @@ fn names_of(upstream: &Upstream) -> impl Iterator<Item = &str> {
 pub(crate) struct VirtualAddressTarget<'a> {
     /// The destination service.
     pub(crate) service: &'a str,
-    /// The destination task if the virtual address belongs to one task, or `None` if it belongs to the whole
-    /// service.
-    pub(crate) backend: Option<Backend>,
+    pub(crate) replicas: TargetReplicas,
+}
+
+/// The replicas of a service that a virtual address stands for.
+#[derive(Debug, PartialEq)]
+pub(crate) enum TargetReplicas {
+    All,
+    /// One slot, with its task if it has one.
+    Slot(Option<Backend>),
 }
 
 /// The routing table of this node.
@@ -353,6 +409,7 @@ impl RoutingTable {
                 service,
                 spec,
                 certificates,
+                own_names,
                 // Only the listeners of published ports use these.
                 ready: _,
                 stopping: _,
@@ -370,6 +427,7 @@ impl RoutingTable {
             };
             let task_routes = TaskRoutes {
                 ingress_certs: certificates.iter().filter_map(site).collect(),
+                own_names: own_names.clone(),
                 ..TaskRoutes::new(service, spec.as_ref()?, &services)
             };
             Some((task, task_routes))
@@ -431,23 +489,20 @@ impl RoutingTable {
     ) -> Option<VirtualAddressTarget<'_>> {
         let routes = self.local_tasks.get(&source)?;
         let on_port = |upstream: &&Upstream| upstream.port == 0 || upstream.port == u32::from(to.port());
-        routes.upstreams.iter().filter(on_port).find_map(|upstream| {
-            let service = &upstream.service;
+        let targets = routes.upstreams.iter().filter(on_port).filter_map(|upstream| {
             let peer = routes.allowed_upstream(upstream, &self.services)?;
-            if names_of(upstream).any(|name| routes.names[name] == *to.ip()) {
-                return Some(VirtualAddressTarget {
-                    service,
-                    backend: None,
-                });
-            }
-            let mut tasks = peer.tasks.iter();
-            let (task, at) = tasks.find(|(task, _)| address::of_task(**task) == *to.ip())?;
-            let only = Some(self.backend(*task, *at));
-            Some(VirtualAddressTarget {
-                service,
-                backend: only,
-            })
-        })
+            let replicas = if names_of(upstream).any(|name| routes.names[name] == *to.ip()) {
+                TargetReplicas::All
+            } else if peer.slots.contains_key(to.ip()) {
+                TargetReplicas::Slot(peer.task_at(*to.ip()).map(|(task, at)| self.backend(task, at)))
+            } else {
+                return None;
+            };
+            let service = &upstream.service;
+            Some(VirtualAddressTarget { service, replicas })
+        });
+        // The addresses of two slots can collide. The client's own stack then keeps its address.
+        targets.min_by_key(|target| self.is_foreign(routes, target.service))
     }
 
     /// Returns whether `to` is the discovery API and the task may use it.
@@ -458,17 +513,6 @@ impl RoutingTable {
             .filter(|routes| routes.has_discovery_access);
         task_routes
             .is_some_and(|routes| (routes.names[DISCOVERY_API.0], DISCOVERY_API.1) == (*to.ip(), to.port()))
-    }
-
-    /// Returns the IP addresses of the tasks of one service. `name` is the DNS name by which the task
-    /// `source` knows that service.
-    pub(crate) fn tasks_of(&self, source: TaskId, name: &str) -> Vec<Ipv4Addr> {
-        let task_routes = self.local_tasks.get(&source);
-        let peer = task_routes.and_then(|task_routes| {
-            task_routes.allowed_upstream(task_routes.upstream_named(name)?, &self.services)
-        });
-        let tasks = peer.into_iter().flat_map(ServiceRoutes::preferred_tasks);
-        tasks.map(|(task, _)| address::of_task(task)).collect()
     }
 
     /// Returns the backend through which this node reaches a task.
@@ -571,6 +615,10 @@ mod tests {
                 .map(|n| (task(n), ([10, 0, 0, n], 7_444).into()))
                 .into_iter()
                 .collect(),
+            slots: at
+                .map(|n| (address::of_task(task(n)), SlotNames::default()))
+                .into_iter()
+                .collect(),
             ..Default::default()
         };
         let upstream = |service: &str, port| Upstream {
@@ -638,6 +686,19 @@ mod tests {
     }
 
     #[test]
+    fn starting_task_gets_connections_to_its_service_only_if_no_task_is_healthy() {
+        for (starting, expected) in [(&[1][..], &[2][..]), (&[1, 2], &[1, 2])] {
+            let routes = ServiceRoutes {
+                tasks: [1, 2].map(|n| (task(n), ([10, 0, 0, n], 7_444).into())).into(),
+                starting: starting.iter().copied().map(task).collect(),
+                ..Default::default()
+            };
+            let preferred = routes.preferred_tasks().map(|(task, _)| task);
+            assert!(preferred.eq(expected.iter().copied().map(task)), "{starting:?}");
+        }
+    }
+
+    #[test]
     fn open_connection_stays_allowed_without_endpoints_but_not_without_permission() {
         let table = table();
         assert!(table.may_connect(task(1), "cache", 6_379), "it has no endpoints");
@@ -655,15 +716,16 @@ mod tests {
         };
         assert_eq!(peer("api", 8_080), Some("api"));
         assert_eq!(peer("backend", 8_080), Some("api"));
-        let task_address = SocketAddrV4::new(table.tasks_of(task(1), "backend")[0], 8_080);
+        let task_address = SocketAddrV4::new(address::of_task(task(2)), 8_080);
         let target = table
             .resolve_target(task(1), task_address)
             .expect("a task of api");
-        assert_eq!(
-            target.backend.map(|backend| (backend.task, backend.node_address)),
-            Some((task(2), None))
-        );
-        assert!(table.tasks_of(task(1), "db").is_empty(), "db does not allow web");
+        let backend = Backend {
+            task: task(2),
+            port: 0,
+            node_address: None,
+        };
+        assert_eq!(target.replicas, TargetReplicas::Slot(Some(backend)));
         assert_eq!(peer("cache", 11_211), Some("cache"));
         for (name, port) in [("api", 22), ("db", 5_432), ("nosuch", 80), ("a.org", 443)] {
             assert_eq!(peer(name, port), None, "{name}:{port}");

@@ -6,7 +6,7 @@ use bulkhead_launcher_protocol::message::{
 };
 use bulkhead_proto::ids::ParseIdError;
 use bulkhead_proto::wire::DesiredState;
-use bulkhead_proto::{Digest, ImageId, SecretId, ServiceId, TaskId, VolumeId, limits, wire};
+use bulkhead_proto::{Digest, ImageId, NodeId, SecretId, ServiceId, TaskId, VolumeId, limits, wire};
 
 /// A task that is assigned to this node.
 #[derive(Debug, Clone, PartialEq)]
@@ -17,6 +17,8 @@ pub struct Assignment {
     pub service: ServiceId,
     /// The service's name, for the task's host name and for messages.
     pub service_name: String,
+    /// The id of this node, for templates.
+    pub node: Option<NodeId>,
     /// The replica's slot number.
     pub slot: u32,
     /// The fencing token of this task assignment. If the node runs the same task with a different token, that
@@ -100,6 +102,7 @@ impl Assignment {
             egress,
             workload_api,
             cluster_api,
+            dns,
             // The managers resolve these and send the result in `UpstreamServices`.
             name: _,
             stack: _,
@@ -147,6 +150,12 @@ impl Assignment {
             init: _,
             ulimits: _,
             sysctls: _,
+            hostname: _,
+            domainname: _,
+            extra_hosts: _,
+            dns_search: _,
+            dns_options: _,
+            groups: _,
             shm_bytes: _,
             capabilities_added: _,
             capabilities_dropped: _,
@@ -162,6 +171,7 @@ impl Assignment {
             egress: egress.clone(),
             workload_api: *workload_api,
             cluster_api: *cluster_api,
+            dns: dns.clone(),
             ..Default::default()
         }
     }
@@ -308,6 +318,7 @@ impl TryFrom<wire::AssignedTask> for Assignment {
             task: id(&task.id)?,
             service: id(&task.service_id)?,
             service_name,
+            node: id(&task.node_id).ok(),
             slot: task.slot,
             fence: task.fence,
             desired: desired(task.desired)?,

@@ -9,6 +9,7 @@ mod operations;
 use super::assignment::{diff_id, volume};
 use super::assignments::{AssignmentError, Assignments, ClusterPosition};
 use super::health::probe::run_probe;
+use super::names::own_names;
 use super::plan::{AgentAction, AgentState, plan};
 use super::reporter::TaskStatusReporter;
 use super::start::{expand_template, has_network, task_spec};
@@ -354,6 +355,7 @@ impl<F: BlobFetcher, N: Fn() -> i64> Agent<F, N> {
             task_id: assignment.task.to_wire(),
             service: assignment.service_name.clone(),
             spec: Some(assignment.proxy_spec()),
+            own_names: own_names(assignment, services),
             ready: self.world.state_of(assignment.task) == State::Running,
             stopping: assignment.desired >= DesiredState::Shutdown,
         };

@@ -1,13 +1,14 @@
 //! Translates an assignment and its image into the launcher's task spec.
 
 use super::assignment::{self, Assignment, Image};
+use super::names;
 use bulkhead_launcher_client::launcher_task_id;
 use bulkhead_launcher_protocol::message::{
     BindMount, ImageMount, Limits, MAX_DESTINATIONS, Network, Options, Sandbox, TaskSpec, Tmpfs, Ulimit,
     Volume, WORKLOAD_API_PATH,
 };
 use bulkhead_proto::mount::{normalize_path, unmounted_image_volumes};
-use bulkhead_proto::template::{self, TemplatePlaceholder};
+use bulkhead_proto::template::TemplateValues;
 use bulkhead_proto::{limits, wire};
 use bulkhead_proxy::{DISCOVERY_API, DNS_SERVER, Services, TaskRoutes, task_address};
 
@@ -46,6 +47,13 @@ pub fn task_spec(assignment: &Assignment, image: &Image, services: &Services) ->
         init: _,
         ulimits: _,
         sysctls: _,
+        hostname: _,
+        domainname: _,
+        extra_hosts: _,
+        dns: _,
+        dns_search: _,
+        dns_options: _,
+        groups: _,
         shm_bytes: _,
         ports: _,
         upstreams: _,
@@ -108,13 +116,13 @@ pub fn task_spec(assignment: &Assignment, image: &Image, services: &Services) ->
         sandbox,
         writable: !read_only.unwrap_or(sandbox == Sandbox::Restricted),
         workdir: normalize_path(or_default::<&str>(working_dir, &image.config.working_dir)),
-        hostname: host_name(&assignment.service_name, assignment.slot),
+        hostname: names::hostname(assignment),
         tmpfs: tmpfs_mounts.iter().map(tmpfs).collect(),
         volumes: volumes(assignment, image),
         bind_mounts: bind_mounts.iter().map(host_path).collect(),
         image_mounts: uploads.iter().map(image_mount).collect(),
         host_network: *host_network,
-        options: options(spec),
+        options: options(assignment, services),
         limits: task_limits(
             limit.unwrap_or_default(),
             default_limit.unwrap_or_default(),
@@ -134,26 +142,37 @@ pub fn task_spec(assignment: &Assignment, image: &Image, services: &Services) ->
 /// Returns whether a task needs more than a loopback interface: it uses the mesh, or it publishes a port and
 /// so sees client addresses.
 pub(super) fn has_network(assignment: &Assignment, services: &Services) -> bool {
-    !assignment.spec.ports.is_empty() || uses_mesh(assignment, services)
+    let spec = &assignment.spec;
+    !spec.ports.is_empty() || !spec.networks.is_empty() || requires_mesh(assignment, services)
 }
 
-fn uses_mesh(assignment: &Assignment, services: &Services) -> bool {
+fn requires_mesh(assignment: &Assignment, services: &Services) -> bool {
     let service = services.get(&assignment.service_name);
     let spec = &assignment.spec;
-    let has_upstreams = !spec.upstreams.is_empty() || !spec.networks.is_empty();
+    let has_upstreams = !spec.upstreams.is_empty() || spec.networks.iter().any(|network| !network.optional);
     let is_client = has_upstreams || !spec.egress.is_empty() || spec.workload_api || spec.cluster_api;
-    is_client || service.is_some_and(|upstream| upstream.inbound_policy.allows_any_service())
+    // A service in an optional network lists itself as a client.
+    let has_clients = service.is_some_and(|upstream| upstream.inbound_policy.allows_any_service());
+    is_client || (has_clients && spec.networks.is_empty())
 }
 
 fn network(assignment: &Assignment, services: &Services) -> Option<Network> {
     let routes = TaskRoutes::new(&assignment.service_name, &assignment.spec, services);
+    let own_names = names::own_names(assignment, services);
+    // The DNS server resolves external hosts, which may not exist, and the names beyond the limit.
+    let is_external = |name: &String| assignment.spec.egress.iter().any(|rule| rule.host == *name);
+    let is_listed = |name: &String| !is_external(name) && !own_names.contains(name);
+    let listed = routes
+        .names
+        .clone()
+        .into_iter()
+        .filter(|(name, _)| is_listed(name));
     has_network(assignment, services).then(|| Network {
         address: task_address(assignment.task),
         dns_server: DNS_SERVER,
         open: routes.allowed_destinations(services),
-        // Names beyond the limit are resolved through the DNS server.
-        names: routes.names.into_iter().take(MAX_DESTINATIONS).collect(),
-        required: uses_mesh(assignment, services),
+        names: listed.take(MAX_DESTINATIONS).collect(),
+        required: requires_mesh(assignment, services),
         workload_api: assignment.spec.workload_api,
     })
 }
@@ -218,24 +237,17 @@ fn environment(assignment: &Assignment, image: &Image) -> Result<Vec<(String, St
 
 /// Expands Docker's service template placeholders, such as `{{.Task.Slot}}`, in `text`.
 pub(super) fn expand_template(text: &str, assignment: &Assignment) -> String {
-    let (service, slot) = (&assignment.service_name, assignment.slot);
-    let variable = |name: &str| {
-        let mut entries = assignment.spec.environment.iter();
-        let value = entries.find_map(|entry| entry.strip_prefix(name)?.strip_prefix('='));
-        value.unwrap_or_default().to_owned()
+    let node_hostname = crate::host::host_name();
+    let values = TemplateValues {
+        service_id: Some(assignment.service),
+        service_name: &assignment.service_name,
+        slot: assignment.slot,
+        task_id: Some(assignment.task),
+        node_id: assignment.node,
+        node_hostname: Some(&node_hostname),
+        environment: &assignment.spec.environment,
     };
-    template::expand(text, |placeholder| {
-        Some(match placeholder {
-            TemplatePlaceholder::Name("Service.ID") => assignment.service.to_string(),
-            TemplatePlaceholder::Name("Service.Name") => service.clone(),
-            TemplatePlaceholder::Name("Node.Hostname") => crate::host::host_name(),
-            TemplatePlaceholder::Name("Task.ID") => assignment.task.to_string(),
-            TemplatePlaceholder::Name("Task.Name") => format!("{service}.{slot}"),
-            TemplatePlaceholder::Name("Task.Slot") => slot.to_string(),
-            TemplatePlaceholder::Name(_) => return None,
-            TemplatePlaceholder::Variable(name) => variable(name),
-        })
-    })
+    values.expand(text)
 }
 
 /// Combines the limits of a service with the cluster's defaults. The launcher fills in those that remain 0.
@@ -256,7 +268,8 @@ fn task_limits(requested: wire::Resources, default: wire::Resources, reserved: w
     }
 }
 
-fn options(spec: &wire::ServiceSpec) -> Options {
+fn options(assignment: &Assignment, services: &Services) -> Options {
+    let spec = &assignment.spec;
     let ulimit = |limit: &wire::Ulimit| Ulimit {
         name: limit.name.clone(),
         soft: limit.soft,
@@ -271,6 +284,8 @@ fn options(spec: &wire::ServiceSpec) -> Options {
         sysctls: sysctls
             .map(|sysctl| (sysctl.name.clone(), sysctl.value.clone()))
             .collect(),
+        groups: spec.groups.clone(),
+        resolver: names::resolver_settings(assignment, services),
         shm_bytes: spec.shm_bytes,
         writable_system_directories: spec.read_only == Some(false),
     }
@@ -339,15 +354,6 @@ pub(crate) fn or_default<T: Default + PartialEq>(value: T, default: T) -> T {
 /// web servers, usually switch to another user themselves.
 fn starts_as_root(user: &str) -> bool {
     matches!(user.split(':').next(), Some("" | "0" | "root"))
-}
-
-/// Returns a task's host name, `SERVICE-SLOT`, where SLOT is the replica number. The service name is
-/// truncated if the result would exceed the 63 characters of a DNS label (RFC 1035).
-fn host_name(service: &str, slot: u32) -> String {
-    let slot = format!("-{slot}");
-    let plain = service.replace('_', "-"); // some applications reject underscores in host names
-    let name: String = plain.chars().take(limits::MAX_NAME_CHARS - slot.len()).collect();
-    name + &slot
 }
 
 #[cfg(test)]
@@ -542,12 +548,5 @@ mod tests {
             let spec = spec_of(service, wire::ImageConfig::default()).expect("spec");
             assert_eq!(spec.options.writable_system_directories, expected);
         }
-    }
-
-    #[test]
-    fn host_name_is_a_valid_dns_label() {
-        assert_eq!(host_name(&"x".repeat(63), 10_000).len(), 63);
-        assert_eq!(host_name("shop_db_2", 1), "shop-db-2-1");
-        assert!(host_name(&"x".repeat(63), 10_000).ends_with("x-10000"));
     }
 }

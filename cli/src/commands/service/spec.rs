@@ -13,6 +13,7 @@ use bulkhead_proto::{constraint, limits, policy};
 use clap::{Args, Command};
 
 use super::docker_flags::DockerOnlyFlags;
+use super::names::{CreateNameFlags, UpdateNameFlags};
 use super::settings::ServiceSettingsArgs;
 use super::{WaitOptions, file_refs, value};
 use crate::args::field::{self, clap_parser};
@@ -115,6 +116,8 @@ pub(crate) struct CreateServiceArgs {
     pub(super) waiting: WaitOptions,
     #[command(flatten)]
     docker: DockerOnlyFlags,
+    #[command(flatten)]
+    names: CreateNameFlags,
 }
 
 /// Flags of `service update` that change the spec.
@@ -233,6 +236,8 @@ pub(crate) struct SpecChangeArgs {
     egress_rm: Vec<Egress>,
     #[command(flatten)]
     pub(super) docker: DockerOnlyFlags,
+    #[command(flatten)]
+    names: UpdateNameFlags,
 }
 
 /// A service mode: replicated or global, long-running or a job.
@@ -304,6 +309,7 @@ impl CreateServiceArgs {
             spec.restart.get_or_insert_default().condition = RestartCondition::OnFailure.into();
         }
         self.settings.apply(&mut spec);
+        self.names.apply(&mut spec);
         for mount in [self.volume, self.tmpfs, self.mount, self.device].concat() {
             mount.add_to(&mut spec);
         }
@@ -404,7 +410,7 @@ impl SpecChangeArgs {
             .map_err(value::egress_text)
             .map_err(|name| missing("--egress-rm", format!("has no egress destination '{name}'")))?;
         add(&mut spec.egress, &self.egress_add);
-        Ok(())
+        self.names.apply(spec)
     }
 
     /// Applies the `-rm` flags of the lists to which the shared settings add.
@@ -468,7 +474,7 @@ pub(super) fn replace<T: Clone, K: PartialEq>(list: &mut Vec<T>, new: &[T], key:
 
 /// Removes the entries that match `names`. Returns the first name that matches nothing as an error, since it
 /// is probably a typo.
-fn remove<'a, T, N>(
+pub(super) fn remove<'a, T, N>(
     list: &mut Vec<T>,
     names: &'a [N],
     is_match: impl Fn(&T, &N) -> bool,
@@ -481,7 +487,7 @@ fn remove<'a, T, N>(
     Ok(())
 }
 
-fn missing(flag: &str, what: String) -> CliError {
+pub(super) fn missing(flag: &str, what: String) -> CliError {
     let help = "'bulkhead service inspect' shows the current spec";
     CliError::new(Code::NotFound, flag, format!("the service {what}"), help)
 }

@@ -25,6 +25,64 @@ fn check(change: impl FnOnce(&mut ServiceSpec), expected: &[&str]) {
     assert_eq!(fields, expected, "{errors:?}");
 }
 
+#[test]
+fn host_name_and_resolver_settings_cannot_inject_lines_into_the_tasks_files() {
+    check(
+        |spec| spec.hostname = "{{.Service.Name}}_{{.Task.Slot}}".into(),
+        &[],
+    );
+    for hostname in [
+        "a\nb",
+        "{{.Task.Number}}",
+        "{{.Task.ID}}{{.Node.ID}}{{.Service.ID}}",
+    ] {
+        check(|spec| spec.hostname = hostname.into(), &["hostname"]);
+    }
+    check(|spec| spec.domainname = "a b".into(), &["domainname"]);
+    check(
+        |spec| spec.dns_search = words(&[".", "lan.", "a\nb"]),
+        &["dns_search[2]"],
+    );
+    check(
+        |spec| spec.dns_options = words(&["ndots:2", "a b"]),
+        &["dns_options[1]"],
+    );
+    check(
+        |spec| spec.groups = words(&["audio", "44", "70000"]),
+        &["groups[2]"],
+    );
+    let hosts = [
+        ("a", "host-gateway"),
+        ("b", "::1"),
+        ("c d", "192.0.2.1"),
+        ("e", "db"),
+    ];
+    let hosts = hosts.map(|(name, address)| wire::ExtraHost {
+        name: name.into(),
+        address: address.into(),
+    });
+    check(
+        |spec| spec.extra_hosts = hosts.into(),
+        &["extra_hosts[2]", "extra_hosts[3]"],
+    );
+}
+
+#[test]
+fn dns_server_that_no_egress_rule_allows_is_rejected() {
+    for (rules, expected) in [
+        (&[][..], &[][..]),
+        (&["api.example.com:443"], &["dns"]),
+        (&["api.example.com:443", "192.0.2.53:53"], &[]),
+    ] {
+        let rule = |text: &&str| text.parse::<Egress>().expect("a valid rule").into();
+        let change = |spec: &mut ServiceSpec| {
+            spec.dns = words(&["127.0.0.11", "192.0.2.53"]);
+            spec.egress = rules.iter().map(rule).collect();
+        };
+        check(change, expected);
+    }
+}
+
 fn label(key: &str, value: &str) -> Label {
     Label {
         key: key.into(),

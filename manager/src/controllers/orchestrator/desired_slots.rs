@@ -118,7 +118,13 @@ pub(super) fn next_dependency_check(
     let timeout_ms = millis(limits::DEPENDENCY_TIMEOUT);
     let deadline = created.saturating_add(timeout_ms);
     let is_satisfied = |task: &Task, condition| {
-        task.state() == TaskState::Complete || condition == DependencyState::Unspecified && task.is_serving()
+        let has_started = task.is_starting() && task.state() == TaskState::Starting;
+        task.state() == TaskState::Complete
+            || match condition {
+                DependencyState::Started => has_started || task.is_serving(),
+                DependencyState::Unspecified => task.is_serving(),
+                DependencyState::Completed => false,
+            }
     };
     let is_missing = |name: &str, condition| {
         // Do not wait for a service that no longer exists.
@@ -179,6 +185,12 @@ mod tests {
             create(service(1, "db")),
             create(service(2, "job")),
             create(service(3, "new")),
+            create(service(4, "member")),
+            create(crate::workers::endpoints::testing::node(5)),
+            create(Task {
+                node_id: vec![5; 16],
+                ..task(14, 4, TaskState::Starting)
+            }),
             create(task(11, 1, TaskState::Running)),
             create(task(12, 2, TaskState::Running)),
             create(task(13, 2, TaskState::Complete)),
@@ -200,12 +212,15 @@ mod tests {
             };
             next_dependency_check(&state, &web, &spec, now_ms).is_some()
         };
-        use DependencyState::{Completed, Unspecified};
+        use DependencyState::{Completed, Started, Unspecified};
         for (name, condition, expected) in [
             ("db", Unspecified, false),
             ("db", Completed, true),
             ("job", Completed, false),
             ("new", Unspecified, true),
+            ("new", Started, true),
+            ("member", Started, false),
+            ("member", Unspecified, true),
             ("gone", Unspecified, false),
         ] {
             assert_eq!(waits(name, condition, 2_000), expected, "{name} {condition:?}");

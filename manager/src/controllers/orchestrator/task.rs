@@ -1,5 +1,6 @@
 //! Derives task ids, and implements the task transitions that managers make.
 
+use bulkhead_proto::slot::SlotKey;
 use bulkhead_proto::wire::{self, DesiredState, TaskState};
 use bulkhead_raft::state::State;
 use sha2::{Digest as _, Sha256};
@@ -10,7 +11,7 @@ pub(super) fn is_over(task: &wire::Task) -> bool {
 }
 
 /// Derives a task id from service, slot and attempt, so that planning the same attempt twice creates only one
-/// task.
+/// task. The id ends with the key of the slot, so that a replacement has the address of its predecessor.
 pub(super) fn id(service: &[u8], slot: u32, attempt: u32) -> Vec<u8> {
     let digest = Sha256::new()
         .chain_update(b"bulkhead task 1\0")
@@ -18,7 +19,8 @@ pub(super) fn id(service: &[u8], slot: u32, attempt: u32) -> Vec<u8> {
         .chain_update(slot.to_be_bytes())
         .chain_update(attempt.to_be_bytes())
         .finalize();
-    digest[..16].to_vec()
+    let unique = *digest.first_chunk().expect("a SHA-256 digest has 32 bytes");
+    SlotKey::new(service, slot).task_id(unique).to_wire()
 }
 
 /// Builds a pending task for one attempt of a slot.
@@ -73,5 +75,20 @@ fn status(state: TaskState, at: i64, message: &str) -> wire::TaskStatus {
         at,
         message: message.to_owned(),
         ..Default::default()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn replacement_task_has_a_new_id_and_the_key_of_its_slot() {
+        let key = |id: &[u8]| SlotKey::of_task(id.try_into().expect("a task id"));
+        let [first, replacement, neighbor] =
+            [(1, 1), (1, 2), (2, 1)].map(|(slot, attempt)| id(&[7; 16], slot, attempt));
+        assert_ne!(first, replacement);
+        assert_eq!([key(&first), key(&replacement)], [SlotKey::new(&[7; 16], 1); 2]);
+        assert_ne!(key(&first), key(&neighbor));
     }
 }

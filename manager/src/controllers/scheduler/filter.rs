@@ -256,7 +256,8 @@ fn missing_features<'r>(
         ];
         let limits = limits.into_iter().filter(|(_, lacks)| *lacks);
         let has_clients = policy::callers(spec).next().is_some();
-        let uses_mesh = !spec.upstreams.is_empty() || has_clients || !spec.networks.is_empty();
+        let has_peers = spec.networks.iter().any(|network| !network.optional);
+        let uses_mesh = !spec.upstreams.is_empty() || has_clients || has_peers;
         let needs_proxy = uses_mesh || !spec.egress.is_empty() || spec.workload_api || spec.cluster_api;
         let first = description.min_published_port;
         let low = spec

@@ -26,7 +26,7 @@ pub use exec::{CopyOperation, ExecEvent, ExecSpec, WindowSize};
 pub use host::{AllowedPath, HostInfo, Resource};
 pub use id::{DiffId, InvalidIdError, TaskId, VolumeId};
 pub use layer::{LayerRecord, UnpackLayer};
-pub use network::{DeniedTraffic, Network, NetworkDestination, WORKLOAD_API_PATH};
+pub use network::{DeniedTraffic, Network, NetworkDestination, ResolverSettings, WORKLOAD_API_PATH};
 use serde::{Deserialize, Serialize};
 pub use spec::{
     BindMount, FileOwner, ImageMount, Limits, Options, Sandbox, SecretFile, TaskSpec, Tmpfs, Ulimit, Volume,

@@ -72,7 +72,7 @@ pub(crate) fn run_task(
     })?;
 
     // 3. Resolve the task's user and give it its files.
-    let user = resolve_user(&spec.user)?;
+    let user = resolve_user(spec)?;
     stage.apply_ownership(spec, &user)?;
     let null = openat(CWD, "/dev/null", OFlags::RDONLY | OFlags::CLOEXEC, Mode::empty());
     let null = ManuallyDrop::new(null.step("open /dev/null")?); // closed later with all other descriptors
@@ -223,9 +223,10 @@ fn write_sysctl(proc: BorrowedFd<'_>, setting: &str, value: &str) -> io::Result<
     Ok(())
 }
 
-/// Resolves a user name or id with the image's account files.
-pub(crate) fn resolve_user(text: &str) -> Result<ResolvedUser, LauncherError> {
-    User::parse(text)?.resolve(&read_accounts("etc/passwd")?, &read_accounts("etc/group")?)
+/// Resolves the spec's user and groups with the image's account files.
+pub(crate) fn resolve_user(spec: &TaskSpec) -> Result<ResolvedUser, LauncherError> {
+    let user = User::parse(&spec.user)?.with_groups(&spec.options.groups)?;
+    user.resolve(&read_accounts("etc/passwd")?, &read_accounts("etc/group")?)
 }
 
 /// Returns the spec's environment, plus the defaults that container runtimes set and entrypoint scripts

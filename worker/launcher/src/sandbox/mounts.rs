@@ -7,6 +7,7 @@
 //! files. Everything is passed between the two as descriptors, and every mount point is resolved within the
 //! image's root, so nothing in an image can redirect a mount outside it.
 
+use super::resolver_files;
 use super::sys::mount_setattr;
 use super::user::ResolvedUser;
 use crate::error::StepContext;
@@ -186,7 +187,7 @@ impl StagedMounts {
         let layers: Vec<OwnedFd> = layers.collect::<Result<_, _>>()?;
         let upper = task.writable_layer.map(|layer| layer.mount(spec, base, mapping));
         let upper = upper.transpose().step("create the writable layer")?;
-        let names = resolver_files(spec);
+        let names = resolver_files::generate(spec);
         let time_zone = TimeZoneFiles::read(spec).step("read the host's time zone")?;
 
         enter_stage(base)?;

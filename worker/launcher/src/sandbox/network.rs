@@ -54,7 +54,7 @@ impl TaskNetwork {
         let families = netlink::make_all_local(config.address).step("configure the task's addresses")?;
         let mut sockets = open_sockets(config, &families).step("open the task's mesh sockets")?;
         let (allowed, link) =
-            attach_bpf_program(config.address, &sockets[..2]).step("attach the task's BPF program")?;
+            attach_bpf_program(config, &sockets[..2]).step("attach the task's BPF program")?;
         sockets.extend(workload_api);
         let dns_server = NetworkDestination {
             address: config.dns_server,
@@ -91,7 +91,12 @@ impl TaskNetwork {
 pub(crate) fn supported() -> bool {
     let loaded = || {
         let (socket_map, policy_map) = (bpf::create_socket_map()?, bpf::create_policy_map()?);
-        let program = bpf::assemble_program(Ipv4Addr::LOCALHOST, socket_map.as_fd(), policy_map.as_fd());
+        let program = bpf::assemble_program(
+            Ipv4Addr::LOCALHOST,
+            Ipv4Addr::LOCALHOST,
+            socket_map.as_fd(),
+            policy_map.as_fd(),
+        );
         sys::bpf_program(&program)
     };
     let loaded = loaded()
@@ -154,7 +159,7 @@ fn open_raw_socket(config: &Network, family: AddressFamily) -> io::Result<OwnedF
 
 /// Attaches the BPF program that redirects a task's traffic to the proxy. TCP traffic goes to the first of
 /// the given sockets, and all other traffic goes to the second.
-fn attach_bpf_program(own_address: Ipv4Addr, sockets: &[OwnedFd]) -> io::Result<(MappedBpfArray, OwnedFd)> {
+fn attach_bpf_program(config: &Network, sockets: &[OwnedFd]) -> io::Result<(MappedBpfArray, OwnedFd)> {
     let policy_map = bpf::create_policy_map()?;
     let allowed = MappedBpfArray::new(policy_map.as_fd(), bpf::POLICY_MAP_BYTES)?;
     let socket_map = bpf::create_socket_map()?;
@@ -165,7 +170,8 @@ fn attach_bpf_program(own_address: Ipv4Addr, sockets: &[OwnedFd]) -> io::Result<
         sys::bpf_put_socket(socket_map.as_fd(), key, socket.as_fd())?;
     }
     let program = sys::bpf_program(&bpf::assemble_program(
-        own_address,
+        config.address,
+        config.dns_server,
         socket_map.as_fd(),
         policy_map.as_fd(),
     ))?;

@@ -18,6 +18,7 @@ pub(crate) const MAX_ACCOUNTS_BYTES: u64 = 1 << 20;
 pub(crate) struct User {
     user: AccountIdOrName,
     group: Option<AccountIdOrName>,
+    added_groups: Vec<AccountIdOrName>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -50,11 +51,29 @@ impl User {
                 Some(AccountIdOrName::parse(group)?),
             ),
         };
-        Ok(User { user, group })
+        Ok(User {
+            user,
+            group,
+            added_groups: Vec::new(),
+        })
+    }
+
+    /// Adds supplementary groups, each an id or a name.
+    pub(crate) fn with_groups(self, groups: &[String]) -> Result<User, LauncherError> {
+        if groups.len() > MAX_GROUPS {
+            return Err(LauncherError::invalid(format!(
+                "too many groups (the limit is {MAX_GROUPS})"
+            )));
+        }
+        let groups = groups.iter().map(|group| AccountIdOrName::parse(group));
+        Ok(User {
+            added_groups: groups.collect::<Result<_, _>>()?,
+            ..self
+        })
     }
 
     /// Resolves the user with the contents of the image's `passwd` and `group`. As in Docker, a numeric id
-    /// need not be listed, and supplementary groups apply only if no group is specified.
+    /// need not be listed, and the image's supplementary groups apply only if no group is specified.
     pub(crate) fn resolve(&self, passwd: &str, group: &str) -> Result<ResolvedUser, LauncherError> {
         let unknown =
             |kind: &str, name: &str| LauncherError::invalid(format!("the image has no {kind} {name:?}"));
@@ -69,22 +88,29 @@ impl User {
             }
         };
         let field = |at: usize| line.as_ref().and_then(|line| line.get(at).copied());
-        let gid = match &self.group {
-            None => field(3).and_then(id).unwrap_or(0),
-            Some(AccountIdOrName::Id(id)) => *id,
-            Some(AccountIdOrName::Name(name)) => {
+        let group_id = |wanted: &AccountIdOrName| match wanted {
+            AccountIdOrName::Id(id) => Ok(*id),
+            AccountIdOrName::Name(name) => {
                 let line =
                     find_entry(group, 0, |field| field == name).ok_or_else(|| unknown("group", name))?;
                 let gid = line.get(2).and_then(|field| id(field));
-                gid.ok_or_else(|| unknown("usable group", name))?
+                gid.ok_or_else(|| unknown("usable group", name))
             }
         };
+        let gid = match &self.group {
+            None => field(3).and_then(id).unwrap_or(0),
+            Some(wanted) => group_id(wanted)?,
+        };
         let name = field(0).filter(|_| self.group.is_none());
+        let mut groups = name.map_or_else(Vec::new, |name| groups_of(group, name));
+        for added in &self.added_groups {
+            groups.push(group_id(added)?);
+        }
         let home = field(5).filter(|home| home.starts_with('/') && !home.contains('\0'));
         Ok(ResolvedUser {
             uid,
             gid,
-            groups: name.map_or_else(Vec::new, |name| groups_of(group, name)),
+            groups,
             home: home.unwrap_or("/").to_owned(),
         })
     }
@@ -174,6 +200,19 @@ mod tests {
         ] {
             check(bad, None);
         }
+    }
+
+    #[test]
+    fn added_groups_resolve_by_name_or_id_or_are_rejected() {
+        let resolve = |groups: &[&str]| {
+            let groups: Vec<String> = groups.iter().map(|group| (*group).to_owned()).collect();
+            let user = User::parse("1000:1000").and_then(|user| user.with_groups(&groups));
+            user.and_then(|user| user.resolve(PASSWD, GROUP))
+                .ok()
+                .map(|user| user.groups)
+        };
+        assert_eq!(resolve(&["staff", "44"]), Some(vec![50, 44]));
+        assert_eq!((resolve(&["nogroup"]), resolve(&["65535"])), (None, None));
     }
 
     #[test]

@@ -270,6 +270,7 @@ fn ingress_backends_include_remote_tasks_and_avoid_stopping_and_suspect_ones() {
                 task_id: vec![*n; 16],
                 address: "192.0.2.1:7444".into(),
                 suspect: *n >= 4,
+                starting: false,
             })
             .collect(),
     };

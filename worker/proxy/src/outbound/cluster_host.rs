@@ -2,7 +2,8 @@
 //! reaches only published ports and the ports that an operator has granted.
 
 use crate::ingress::BindAddress;
-use crate::routing_table::RoutingTable;
+use crate::routing_table::{RoutingTable, TaskRoutes};
+use bulkhead_proto::dns;
 use bulkhead_proto::egress::is_blocked_address;
 use bulkhead_proto::port::HostPort;
 use bulkhead_proto::wire::{DenialReason, HostPortGrant};
@@ -73,6 +74,27 @@ impl ClusterHosts<'_> {
         let peer = nodes.find(|node| !is_blocked_address(*node));
         source_address(peer.unwrap_or(UNASSIGNED_ADDRESS))
     }
+}
+
+/// Returns the DNS servers that a task's service has chosen. Fails if one of them is a cluster host without a grant.
+pub(super) fn dns_servers<'a>(table: &RoutingTable, routes: &'a TaskRoutes) -> io::Result<&'a [IpAddr]> {
+    let cluster = ClusterHosts {
+        table,
+        service: &routes.service,
+        open_ports: Vec::new(),
+    };
+    for server in routes.dns_servers.iter().map(IpAddr::to_canonical) {
+        let is_own_host = source_address(server).is_ok_and(|source| source == server);
+        if cluster
+            .route(server, HostPort::new(dns::PORT, true), is_own_host)
+            .is_err()
+        {
+            let reason =
+                format!("the DNS server {server} is a cluster host, and no grant allows its port 53");
+            return Err(io::Error::new(io::ErrorKind::PermissionDenied, reason));
+        }
+    }
+    Ok(&routes.dns_servers)
 }
 
 /// Returns the source address that the kernel would use to reach `destination`, which is `destination` itself if it

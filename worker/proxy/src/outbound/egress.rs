@@ -102,16 +102,19 @@ pub(super) struct EgressTarget {
 }
 
 impl EgressTarget {
-    /// Resolves `host`. Fails if any of its addresses is denied.
+    /// Resolves `host` with `dns_servers`, or with the node's servers if there are none. Fails if any of its addresses is denied.
     pub(super) async fn resolve(
         host: &str,
         port: HostPort,
         cluster: &ClusterHosts<'_>,
+        dns_servers: &[IpAddr],
     ) -> Result<Self, ConnectError> {
         let resolved = if host == egress::OWN_HOST {
             Ok(vec![cluster.own_address()?])
         } else {
-            let found = bulkhead_platform::net::dial::resolve(&format!("{host}:{}", port.port())).await;
+            let found =
+                bulkhead_platform::net::dial::resolve_with(&format!("{host}:{}", port.port()), dns_servers)
+                    .await;
             let found = found.map_err(io::Error::other);
             found.map(|found| found.iter().map(|address| address.ip().to_canonical()).collect())
         };
@@ -256,7 +259,7 @@ mod tests {
             service: "web",
             open_ports: Vec::new(),
         };
-        let resolved = EgressTarget::resolve("localhost", HostPort::new(80, false), &cluster).await;
+        let resolved = EgressTarget::resolve("localhost", HostPort::new(80, false), &cluster, &[]).await;
         assert!(
             matches!(resolved, Err(ConnectError::Denied(DenialReason::BlockedAddress))),
             "{resolved:?}"

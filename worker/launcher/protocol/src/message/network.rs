@@ -1,7 +1,7 @@
 //! The mesh network of a task.
 
 use serde::{Deserialize, Serialize};
-use std::net::Ipv4Addr;
+use std::net::{IpAddr, Ipv4Addr};
 
 /// The path of the SPIFFE Workload API socket in a task. Its listener is returned by [`super::Request::MeshSockets`]. The
 /// socket is in the root directory because gRPC's C library sends the path as the authority of each request,
@@ -26,6 +26,24 @@ pub struct Network {
     pub required: bool,
     /// Whether the task gets the Workload API socket at [`WORKLOAD_API_PATH`].
     pub workload_api: bool,
+}
+
+/// The settings of a task's `/etc/hosts` and `/etc/resolv.conf` that do not depend on the mesh.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct ResolverSettings {
+    /// The fully qualified name of the task, if it has a domain name.
+    pub qualified_name: Option<String>,
+    /// Further names that resolve to the task's own address.
+    pub own_names: Vec<String>,
+    /// Additional entries of `/etc/hosts`. They take precedence over the names of services.
+    pub extra_hosts: Vec<(String, IpAddr)>,
+    /// The DNS servers of a task on the host network. If there are none, the task uses the host's.
+    pub servers: Vec<IpAddr>,
+    /// The search domains.
+    pub search: Vec<String>,
+    /// The resolver options, such as `ndots:2`.
+    pub options: Vec<String>,
 }
 
 /// An address and a port. 0.0.0.0 matches all addresses, and 0 matches all ports.

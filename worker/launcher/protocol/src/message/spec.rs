@@ -1,6 +1,6 @@
 //! The spec of a task: its command, sandbox, mounts, limits and secrets.
 
-use super::{DiffId, Network, TaskId, VolumeId};
+use super::{DiffId, Network, ResolverSettings, TaskId, VolumeId};
 use serde::{Deserialize, Serialize};
 
 /// A task to start.
@@ -70,6 +70,10 @@ pub struct Options {
     pub ulimits: Vec<Ulimit>,
     /// Namespaced sysctls, such as `net.core.somaxconn`, and their values.
     pub sysctls: Vec<(String, String)>,
+    /// Supplementary groups in addition to those of the user, as ids or as names in the image.
+    pub groups: Vec<String>,
+    /// Additions to `/etc/hosts` and `/etc/resolv.conf`.
+    pub resolver: ResolverSettings,
     /// The size of `/dev/shm` in bytes, or 0 for the default of 64 MiB.
     pub shm_bytes: u64,
     /// Whether a writable root file system includes the system's binary and library directories, such as `/usr/bin`.

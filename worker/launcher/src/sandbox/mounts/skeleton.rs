@@ -24,8 +24,6 @@ const DEVICE_LINKS: [(&str, &str); 5] = [
     ("ptmx", "pts/ptmx"),
 ];
 
-/// Maximum size of the host's `/etc/hosts` and `/etc/resolv.conf` for a task on the host network.
-const MAX_RESOLVER_FILE_BYTES: u64 = 1 << 20;
 /// The mode of a mount point that is a file.
 pub(super) const FILE_MOUNT_MODE: u32 = libc::S_IFREG | 0o644;
 
@@ -133,37 +131,6 @@ pub(super) fn build_skeleton(
         File::from(file).write_all(text.as_bytes())?;
     }
     Ok(())
-}
-
-/// Returns the contents of `/etc/hosts` and `/etc/resolv.conf`. Services are also listed in `/etc/hosts`,
-/// because most resolvers read it first, and some wait several seconds for an unreachable DNS server. A task
-/// on the host network gets the host's files.
-pub(super) fn resolver_files(spec: &TaskSpec) -> (String, String) {
-    let name = &spec.hostname;
-    if spec.host_network {
-        // An unreadable file is treated as empty.
-        let [hosts, resolver] = ["/etc/hosts", "/etc/resolv.conf"].map(|path| {
-            let mut text = String::new();
-            let read = File::open(path)
-                .and_then(|file| file.take(MAX_RESOLVER_FILE_BYTES).read_to_string(&mut text));
-            read.map(|_| text).unwrap_or_default()
-        });
-        return (format!("{hosts}\n127.0.0.1\t{name}\n"), resolver);
-    }
-    let Some(network) = &spec.network else {
-        let hosts = format!("127.0.0.1\tlocalhost {name}\n::1\tlocalhost {name}\n");
-        return (hosts, "# this task has a loopback network only\n".to_owned());
-    };
-    let own_address = network.address;
-    let mut hosts = format!("127.0.0.1\tlocalhost\n::1\tlocalhost\n{own_address}\t{name}\n");
-    for (name, address) in &network.names {
-        hosts += &format!("{address}\t{name}\n");
-    }
-    let resolver = format!(
-        "nameserver {}\noptions timeout:1 attempts:2\n",
-        network.dns_server
-    );
-    (hosts, resolver)
 }
 
 /// Creates the mount points that are nested inside `mount`, whose own mount point is `path`.

@@ -1,0 +1,262 @@
+//! Decides by which DNS names a client finds the services on its networks, and their slots.
+//!
+//! Services of different stacks can share a network. An alias from another stack never takes over a name that the client
+//! would otherwise resolve to a service, a slot or a declared egress destination.
+
+use std::collections::BTreeMap;
+
+use bulkhead_proto::egress::Host;
+use bulkhead_proto::slot::SlotKey;
+use bulkhead_proto::template::TemplateValues;
+use bulkhead_proto::wire::{NetworkMember, Node, Service, ServiceSpec, SlotNames, Task};
+use bulkhead_proto::{dns, limits};
+use bulkhead_raft::state::State;
+
+/// Precedence of a DNS name. If several services claim a name, the earliest variant wins.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum DnsNamePrecedence {
+    Full,
+    /// The name without the stack prefix, for a client in the same stack.
+    Short,
+    /// The name qualified with the stack, such as `db.shop`.
+    WithStack,
+    /// An alias of the client itself, or of a service in its stack.
+    Alias,
+    ForeignAlias,
+}
+
+/// Returns the additional DNS names of each service that shares a network with `client`, in the order of `members`. A
+/// service without additional names gets its full name.
+///
+/// Each name resolves to one service. An alias cannot shadow an egress destination or an upstream that the client
+/// declares.
+pub(super) fn aliases(client: &ServiceSpec, members: &[(&Service, &ServiceSpec)]) -> Vec<Vec<String>> {
+    let hosts = client.egress.iter().filter_map(|egress| egress.host.parse().ok());
+    let hosts: Vec<Host> = hosts.filter(|host| *host != Host::Any).collect();
+    let is_declared = |name: &str| {
+        let mut upstreams = client.upstreams.iter();
+        hosts.iter().any(|host| host.matches_name(name))
+            || upstreams.any(|upstream| upstream.service == name || upstream.alias == name)
+    };
+    let names_tasks = |name: &str, owner: &ServiceSpec| {
+        let mut others = members.iter().filter(|(_, member)| member.name != owner.name);
+        name.starts_with(dns::TASKS_PREFIX) || others.any(|(_, member)| is_slot_name(client, member, name))
+    };
+    let mut owners: BTreeMap<String, (DnsNamePrecedence, usize)> = BTreeMap::new();
+    for (index, (_, member)) in members.iter().enumerate() {
+        for (rank, name) in claimed_names(client, member) {
+            if rank != DnsNamePrecedence::ForeignAlias || !names_tasks(&name, member) {
+                let owner = owners.entry(name).or_insert((rank, index));
+                *owner = (rank, index).min(*owner);
+            }
+        }
+    }
+    let mut aliases = vec![Vec::new(); members.len()];
+    for (name, (rank, index)) in owners {
+        if rank != DnsNamePrecedence::Full && !is_declared(&name) {
+            aliases[index].push(name);
+        }
+    }
+    for (names, (_, member)) in aliases.iter_mut().zip(members) {
+        if names.is_empty() {
+            names.push(member.name.clone());
+        }
+    }
+    aliases
+}
+
+/// Returns whether `upstream` is `client` itself, or belongs to its stack.
+fn is_own(client: &ServiceSpec, upstream: &ServiceSpec) -> bool {
+    client.name == upstream.name || (!client.stack.is_empty() && client.stack == upstream.stack)
+}
+
+/// Returns the DNS names under which `client` can reach a service on a shared network, unless another service has them.
+fn claimed_names(client: &ServiceSpec, upstream: &ServiceSpec) -> Vec<(DnsNamePrecedence, String)> {
+    let is_common = |network: &&NetworkMember| {
+        let mut joined = client.networks.iter();
+        joined.any(|member| member.network_id == network.network_id)
+    };
+    let is_own = is_own(client, upstream);
+    let alias_rank = if is_own {
+        DnsNamePrecedence::Alias
+    } else {
+        DnsNamePrecedence::ForeignAlias
+    };
+    let common = upstream.networks.iter().filter(is_common);
+    let aliases = common.flat_map(|network| &network.aliases);
+    let short = dns::short_name(upstream);
+    let names = [
+        (DnsNamePrecedence::Full, Some(upstream.name.clone())),
+        (
+            DnsNamePrecedence::Short,
+            short.filter(|_| is_own).map(str::to_owned),
+        ),
+        (
+            DnsNamePrecedence::WithStack,
+            short.map(|name| format!("{name}.{}", upstream.stack)),
+        ),
+    ];
+    let names = names.into_iter().filter_map(|(rank, name)| Some((rank, name?)));
+    names
+        .chain(aliases.map(|alias| (alias_rank, alias.clone())))
+        .collect()
+}
+
+/// Returns whether `name` is the name of a slot of `upstream`, or a host name in the stack of `client`.
+fn is_slot_name(client: &ServiceSpec, upstream: &ServiceSpec, name: &str) -> bool {
+    let last_number = name.rsplit_once('-').and_then(|(_, slot)| slot.parse().ok());
+    let has_hostname = |slot| {
+        let values = TemplateValues {
+            slot,
+            ..service_values(upstream)
+        };
+        hostnames(upstream, &values)
+            .iter()
+            .any(|hostname| hostname == name)
+    };
+    last_number.is_some_and(|slot| dns::slot_name(&upstream.name, slot) == name)
+        || (is_own(client, upstream)
+            && !upstream.hostname.is_empty()
+            && numbered_slots(upstream).any(has_hostname))
+}
+
+/// Returns the names of a service's slots. `tasks` are the tasks that the node can reach, the serving ones first.
+pub(super) fn slots(state: &State, service: &Service, spec: &ServiceSpec, tasks: &[&Task]) -> Vec<SlotNames> {
+    let mut slots: BTreeMap<u32, Option<&Task>> = numbered_slots(spec).map(|slot| (slot, None)).collect();
+    for &task in tasks {
+        slots.entry(task.slot).or_default().get_or_insert(task);
+    }
+    let names = |(slot, task): (u32, Option<&Task>)| {
+        // During an update, a task has the host name of its own version.
+        let spec = task
+            .and_then(|task| service.spec(task.spec_version))
+            .unwrap_or(spec);
+        let node = task.and_then(|task| state.by_id::<Node>(&task.node_id));
+        let values = TemplateValues {
+            slot,
+            service_id: service.id[..].try_into().ok(),
+            task_id: task.and_then(|task| task.id[..].try_into().ok()),
+            node_id: node.and_then(|node| node.id[..].try_into().ok()),
+            // The managers chose the node's name. With the host name that it reports, a node could claim any DNS name.
+            node_hostname: node.map(|node| &*node.name),
+            ..service_values(spec)
+        };
+        SlotNames {
+            key: SlotKey::new(&service.id, slot).0,
+            name: dns::slot_name(&spec.name, slot),
+            hostnames: hostnames(spec, &values),
+        }
+    };
+    slots.into_iter().map(names).collect()
+}
+
+/// Returns the slots whose names resolve even without a task. The slots of a global service are not consecutive, and a
+/// node cannot reach all slots of a very large service.
+fn numbered_slots(spec: &ServiceSpec) -> impl Iterator<Item = u32> {
+    let is_small = usize::try_from(spec.replicas).is_ok_and(|count| count <= limits::MAX_UPSTREAM_ENDPOINTS);
+    1..=if is_small && !spec.global {
+        spec.replicas
+    } else {
+        0
+    }
+}
+
+fn service_values(spec: &ServiceSpec) -> TemplateValues<'_> {
+    TemplateValues {
+        service_name: &spec.name,
+        environment: &spec.environment,
+        ..TemplateValues::default()
+    }
+}
+
+/// Returns the lowercase names that the spec's `hostname` and `domainname` give a slot, the fully qualified one first. A
+/// name is omitted while one of its placeholders has no value.
+fn hostnames(spec: &ServiceSpec, values: &TemplateValues<'_>) -> Vec<String> {
+    let custom = (!spec.hostname.is_empty()).then(|| values.expand(&spec.hostname));
+    let hostname = custom
+        .clone()
+        .unwrap_or_else(|| dns::slot_name(&spec.name, values.slot));
+    let names = dns::qualified_name(&hostname, &spec.domainname)
+        .into_iter()
+        .chain(custom);
+    let valid = names.filter(|name| dns::is_valid_name(name));
+    valid.map(|name| name.to_ascii_lowercase()).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use bulkhead_proto::wire::TaskState;
+    use bulkhead_raft::state::create;
+
+    use super::*;
+    use crate::workers::endpoints::testing::{commit, node, task};
+
+    fn member(stack: &str, name: &str, hostname: &str, aliases: &[&str]) -> ServiceSpec {
+        ServiceSpec {
+            name: format!("{stack}_{name}"),
+            stack: stack.into(),
+            replicas: 2,
+            hostname: hostname.into(),
+            networks: vec![NetworkMember {
+                aliases: aliases.iter().map(|alias| (*alias).to_owned()).collect(),
+                ..Default::default()
+            }],
+            ..Default::default()
+        }
+    }
+
+    #[test]
+    fn alias_from_another_stack_cannot_take_over_a_name_of_the_clients_stack() {
+        let client = member("shop", "web", "", &[]);
+        let db = member("shop", "db", "pg-{{.Task.Slot}}", &["ledger"]);
+        let claims = [
+            "db",
+            "db.shop",
+            "ledger",
+            "pg-2",
+            "shop-db-1",
+            "tasks.db",
+            "unclaimed",
+        ];
+        let intruder = member("aaa", "intruder", "", &claims);
+        let service = Service::default();
+        let members = [&intruder, &db, &client].map(|spec| (&service, spec));
+        let names: Vec<String> = aliases(&client, &members)
+            .iter()
+            .map(|names| names.join(" "))
+            .collect();
+        assert_eq!(
+            names,
+            ["intruder.aaa unclaimed", "db db.shop ledger", "web web.shop"]
+        );
+    }
+
+    #[test]
+    fn slot_has_its_names_with_or_without_a_task() {
+        let mut state = State::default();
+        commit(&mut state, vec![create(node(1))]);
+        let first = Task {
+            slot: 1,
+            ..task(21, 11, 1, TaskState::Starting)
+        };
+        for (hostname, domainname, expected) in [
+            ("", "", ["shop-db-1 ", "shop-db-2 "]),
+            ("PG{{.Task.Slot}}", "", ["shop-db-1 pg1", "shop-db-2 pg2"]),
+            ("pg", "lan", ["shop-db-1 pg.lan,pg", "shop-db-2 pg.lan,pg"]),
+            ("", "lan", ["shop-db-1 shop-db-1.lan", "shop-db-2 shop-db-2.lan"]),
+            ("pg-{{.Node.Hostname}}", "", ["shop-db-1 pg-n1", "shop-db-2 "]),
+        ] {
+            let spec = ServiceSpec {
+                domainname: domainname.into(),
+                ..member("shop", "db", hostname, &[])
+            };
+            let slots = slots(&state, &Service::default(), &spec, &[&first]);
+            let describe = |slot: &SlotNames| format!("{} {}", slot.name, slot.hostnames.join(","));
+            assert_eq!(
+                slots.iter().map(describe).collect::<Vec<_>>(),
+                expected,
+                "{hostname}"
+            );
+        }
+    }
+}

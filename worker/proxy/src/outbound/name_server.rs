@@ -1,0 +1,319 @@
+//! The DNS server of one task, over UDP and TCP.
+//!
+//! The routing table answers for names in the cluster. A query for an external name is forwarded only if an egress rule
+//! allows the name, so DNS is no way around the egress rules. Any other name does not exist.
+//!
+//! An external host resolves to a virtual address, by which the proxy later recognizes the name. Records of other types
+//! are passed on unchanged.
+
+use super::LocalTask;
+use super::cluster_host::dns_servers;
+use crate::dns::{DnsAnswer, DnsQuery, DnsTransport, MAX_QUERY_BYTES};
+use crate::handshake::PendingClient;
+use crate::routing_table::{RoutingTable, TaskRoutes};
+use crate::stats::{ConnectError, ServiceGraphEdge};
+use bulkhead_launcher_protocol::ipv6;
+use bulkhead_platform::net::dial::with_timeout;
+use bulkhead_platform::net::resolver;
+use bulkhead_proto::egress::{Host, OWN_HOST, SERVICE_NETWORK};
+use bulkhead_proto::{TaskId, dns};
+use hickory_resolver::proto::rr::RecordType;
+use std::io;
+use std::net::Ipv4Addr;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::TcpStream;
+use tokio::sync::Semaphore;
+use tokio::task::JoinSet;
+
+/// Maximum number of a task's queries that are forwarded at a time. Each uses a few sockets.
+const MAX_FORWARDED_QUERIES: usize = 16;
+/// Maximum number of a task's UDP queries that wait for an external answer. Further ones fail.
+const MAX_PENDING_QUERIES: usize = 256;
+/// Maximum number of a task's TCP connections to the DNS server.
+const MAX_CONNECTIONS: usize = 32;
+/// Time limit for an external answer. It is below the five seconds after which resolvers repeat a query.
+const FORWARD_TIMEOUT: Duration = Duration::from_millis(4_500);
+/// Time limit for the next query on a TCP connection, and its response (RFC 7766, section 6.2.3).
+const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(30);
+/// Maximum number of leading labels such as `_ldap._tcp`, which name records of the host that follows them (RFC 8552).
+const MAX_ATTRIBUTE_LABELS: usize = 2;
+
+/// The limits of one task's use of the DNS server.
+#[derive(Debug)]
+pub(super) struct DnsLimits {
+    forwarded_queries: Semaphore,
+    connections: Semaphore,
+}
+
+impl Default for DnsLimits {
+    fn default() -> Self {
+        Self {
+            forwarded_queries: Semaphore::new(MAX_FORWARDED_QUERIES),
+            connections: Semaphore::new(MAX_CONNECTIONS),
+        }
+    }
+}
+
+/// The way in which a query is answered.
+#[derive(Debug, PartialEq)]
+enum Resolution {
+    Local(DnsAnswer),
+    /// A reverse lookup of the virtual address of a service or an external host.
+    VirtualAddress(Ipv4Addr),
+    /// An egress rule allows the name.
+    Forward,
+    /// No egress rule allows the name.
+    Denied,
+}
+
+fn resolve(table: &RoutingTable, task: TaskId, routes: &TaskRoutes, query: &DnsQuery) -> Resolution {
+    if !query.is_lookup() {
+        return Resolution::Local(DnsAnswer::Unsupported);
+    }
+    let mut hosts = routes.egress.iter().map(|rule| &rule.host);
+    if let Some(address) = query.reverse_address() {
+        return match ipv6::to_ipv4(address).filter(|at| SERVICE_NETWORK.matches_address(*at)) {
+            Some(at) => match table.host_name_at(task, at) {
+                Some(name) => Resolution::Local(DnsAnswer::HostName(name.to_owned())),
+                None => Resolution::VirtualAddress(at),
+            },
+            None if hosts.any(|host| dns::allows_address(host, address)) => Resolution::Forward,
+            // Servers look up the addresses of their clients, which is not an attempt to connect to them.
+            None => Resolution::Local(DnsAnswer::NoSuchName),
+        };
+    }
+    let name = query.name();
+    if let Some(addresses) = table.resolve_name(task, &name) {
+        return Resolution::Local(DnsAnswer::Addresses(addresses));
+    }
+    let owner = without_attribute_labels(&name);
+    let is_allowed = hosts.any(|host| host.matches_name(&name) || host.matches_name(owner));
+    if is_allowed && matches!(name.parse(), Ok(Host::Name(_))) {
+        Resolution::Forward
+    } else {
+        Resolution::Denied
+    }
+}
+
+/// Returns `example.com` for a name such as `_ldap._tcp.example.com`.
+fn without_attribute_labels(name: &str) -> &str {
+    (0..MAX_ATTRIBUTE_LABELS).fold(name, |rest, _| match rest.split_once('.') {
+        Some((label, parent)) if label.starts_with('_') => parent,
+        _ => rest,
+    })
+}
+
+impl LocalTask {
+    /// Responds to a DNS query that arrived over UDP. A forwarded query continues in `pending`.
+    pub(super) fn serve_dns_datagram(
+        self: &Arc<Self>,
+        datagram: &[u8],
+        has_v6: bool,
+        pending: &mut JoinSet<()>,
+        reply: impl Fn(&[u8]) + Send + 'static,
+    ) {
+        let Some(query) = DnsQuery::parse(datagram) else {
+            return;
+        };
+        let respond = move |query: &DnsQuery, answer| {
+            if let Some(response) = query.respond(answer, DnsTransport::Udp, has_v6) {
+                reply(&response);
+            }
+        };
+        while pending.try_join_next().is_some() {}
+        match self.answer_locally(&query) {
+            Some(answer) => respond(&query, answer),
+            None if pending.len() >= MAX_PENDING_QUERIES => respond(&query, DnsAnswer::Failed),
+            None => {
+                let task = self.clone();
+                pending.spawn(async move {
+                    let answer = task.forward(&query).await;
+                    respond(&query, answer);
+                });
+            }
+        }
+    }
+
+    /// Responds to the DNS queries on a TCP connection, until it is closed or idle.
+    pub(super) async fn serve_dns_stream(&self, client: PendingClient) {
+        let Ok(_permit) = self.dns_limits.connections.try_acquire() else {
+            tracing::debug!(task.id = %self.id, "task has too many connections to the DNS server");
+            return client.refuse();
+        };
+        let Some(mut client) = client.accept().await else {
+            return;
+        };
+        // The listener is an IPv6 socket if the task's network has IPv6.
+        let has_v6 = client.local_addr().is_ok_and(|address| address.is_ipv6());
+        while with_timeout(EXCHANGE_TIMEOUT, self.exchange(&mut client, has_v6))
+            .await
+            .is_ok()
+        {}
+    }
+
+    /// Reads one query and writes its response. Each message starts with its length (RFC 1035, section 4.2.2).
+    async fn exchange(&self, client: &mut TcpStream, has_v6: bool) -> io::Result<()> {
+        let length = usize::from(client.read_u16().await?);
+        if length > MAX_QUERY_BYTES {
+            return Err(io::ErrorKind::InvalidData.into());
+        }
+        let mut bytes = vec![0; length];
+        client.read_exact(&mut bytes).await?;
+        let query = DnsQuery::parse(&bytes).ok_or(io::ErrorKind::InvalidData)?;
+        let answer = match self.answer_locally(&query) {
+            Some(answer) => answer,
+            None => self.forward(&query).await,
+        };
+        let response = query
+            .respond(answer, DnsTransport::Tcp, has_v6)
+            .ok_or(io::ErrorKind::InvalidData)?;
+        let length = u16::try_from(response.len()).map_err(io::Error::other)?;
+        client
+            .write_all(&[&length.to_be_bytes()[..], &response].concat())
+            .await
+    }
+
+    /// Returns the answer to a query, or `None` if the query must be forwarded.
+    fn answer_locally(&self, query: &DnsQuery) -> Option<DnsAnswer> {
+        let table = self.mesh.table();
+        let Some(routes) = table.local_tasks.get(&self.id) else {
+            return Some(DnsAnswer::Failed);
+        };
+        match resolve(&table, self.id, routes, query) {
+            Resolution::Local(answer) => Some(answer),
+            Resolution::VirtualAddress(at) => Some(
+                self.egress
+                    .name(routes, at)
+                    .map_or(DnsAnswer::NoSuchName, DnsAnswer::HostName),
+            ),
+            Resolution::Forward if query.name() == OWN_HOST => Some(self.virtual_address(routes, OWN_HOST)),
+            Resolution::Forward => None,
+            Resolution::Denied => {
+                // The port is not known yet.
+                let edge = ServiceGraphEdge::new(&routes.service, &query.name(), 0);
+                self.mesh.stats.record_error(&edge, &ConnectError::NOT_ALLOWED);
+                Some(DnsAnswer::NoSuchName)
+            }
+        }
+    }
+
+    fn virtual_address(&self, routes: &TaskRoutes, name: &str) -> DnsAnswer {
+        DnsAnswer::Addresses(self.egress.address(routes, name).into_iter().collect())
+    }
+
+    async fn forward(&self, query: &DnsQuery) -> DnsAnswer {
+        let answer = with_timeout(FORWARD_TIMEOUT, Box::pin(self.query_external_servers(query))).await;
+        answer.unwrap_or_else(|error| {
+            tracing::debug!(task.id = %self.id, name = query.name(), %error, "could not resolve an external name");
+            DnsAnswer::Failed
+        })
+    }
+
+    async fn query_external_servers(&self, query: &DnsQuery) -> io::Result<DnsAnswer> {
+        let _permit = self
+            .dns_limits
+            .forwarded_queries
+            .acquire()
+            .await
+            .map_err(io::Error::other)?;
+        let table = self.mesh.table();
+        let routes = table.task_routes(self.id)?;
+        let servers = dns_servers(&table, routes)?;
+        let (name, record_type) = (query.name(), query.question.query_type());
+        let wants_address = [RecordType::A, RecordType::AAAA, RecordType::ANY].contains(&record_type);
+        // The proxy reaches the host over either IP version. A forward proxy resolves the name itself.
+        if wants_address
+            && (self.mesh.forward_proxy.applies_to(&name)
+                || !resolver::look_up(&name, servers).await?.is_empty())
+        {
+            return Ok(self.virtual_address(routes, &name));
+        }
+        let records = resolver::look_up_records(query.question.name().clone(), record_type, servers).await?;
+        Ok(records.map_or(DnsAnswer::NoSuchName, DnsAnswer::Records))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::dns::tests::query;
+    use crate::routing_table::Services;
+    use bulkhead_proto::egress::Egress;
+    use bulkhead_proto::wire::ServiceSpec;
+
+    fn resolve_with(rule: &str, name: &str, record_type: RecordType) -> Resolution {
+        let task = TaskId::from_bytes([1; 16]);
+        let spec = ServiceSpec {
+            egress: vec![rule.parse::<Egress>().expect("a valid rule").into()],
+            ..Default::default()
+        };
+        let table = RoutingTable {
+            local_tasks: [(task, TaskRoutes::new("web", &spec, &Services::new()))].into(),
+            ..Default::default()
+        };
+        resolve(&table, task, &table.local_tasks[&task], &query(name, record_type))
+    }
+
+    #[test]
+    fn query_is_forwarded_only_if_an_egress_rule_allows_its_name() {
+        for (rule, name, expected) in [
+            ("db.example.com:27017", "DB.example.com.", Resolution::Forward),
+            (
+                "db.example.com:27017",
+                "_mongodb._tcp.db.example.com.",
+                Resolution::Forward,
+            ),
+            (
+                "db.example.com:27017",
+                "_a._b._c.db.example.com.",
+                Resolution::Denied,
+            ),
+            ("db.example.com:27017", "data.db.example.com.", Resolution::Denied),
+            (
+                "db.example.com:27017",
+                "_mongodb._tcp.example.org.",
+                Resolution::Denied,
+            ),
+            ("*.example.com:443", "a.b.example.com.", Resolution::Forward),
+            ("*.example.com:443", "data\\.example.com.", Resolution::Denied),
+            ("192.0.2.0/24:443", "example.com.", Resolution::Denied),
+            ("any", "example.com.", Resolution::Forward),
+            ("any", "localhost.", Resolution::Denied),
+        ] {
+            assert_eq!(
+                resolve_with(rule, name, RecordType::TXT),
+                expected,
+                "{rule} {name}"
+            );
+        }
+    }
+
+    #[test]
+    fn reverse_lookup_is_forwarded_only_for_an_allowed_external_address() {
+        let unknown = || Resolution::Local(DnsAnswer::NoSuchName);
+        for (rule, name, expected) in [
+            ("192.0.2.0/24:443", "7.2.0.192.in-addr.arpa.", Resolution::Forward),
+            ("192.0.2.0/24:443", "7.3.0.192.in-addr.arpa.", unknown()),
+            ("any", "1.0.0.127.in-addr.arpa.", unknown()),
+            (
+                "any",
+                "9.0.72.10.in-addr.arpa.",
+                Resolution::VirtualAddress([10, 72, 0, 9].into()),
+            ),
+        ] {
+            assert_eq!(
+                resolve_with(rule, name, RecordType::PTR),
+                expected,
+                "{rule} {name}"
+            );
+        }
+    }
+
+    #[test]
+    fn zone_transfer_is_not_forwarded() {
+        let resolution = resolve_with("any", "example.com.", RecordType::AXFR);
+        assert_eq!(resolution, Resolution::Local(DnsAnswer::Unsupported));
+    }
+}

@@ -1,0 +1,306 @@
+//! Resolves the names of services and slots for a local task.
+//!
+//! A task sees only the services that it may connect to. If several of them claim a name, this order decides:
+//!
+//! 1. the task's own names;
+//! 2. the names and aliases of services, and the hosts that egress rules name in full;
+//! 3. `tasks.NAME`;
+//! 4. the names of slots, `SERVICE-SLOT`;
+//! 5. the host names that specs set, those of the task's own stack first.
+//!
+//! A host name from another stack never hides an external name that the task's egress rules allow.
+
+use super::{DISCOVERY_API, RoutingTable, ServiceRoutes, TaskRoutes};
+use crate::address;
+use bulkhead_proto::egress::Host;
+use bulkhead_proto::wire::SlotNames;
+use bulkhead_proto::{TaskId, dns};
+use std::collections::BTreeSet;
+use std::net::Ipv4Addr;
+
+impl ServiceRoutes {
+    /// Returns whether this service, whose name is `own_name`, has several replicas that may connect to each other.
+    pub fn has_peer_replicas(&self, own_name: &str) -> bool {
+        self.allowed_sources.contains(own_name) && self.slots.len() > 1
+    }
+
+    /// Returns the DNS aliases of this service for a client that shares a network with it.
+    pub fn aliases_for(&self, client: &str) -> Option<&[String]> {
+        self.aliases.get(client).map(Vec::as_slice)
+    }
+}
+
+impl RoutingTable {
+    /// Returns the addresses of a lowercase name in the cluster, or `None` if the task must treat the name as external.
+    /// The list is empty for `tasks.NAME` if the service has no task.
+    pub(crate) fn resolve_name(&self, source: TaskId, name: &str) -> Option<Vec<Ipv4Addr>> {
+        let routes = self.local_tasks.get(&source)?;
+        if routes.own_names.iter().any(|own| own == name) {
+            return Some(vec![address::of_task(source)]);
+        }
+        if let Some(known) = routes.names.get(name) {
+            let is_internal = routes.upstream_named(name).is_some() || name == DISCOVERY_API.0;
+            return is_internal.then(|| vec![*known]);
+        }
+        let service = name.strip_prefix(dns::TASKS_PREFIX);
+        if let Some(upstream) = service.and_then(|service| routes.upstream_named(service)) {
+            let Some(peer) = routes.allowed_upstream(upstream, &self.services) else {
+                return Some(Vec::new());
+            };
+            // Replicas discover each other through this name, so they see all tasks.
+            let addresses: BTreeSet<Ipv4Addr> = if upstream.service == routes.service {
+                peer.tasks.keys().copied().map(address::of_task).collect()
+            } else {
+                preferred_addresses(peer)
+            };
+            return Some(addresses.into_iter().collect());
+        }
+        // A name without a dot is not meant for the internet, although the rule `any` matches it.
+        let mut hosts = routes.egress.iter().map(|rule| &rule.host);
+        let is_external =
+            hosts.any(|host| host.matches_name(name) && (*host != Host::Any || name.contains('.')));
+        let peers = self.reachable_services(routes);
+        let by_slot_name = peers
+            .iter()
+            .map(|(_, peer)| slots_where(peer, |slot| slot.name == name));
+        let by_hostname = peers
+            .iter()
+            .filter(|(is_foreign, _)| !(*is_foreign && is_external))
+            .map(|(_, peer)| {
+                slots_where(peer, |slot| {
+                    slot.hostnames.iter().any(|hostname| hostname == name)
+                })
+            });
+        by_slot_name
+            .chain(by_hostname)
+            .find(|addresses| !addresses.is_empty())
+    }
+
+    /// Returns the name of a task's virtual address, for a reverse lookup. The name always resolves back to the address.
+    pub(crate) fn host_name_at(&self, source: TaskId, at: Ipv4Addr) -> Option<&str> {
+        let routes = self.local_tasks.get(&source)?;
+        if at == address::of_task(source) {
+            return routes.own_names.first().map(String::as_str);
+        }
+        let peers = self.reachable_services(routes);
+        let slot = peers.into_iter().find_map(|(_, peer)| peer.slots.get(&at))?;
+        let mut names = slot.hostnames.iter().chain([&slot.name]).map(String::as_str);
+        names.find(|name| {
+            self.resolve_name(source, name)
+                .is_some_and(|addresses| addresses == [at])
+        })
+    }
+
+    /// Returns whether a service is neither the task's own, nor in the task's stack.
+    pub(super) fn is_foreign(&self, routes: &TaskRoutes, service: &str) -> bool {
+        let stack_of = |name: &str| {
+            self.services
+                .get(name)
+                .map(|found| &found.stack)
+                .filter(|stack| !stack.is_empty())
+        };
+        service != routes.service
+            && stack_of(service).is_none_or(|stack| Some(stack) != stack_of(&routes.service))
+    }
+
+    /// Returns the services that a task may connect to, each with whether it is foreign. The foreign ones come last.
+    fn reachable_services(&self, routes: &TaskRoutes) -> Vec<(bool, &ServiceRoutes)> {
+        let upstreams = routes.upstreams.iter();
+        let allowed =
+            upstreams.filter(|upstream| routes.allowed_upstream(upstream, &self.services).is_some());
+        let names: BTreeSet<(bool, &str)> = allowed
+            .map(|upstream| (self.is_foreign(routes, &upstream.service), &*upstream.service))
+            .collect();
+        let services = names.into_iter();
+        services
+            .filter_map(|(is_foreign, name)| Some((is_foreign, self.services.get(name)?)))
+            .collect()
+    }
+}
+
+fn preferred_addresses(service: &ServiceRoutes) -> BTreeSet<Ipv4Addr> {
+    service
+        .preferred_tasks()
+        .map(|(task, _)| address::of_task(task))
+        .collect()
+}
+
+/// Returns the addresses of the matching slots. If several replicas share a host name, only the preferred ones count.
+fn slots_where(service: &ServiceRoutes, is_match: impl Fn(&SlotNames) -> bool) -> Vec<Ipv4Addr> {
+    let matching = service.slots.iter().filter(|(_, slot)| is_match(slot));
+    let mut addresses: Vec<Ipv4Addr> = matching.map(|(address, _)| *address).collect();
+    if addresses.len() > 1 {
+        let preferred = preferred_addresses(service);
+        if addresses.iter().any(|address| preferred.contains(address)) {
+            addresses.retain(|address| preferred.contains(address));
+        }
+    }
+    addresses
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::routing_table::TargetReplicas;
+    use bulkhead_proto::egress::Egress;
+    use bulkhead_proto::slot::SlotKey;
+    use bulkhead_proto::wire::{
+        ProxyConfig, ProxyTask, ServiceAliases, ServiceEndpoints, ServiceSpec, TaskEndpoint, UpstreamServices,
+    };
+    use std::net::SocketAddrV4;
+
+    /// The slot key and the attempt of a task.
+    type TestTask = (u32, u8);
+    const WEB: TestTask = (1, 0);
+    const DB: TestTask = (11, 0);
+
+    fn id((key, attempt): TestTask) -> TaskId {
+        SlotKey(key).task_id([attempt; 12])
+    }
+
+    fn slot_address(key: u32) -> Ipv4Addr {
+        address::of_slot(SlotKey(key))
+    }
+
+    /// Returns a service that `shop_web` and `shop_db` reach. Its slots have consecutive keys from `first_key`.
+    fn service(
+        name: &str,
+        first_key: u32,
+        hostnames: &[&str],
+        tasks: &[(TestTask, bool)],
+    ) -> ServiceEndpoints {
+        let (stack, short) = name.split_once('_').expect("a service of a stack");
+        let clients = ["shop_web", "shop_db"].map(str::to_owned);
+        let slot = |(number, hostname): (u32, &&str)| SlotNames {
+            key: first_key + number - 1,
+            name: dns::slot_name(name, number),
+            hostnames: vec![(*hostname).to_owned()],
+        };
+        let endpoint = |&(task, starting): &(TestTask, bool)| TaskEndpoint {
+            task_id: id(task).to_wire(),
+            address: "192.0.2.1:7444".into(),
+            suspect: false,
+            starting,
+        };
+        let aliases = |service| ServiceAliases {
+            service,
+            names: vec![short.to_owned()],
+        };
+        ServiceEndpoints {
+            name: name.into(),
+            stack: stack.into(),
+            local_sources: clients.to_vec(),
+            aliases: clients.map(aliases).into(),
+            slots: (1..).zip(hostnames).map(slot).collect(),
+            tasks: tasks.iter().map(endpoint).collect(),
+            ..Default::default()
+        }
+    }
+
+    /// `shop_db` has a healthy task in slot 1, whose replacement is starting, a starting task in slot 2, and no task in
+    /// slot 3. A service of another stack claims names of the stack `shop`, and the address of slot 2.
+    fn table() -> RoutingTable {
+        let db_tasks = [(DB, false), ((11, 1), true), ((12, 0), true)];
+        let claims = ["pg1", "shop-db-1", "db", "tasks.db", "example.com", "unclaimed"];
+        let services = vec![
+            service("shop_web", 1, &["www"], &[(WEB, false)]),
+            service("shop_db", 11, &["pg1", "pg2", "pg3"], &db_tasks),
+            service(
+                "shop_cache",
+                21,
+                &["redis", "redis"],
+                &[((21, 0), true), ((22, 0), false)],
+            ),
+            service("aaa_intruder", 31, &claims, &[]),
+            service("aaa_collider", 12, &["collider"], &[((12, 9), false)]),
+            ServiceEndpoints {
+                local_sources: Vec::new(),
+                ..service("shop_vault", 41, &["secrets"], &[((41, 0), false)])
+            },
+        ];
+        let local = |task, service: &str, own_name: &str| ProxyTask {
+            task_id: id(task).to_wire(),
+            service: service.into(),
+            own_names: vec![own_name.into()],
+            spec: Some(ServiceSpec {
+                egress: vec!["any".parse::<Egress>().expect("a valid rule").into()],
+                ..Default::default()
+            }),
+            ..Default::default()
+        };
+        RoutingTable::default().updated(&ProxyConfig {
+            tasks: vec![local(WEB, "shop_web", "www"), local(DB, "shop_db", "pg1")],
+            upstreams: Some(UpstreamServices {
+                services,
+                ..Default::default()
+            }),
+            ..Default::default()
+        })
+    }
+
+    #[track_caller]
+    fn check(client: TestTask, name: &str, slot_keys: Option<&[u32]>) {
+        let expected = slot_keys.map(|keys| keys.iter().copied().map(slot_address).collect::<Vec<_>>());
+        assert_eq!(table().resolve_name(id(client), name), expected, "{name}");
+    }
+
+    #[test]
+    fn slot_resolves_by_its_name_and_its_host_name_even_without_a_task() {
+        for (name, key) in [("www", 1), ("shop-db-2", 12), ("pg2", 12), ("pg3", 13)] {
+            check(WEB, name, Some(&[key]));
+        }
+    }
+
+    #[test]
+    fn replicas_discover_starting_peers_but_clients_discover_only_healthy_replicas() {
+        check(DB, "tasks.db", Some(&[11, 12]));
+        check(WEB, "tasks.db", Some(&[11]));
+        check(WEB, "redis", Some(&[22]));
+    }
+
+    #[test]
+    fn service_that_denies_the_client_reveals_no_slot() {
+        check(WEB, "tasks.vault", Some(&[]));
+        check(WEB, "secrets", None);
+        assert_eq!(table().host_name_at(id(WEB), slot_address(41)), None);
+    }
+
+    #[test]
+    fn host_name_from_another_stack_cannot_take_over_an_internal_or_external_name() {
+        check(WEB, "pg1", Some(&[11]));
+        check(WEB, "shop-db-1", Some(&[11]));
+        check(WEB, "example.com", None);
+        check(WEB, "unclaimed", Some(&[36]));
+        let table = table();
+        let service_address = table.local_tasks[&id(WEB)].names["db"];
+        assert_eq!(table.resolve_name(id(WEB), "db"), Some(vec![service_address]));
+    }
+
+    #[test]
+    fn reverse_lookup_returns_a_name_that_resolves_to_only_that_slot() {
+        let table = table();
+        for (key, name) in [
+            (1, "www"),
+            (12, "pg2"),
+            (21, "shop-cache-1"),
+            (31, "aaa-intruder-1"),
+        ] {
+            assert_eq!(table.host_name_at(id(WEB), slot_address(key)), Some(name));
+        }
+    }
+
+    #[test]
+    fn slot_address_reaches_the_best_task_of_exactly_that_slot() {
+        let table = table();
+        let target = |key| table.resolve_target(id(WEB), SocketAddrV4::new(slot_address(key), 2_380));
+        for (key, task) in [(11, Some(DB)), (12, Some((12, 0))), (13, None)] {
+            let backend = task.map(|task| table.backend(id(task), ([192, 0, 2, 1], 7_444).into()));
+            assert_eq!(
+                target(key).map(|target| target.replicas),
+                Some(TargetReplicas::Slot(backend)),
+                "{key}"
+            );
+        }
+        assert_eq!(target(41), None, "the service does not allow the client");
+    }
+}
