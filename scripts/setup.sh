@@ -60,6 +60,7 @@ if [ "${1:-}" = applications ]; then
     for tool in curl docker-registry jq skopeo; do
         command -v "$tool" >/dev/null || missing+=("$tool")
     done
+    [ -x /usr/sbin/dnsmasq ] || missing+=(dnsmasq-base)
     command -v busybox >/dev/null || missing+=(busybox-static)
 fi
 [ ${#missing[@]} -eq 0 ] && exit 0

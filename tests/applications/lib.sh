@@ -42,6 +42,11 @@ start_cluster() {
     bulkhead dev up --managers 1 --workers 2 "$@" >"$work/up.log" 2>&1 || fail "the cluster did not start: $(cat "$work/up.log")"
 }
 
+# Prints the number of nodes on which a service has a running task: count_nodes SERVICE
+count_nodes() {
+    bulkhead service ps "$1" --format json | jq '[.[] | select(.state == "running") | .node] | unique | length'
+}
+
 # Creates the directory for the files that an image has in addition to its packages, and prints its path: image_files NAME
 image_files() {
     local files=$work/files/$1
