@@ -116,6 +116,8 @@ codes! {
     UnsupportedImage = "BH-E0023", Failed, "image not supported";
     /// The layout has several images and none was selected.
     AmbiguousImage = "BH-E0024", NotFound, "ambiguous image";
+    /// The image of a stack's service cannot be built.
+    BuildFailed = "BH-E0029", Failed, "build failed";
     /// A help topic or command that does not exist.
     UnknownTopic = "BH-E0030", NotFound, "no such help topic";
     /// No context is selected or specified.

@@ -93,8 +93,16 @@ pub fn command(spec: &ServiceSpec, requested: HostAccess<'_>) -> String {
     let scope_flag = scope_flag(spec);
     let what = match requested {
         HostAccess::Network => "host-network".to_owned(),
-        HostAccess::Path(mount) if is_device(&mount.source) => format!("device {}", mount.source),
-        HostAccess::Path(mount) => format!("bind-mount {}", mount.source),
+        HostAccess::Path(mount) => {
+            let kind = if is_device(&mount.source) {
+                "device"
+            } else {
+                "bind-mount"
+            };
+            // The path comes from a stack file, and an operator pastes the command into a shell.
+            let path = shlex::try_quote(&mount.source).unwrap_or("PATH".into());
+            format!("{kind} {path}")
+        }
     };
     let is_read = matches!(requested, HostAccess::Path(mount) if mount.read_only);
     let read_only = if is_read { " --read-only" } else { "" };
@@ -135,6 +143,17 @@ mod tests {
         ] {
             assert_eq!(is_valid_device_target(path), can, "{path}");
         }
+    }
+
+    #[test]
+    fn grant_command_keeps_a_path_with_shell_syntax_in_one_argument() {
+        let mount = BindMount {
+            source: "/srv/a b; $(id) 'c'".into(),
+            ..Default::default()
+        };
+        let command = command(&ServiceSpec::default(), HostAccess::Path(&mount));
+        let words = shlex::split(&command).expect("the quotes are balanced");
+        assert_eq!(words[3..6], ["bind-mount", &mount.source, "--service"]);
     }
 
     #[test]

@@ -423,14 +423,22 @@ impl Service for Control {
         let id = request_id(&request.request_id)?;
         for _ in 0..MAX_PLAN_ATTEMPTS {
             let state = self.state();
-            let stacks::StackDeploymentPlan { plan, changes } = stacks::deploy(&state, &request, self.now())?;
+            let stacks::StackDeploymentPlan {
+                plan,
+                changes,
+                problems,
+            } = stacks::deploy(&state, &request, self.now())?;
             let index = if request.dry_run || plan.changes.is_empty() {
                 Some(state.index())
             } else {
                 self.commit(&actor, id, Kind::Service, plan).await?
             };
             if let Some(index) = index {
-                return Ok(Response::new(wire::DeployStackResponse { index, changes }));
+                return Ok(Response::new(wire::DeployStackResponse {
+                    index,
+                    changes,
+                    problems,
+                }));
             }
         }
         Err(conflict_error(&format!("stack {}", request.stack)))

@@ -105,6 +105,16 @@ pub(super) fn check(state: &State, spec: &ServiceSpec) -> Result<(), Status> {
     ))
 }
 
+/// Returns an error for each host resource of a service that has no grant. Its hint is the command that creates
+/// the grant.
+pub(super) fn all_missing(state: &State, spec: &ServiceSpec) -> Vec<Status> {
+    let is_granted = |access: &HostAccess<'_>| state.all::<Grant>().any(|grant| covers(grant, spec, *access));
+    HostAccess::of(spec)
+        .filter(|access| !is_granted(access))
+        .map(|access| Code::Denied.to_status(format!("{access} is not granted"), command(spec, access)))
+        .collect()
+}
+
 #[cfg(test)]
 mod tests {
     use bulkhead_proto::wire::BindMount;

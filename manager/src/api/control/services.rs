@@ -1,6 +1,7 @@
 //! Creates and updates services. Names of images, secrets and networks in the operator's spec are resolved to
 //! ids, and the result becomes a new version.
 
+use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 
 use bulkhead_proto::port::format_url_host;
@@ -8,8 +9,9 @@ use bulkhead_proto::wire::{
     Availability, Config, CreateServiceRequest, Image, ListItem, Network, Node, PublishedPort, Registry,
     RestartCondition, Secret, Service, ServiceSpec, Task, TaskState, UpdateServiceRequest,
 };
-use bulkhead_proto::{Code, ServiceId};
+use bulkhead_proto::{Code, ServiceId, limits};
 use bulkhead_raft::state::{Key, State};
+use prost::Message as _;
 use tonic::Status;
 
 use super::change::{Plan, conflict_error, new_id};
@@ -114,6 +116,22 @@ pub(super) struct SpecResolutionContext {
     pub(super) dry_run: bool,
     /// The ports that the services in the same transaction publish.
     pub(super) published_ports: BTreeSet<u32>,
+    /// The errors that a dry run has found so far.
+    pub(super) errors: RefCell<Vec<Status>>,
+}
+
+impl SpecResolutionContext {
+    /// Returns the value of `result`. A dry run records an error and continues with `None`, so that it finds
+    /// all errors. Any other run fails.
+    pub(super) fn collect<T>(&self, result: Result<T, Status>) -> Result<Option<T>, Status> {
+        match result {
+            Err(status) if self.dry_run => {
+                self.errors.borrow_mut().push(status);
+                Ok(None)
+            }
+            result => result.map(Some),
+        }
+    }
 }
 
 /// Returns the spec with the names of its image, secrets and networks resolved to ids. `current` is the
@@ -124,7 +142,12 @@ pub(super) fn resolve(
     current: Option<&ServiceSpec>,
     with: &SpecResolutionContext,
 ) -> Result<ServiceSpec, Status> {
-    check::spec(requested)?;
+    let validated = check::spec(requested);
+    let is_valid = match validated {
+        // The size limit also bounds the work below.
+        Err(status) if requested.encoded_len() > limits::MAX_SPEC_BYTES => return Err(status),
+        validated => with.collect(validated)?.is_some(),
+    };
     let mut spec = requested.clone();
     if let Some(current) = current.filter(|old| old.global && spec.global) {
         spec.replicas = current.replicas; // the leader maintains this count
@@ -139,7 +162,10 @@ pub(super) fn resolve(
             .iter()
             .find(|network| network.name == membership.name);
         let found = created.map_or_else(|| find(state, &membership.name), Ok);
-        let found = found.map_err(|status| missing_reference_error::<Network>(&status))?;
+        let found = found.map_err(|status| missing_reference_error::<Network>(&status));
+        let Some(found) = with.collect(found)? else {
+            continue;
+        };
         membership.network_id.clone_from(&found.id);
         membership.name.clone_from(&found.name);
     }
@@ -187,9 +213,15 @@ pub(super) fn resolve(
     }
     let settings = state.cluster().and_then(|cluster| cluster.settings);
     default_limits::apply(&mut spec, current, &settings.unwrap_or_default());
-    check::spec(&spec)?;
-    grants::check(state, &spec)?;
-    egress::check(state, &spec, current, &with.published_ports)?;
+    if is_valid {
+        with.collect(check::spec(&spec))?;
+    }
+    if with.dry_run {
+        with.errors.borrow_mut().extend(grants::all_missing(state, &spec));
+    } else {
+        grants::check(state, &spec)?;
+    }
+    with.collect(egress::check(state, &spec, current, &with.published_ports))?;
     Ok(spec)
 }
 

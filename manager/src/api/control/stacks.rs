@@ -2,8 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use bulkhead_proto::wire::{DeployStackRequest, Network, Service, ServiceSpec, StackChange};
-use bulkhead_proto::{Code, ServiceId, limits, selector};
+use bulkhead_proto::wire::{DeployStackRequest, Network, Service, ServiceSpec, StackChange, StackProblem};
+use bulkhead_proto::{Code, HINT_KEY, ServiceId, limits, selector, status_error};
 use bulkhead_raft::state::State;
 use prost::Message as _;
 use sha2::{Digest as _, Sha256};
@@ -19,6 +19,8 @@ use crate::status_error::failed_precondition;
 
 /// Maximum number of services in a stack. All of them must fit in one transaction.
 const MAX_STACK_SERVICES: usize = 256;
+/// Maximum number of problems that a dry run reports.
+const MAX_PROBLEMS: usize = 200;
 
 /// The changes needed to deploy a stack.
 #[derive(Debug)]
@@ -26,6 +28,8 @@ pub(super) struct StackDeploymentPlan {
     /// The changes to commit. Empty if the deployed stack already matches the request.
     pub(super) plan: Plan,
     pub(super) changes: Vec<StackChange>,
+    /// All reasons why a real deployment would fail. Only a dry run has any.
+    pub(super) problems: Vec<StackProblem>,
 }
 
 /// Compares the current stack with the request and returns the changes to apply.
@@ -55,11 +59,13 @@ pub(super) fn deploy(
     if request.if_index > 0 && changed.is_some_and(|index| index > request.if_index) {
         return Err(conflict_error(&format!("stack {}", request.stack)));
     }
-    let with = SpecResolutionContext {
-        networks: missing_networks(state, request)?,
+    let mut with = SpecResolutionContext {
         dry_run: request.dry_run,
         published_ports: super::egress::published_ports(&request.services),
+        ..Default::default()
     };
+    with.networks = missing_networks(state, request, &with)?;
+    let mut problems = take_problems(&with, "");
     // Expensive to build, so all services share it.
     let cache = request.dry_run.then(|| SchedulerCache::of(state.clone()));
     let mut changes = Vec::new();
@@ -75,17 +81,26 @@ pub(super) fn deploy(
             return Err(check::invalid("services", &why));
         }
         let old = existing.remove(&*requested.name);
-        let spec = services::resolve(state, requested, old.and_then(current_spec), &with)?;
-        specs.push(spec.clone());
-        let new = match old {
-            Some(old) => revised(state, old, spec.clone(), now_ms).map_err(|error| {
-                let why = format!("{}: {error}", spec.name);
-                failed_precondition(Code::Invalid, why, "check the stack with `bulkhead stack ps`")
-            })?,
-            None => {
-                let id = ServiceId::from_bytes(derived_id(&request.request_id, &spec.name));
-                revision::create(id, spec.clone(), now_ms)
-            }
+        let resolved = services::resolve(state, requested, old.and_then(current_spec), &with);
+        let resolved = with.collect(resolved)?;
+        // The check for conflicts takes quadratic time. A list that is too long has its own error.
+        let has_few_ports = |spec: &&ServiceSpec| spec.ports.len() <= limits::MAX_SPEC_LIST_ENTRIES;
+        if let Some(spec) = resolved.as_ref().filter(has_few_ports) {
+            let others = other_stacks(state, &request.stack).chain(&specs);
+            with.collect(check_port_conflicts(others, spec, &[]))?;
+            specs.push(spec.clone());
+        }
+        // The scheduler must not see an invalid spec. A missing grant does not make it invalid.
+        let is_invalid = |error: &Status| status_error::code(error) != Some(Code::Denied);
+        let resolved = resolved.filter(|_| !with.errors.borrow().iter().any(is_invalid));
+        let new = resolved
+            .clone()
+            .map(|spec| updated_service(state, request, old, spec, now_ms));
+        let new = with.collect(new.transpose())?.flatten();
+        problems.extend(take_problems(&with, &requested.name));
+        problems.truncate(MAX_PROBLEMS);
+        let Some((new, spec)) = new.zip(resolved) else {
+            continue;
         };
         if old == Some(&new) {
             continue;
@@ -105,8 +120,10 @@ pub(super) fn deploy(
     for old in existing.into_values().filter(|old| !old.removing) {
         if request.prune {
             written.push((Some(old), revision::remove(old)));
-        } else {
-            specs.extend(current_spec(old).cloned());
+        } else if let Some(kept) = current_spec(old) {
+            with.collect(check_port_conflicts(specs.iter(), kept, &[]))?;
+            problems.extend(take_problems(&with, &kept.name));
+            specs.push(kept.clone());
         }
         changes.push(StackChange {
             before: current_spec(old).cloned(),
@@ -115,9 +132,55 @@ pub(super) fn deploy(
             ..Default::default()
         });
     }
-    check_ports(state, &request.stack, &specs)?;
+    with.collect(super::networks::check_capacity(
+        other_stacks(state, &request.stack),
+        &specs,
+    ))?;
+    problems.extend(take_problems(&with, ""));
+    problems.truncate(MAX_PROBLEMS);
     let plan = build_plan(state, with.networks, written);
-    Ok(StackDeploymentPlan { plan, changes })
+    Ok(StackDeploymentPlan {
+        plan,
+        changes,
+        problems,
+    })
+}
+
+/// Returns the existing service `old`, or a new service, with `spec` as its newest version.
+fn updated_service(
+    state: &State,
+    request: &DeployStackRequest,
+    old: Option<&Service>,
+    spec: ServiceSpec,
+    now_ms: i64,
+) -> Result<Service, Status> {
+    let name = spec.name.clone();
+    let Some(old) = old else {
+        let id = ServiceId::from_bytes(derived_id(&request.request_id, &name));
+        return Ok(revision::create(id, spec, now_ms));
+    };
+    revised(state, old, spec, now_ms).map_err(|error| {
+        let why = format!("{name}: {error}");
+        failed_precondition(Code::Invalid, why, "check the stack with `bulkhead stack ps`")
+    })
+}
+
+/// Removes the errors that a dry run has collected, and returns them as problems of `service`.
+fn take_problems(with: &SpecResolutionContext, service: &str) -> Vec<StackProblem> {
+    let problem = |status: Status| {
+        let hint = status.metadata().get_bin(HINT_KEY);
+        let hint = hint.and_then(|hint| hint.to_bytes().ok()).unwrap_or_default();
+        StackProblem {
+            service: service.chars().take(limits::MAX_NAME_CHARS).collect(),
+            code: status_error::code(&status)
+                .unwrap_or(Code::Invalid)
+                .as_str()
+                .to_owned(),
+            message: status.message().to_owned(),
+            hint: String::from_utf8_lossy(&hint).into_owned(),
+        }
+    };
+    with.errors.take().into_iter().map(problem).collect()
 }
 
 /// Returns a plan that creates `networks` and creates or replaces each service.
@@ -140,7 +203,11 @@ fn build_plan(state: &State, networks: Vec<Network>, services: Vec<(Option<&Serv
 
 /// Returns the networks to create: those that have the stack's prefix, are used by its services, and do not
 /// exist yet.
-fn missing_networks(state: &State, request: &DeployStackRequest) -> Result<Vec<Network>, Status> {
+fn missing_networks(
+    state: &State,
+    request: &DeployStackRequest,
+    with: &SpecResolutionContext,
+) -> Result<Vec<Network>, Status> {
     let stack_prefix = format!("{}_", request.stack);
     let named = request.services.iter().flat_map(|spec| &spec.networks);
     let names = named
@@ -150,7 +217,7 @@ fn missing_networks(state: &State, request: &DeployStackRequest) -> Result<Vec<N
         .filter(|name| state.named::<Network>(name).is_none())
         .collect();
     let new_network = |name: &str| {
-        super::networks::check_name(name)?;
+        with.collect(super::networks::check_name(name))?;
         Ok(Network {
             id: derived_id(&request.request_id, &format!("network {name}")).to_vec(),
             name: name.to_owned(),
@@ -161,18 +228,10 @@ fn missing_networks(state: &State, request: &DeployStackRequest) -> Result<Vec<N
     missing.into_iter().map(new_network).collect()
 }
 
-/// Checks that no two services publish the same port, including the new services.
-fn check_ports(state: &State, stack: &str, specs: &[ServiceSpec]) -> Result<(), Status> {
-    let others = || {
-        state
-            .services()
-            .filter_map(current_spec)
-            .filter(|spec| spec.stack != stack)
-    };
-    for (number, spec) in specs.iter().enumerate() {
-        check_port_conflicts(others().chain(&specs[..number]), spec, &[])?;
-    }
-    super::networks::check_capacity(others(), specs)
+/// Returns the specs of all services that do not belong to `stack`.
+fn other_stacks<'a>(state: &'a State, stack: &'a str) -> impl Iterator<Item = &'a ServiceSpec> {
+    let specs = state.services().filter_map(current_spec);
+    specs.filter(move |spec| spec.stack != stack)
 }
 
 /// Derives an id from the request id, so that a retry yields the same id.
@@ -189,7 +248,7 @@ fn derived_id(request: &[u8], what: &str) -> [u8; 16] {
 
 #[cfg(test)]
 mod tests {
-    use bulkhead_proto::wire::{NetworkMember, PublishedPort};
+    use bulkhead_proto::wire::{BindMount, NetworkMember, PublishedPort};
 
     use super::super::object::find;
     use super::super::testing::{apply_plan, assert_error, image, service, state};
@@ -282,6 +341,55 @@ mod tests {
             "stack shop",
             "inspect it again",
         );
+    }
+
+    #[test]
+    fn dry_run_reports_every_problem_of_every_service() {
+        let ports = vec![PublishedPort {
+            host: 80,
+            target: 80,
+            ..Default::default()
+        }];
+        let directory = |path: &str| BindMount {
+            source: path.into(),
+            path: path.into(),
+            read_only: true,
+        };
+        let services = vec![
+            ServiceSpec {
+                replicas: limits::MAX_REPLICAS + 1,
+                ports: ports.clone(),
+                bind_mounts: vec![directory("/srv/a"), directory("/srv/b")],
+                ..spec("a", &["nowhere"])
+            },
+            ServiceSpec {
+                ports,
+                ..spec("b", &[])
+            },
+            spec("c", &[]),
+        ];
+        let dry_run = DeployStackRequest {
+            dry_run: true,
+            ..request(5, services)
+        };
+        let deployment = deploy(&state([]), &dry_run, 7).expect("problems are part of the result");
+        let problems = deployment.problems.iter();
+        let found: Vec<_> = problems
+            .map(|problem| (&*problem.service, &*problem.code))
+            .collect();
+        let expected = [
+            ("shop_a", Code::BadField),
+            ("shop_a", Code::UnknownReference),
+            ("shop_a", Code::Denied),
+            ("shop_a", Code::Denied),
+            ("shop_b", Code::InUse),
+        ];
+        assert_eq!(found, expected.map(|(service, code)| (service, code.as_str())));
+        assert_eq!(
+            deployment.problems[3].hint,
+            "bulkhead grant create bind-mount /srv/b --stack shop --read-only"
+        );
+        assert_eq!(summarize(&deployment), ["c new"]);
     }
 
     #[test]
