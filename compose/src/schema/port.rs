@@ -20,7 +20,17 @@ const PORT: &[SchemaKey<PublishSpec>] = &[
     SchemaKey::field("target", Text(|object| object.target.get_or_insert_default())),
     SchemaKey::field("published", Text(|object| object.host.get_or_insert_default())),
     SchemaKey::custom("protocol", |reader, node, to| {
-        to.udp = reader.word(node, &["tcp", "udp"]) == Some("udp");
+        let protocol = reader.text(node).unwrap_or_default();
+        to.udp = protocol.eq_ignore_ascii_case("udp");
+        if protocol.eq_ignore_ascii_case("sctp") {
+            report_sctp(reader, node);
+        } else if !(to.udp || protocol.is_empty() || protocol.eq_ignore_ascii_case("tcp")) {
+            reader.bad_value(
+                &node.location,
+                format!("'{protocol}' is not a protocol"),
+                "write tcp or udp",
+            );
+        }
     }),
     SchemaKey::custom("mode", |reader, node, to| {
         if reader.word(node, &["ingress", "host"]) == Some("host") {
@@ -35,14 +45,34 @@ const PORT: &[SchemaKey<PublishSpec>] = &[
 pub(crate) fn read(reader: &mut StackFileReader<'_>, node: &YamlNode, to: &mut ServiceBuilder) {
     for item in reader.items(node, "write each port on a line that begins with '- '") {
         let written = match item.text() {
+            Some(text) if text.ends_with("/sctp") => {
+                report_sctp(reader, item);
+                continue;
+            }
             Some(text) => PublishSpec::short(text),
             None => Ok(reader.item(item, PORT, PublishSpec::default())),
         };
         let ports = written.and_then(|mut publish| {
-            publish.host = publish.host.filter(|host| !host.is_empty());
+            publish.host = publish.host.filter(|host| !matches!(&**host, "" | "0"));
+            // With a range for a single target, Docker picks any free port of the range.
+            if publish
+                .target
+                .as_ref()
+                .is_some_and(|target| !target.contains('-'))
+                && let Some((first, last)) = publish
+                    .host
+                    .clone()
+                    .as_ref()
+                    .and_then(|host| host.split_once('-'))
+            {
+                reader.note(format!(
+                    "of the host ports {first}-{last}, only {first} is published"
+                ));
+                publish.host = Some(first.to_owned());
+            }
             publish.address = publish
                 .address
-                .filter(|address| !matches!(&**address, "::" | "[::]")); // all addresses, which is the default
+                .filter(|address| !matches!(&**address, "" | "::" | "[::]")); // all addresses, which is the default
             publish.ports()
         });
         let Ok(ports) = ports.map_err(|what| reader.bad_value(&item.location, what, HELP)) else {
@@ -70,6 +100,15 @@ pub(crate) fn read(reader: &mut StackFileReader<'_>, node: &YamlNode, to: &mut S
         }
     }
     reader.show("ports", to.spec.ports.iter().map(port_json).collect::<Value>());
+}
+
+fn report_sctp(reader: &mut StackFileReader<'_>, node: &YamlNode) {
+    reader.add(
+        FindingKind::Unsupported,
+        &node.location,
+        "SCTP is not supported",
+        "publish TCP or UDP ports",
+    );
 }
 
 fn port_json(port: &PublishedPort) -> Value {

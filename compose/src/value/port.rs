@@ -78,7 +78,7 @@ impl PublishSpec {
 }
 
 fn is_udp(protocol: &str) -> Result<bool, String> {
-    match protocol {
+    match &*protocol.to_lowercase() {
         "tcp" => Ok(false),
         "udp" => Ok(true),
         other => Err(format!("'{other}' is neither tcp nor udp")),

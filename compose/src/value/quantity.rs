@@ -109,14 +109,14 @@ pub fn size(text: &str) -> Result<u64, ComposeError> {
         hint,
     };
     let (number, unit) = leading_number(text).ok_or_else(|| invalid("does not start with a number"))?;
-    let unit = unit.to_ascii_lowercase();
+    let unit = unit.strip_prefix(' ').unwrap_or(unit).to_ascii_lowercase();
     let prefix = unit.strip_suffix("ib").or(unit.strip_suffix('b'));
     let scale = scale(SIZE_UNITS, prefix.unwrap_or(&unit));
     let scale = scale.ok_or_else(|| invalid("has an unknown unit; expected b, k, m, g or t"))?;
     u64::try_from(number.scaled(scale)).map_err(|_| invalid("is too large"))
 }
 
-/// Parses a number of CPUs, such as `0.5` or `2`, into thousandths.
+/// Parses a number of CPUs, such as `0.5` or `2`, into thousandths. A more precise number is rounded down.
 pub fn cpus(text: &str) -> Result<u64, ComposeError> {
     let hint = "write it like 0.5 or 2";
     let invalid = |why: &str| ComposeError::InvalidQuantity {
@@ -128,8 +128,9 @@ pub fn cpus(text: &str) -> Result<u64, ComposeError> {
     if !rest.is_empty() {
         return Err(invalid("has unexpected text after the number"));
     }
-    if number.fraction_digits > 3 {
-        return Err(invalid("is more precise than the smallest unit, 0.001 CPUs"));
+    // Rounding down to 0 would remove the limit.
+    if number.digits > 0 && number.scaled(1_000) == 0 {
+        return Err(invalid("is less than the smallest unit, 0.001 CPUs"));
     }
     u64::try_from(number.scaled(1_000)).map_err(|_| invalid("is too large"))
 }
@@ -218,17 +219,18 @@ mod tests {
             ("1.5GiB", 3 << 29),
             ("900g", 900 << 30),
             ("2gb", 2 << 30),
+            ("1 GB", 1 << 30),
         ] {
             assert_eq!(size(text), Ok(bytes), "{text}");
         }
-        for text in ["", "g", "1x", "-1", "1 g", "999999999999999999t", "1..5g"] {
+        for text in ["", "g", "1x", "-1", "1  g", "999999999999999999t", "1..5g"] {
             assert_eq!(size(text).map_err(|e| e.code()), Err(Code::BadQuantity), "{text}");
         }
     }
 
     #[test]
     fn cpu_count_is_parsed_into_thousandths() {
-        for (text, millis) in [("0.3", 300), ("2", 2_000), ("1.001", 1_001)] {
+        for (text, millis) in [("0.3", 300), ("2", 2_000), ("1.001", 1_001), ("0.3333", 333)] {
             assert_eq!(cpus(text), Ok(millis), "{text}");
         }
         for text in ["", "1c", "0.0001", "-1"] {
