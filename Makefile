@@ -119,13 +119,13 @@ test-applications: setup
 
 # Tests images produced by other tools. The tools are Debian packages, which are installed with apt when run as root.
 test-interop: setup
-	@missing=; for binary in umoci skopeo busybox docker-registry openssl; do command -v "$$binary" >/dev/null || missing=1; done; \
-	install="apt-get install -y --no-install-recommends umoci skopeo busybox-static docker-registry openssl"; \
+	@missing=; for binary in umoci skopeo busybox docker-registry openssl buildah; do command -v "$$binary" >/dev/null || missing=1; done; \
+	install="apt-get install -y --no-install-recommends umoci skopeo busybox-static docker-registry openssl buildah"; \
 	if [ -n "$$missing" ]; then \
 		if [ "$$(id -u)" = 0 ]; then $$install; else echo "run: sudo $$install" >&2; exit 1; fi; \
 	fi
 	cargo build --locked --workspace --bins
-	cargo test --locked --workspace --test e2e -- --nocapture interop_image:: interop_registry::
+	cargo test --locked --workspace --test e2e -- --nocapture interop_image:: interop_registry:: stack_build::
 
 # Benchmarks the log store against a plain preallocated file, in the directory DIRECTORY (default: the temporary directory).
 bench-log:

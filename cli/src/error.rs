@@ -47,6 +47,11 @@ impl CliError {
         self.code
     }
 
+    /// Returns the flag, file or object that the error concerns.
+    pub(crate) fn subject(&self) -> &str {
+        &self.subject
+    }
+
     /// Returns the reason.
     pub fn reason(&self) -> &str {
         &self.reason

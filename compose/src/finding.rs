@@ -1,6 +1,8 @@
 //! Findings are the errors, denials and warnings for a stack file. Each has a location in the file, and all
 //! are reported together.
 
+use std::collections::BTreeMap;
+
 use bulkhead_proto::text::printable;
 use serde::{Serialize, Serializer};
 
@@ -113,6 +115,10 @@ kinds! {
     Profile = "profile", Warned;
     /// A variable without a value.
     UnsetVariable = "unset-variable", Warned;
+    /// A file with a default name that is not read, because another one takes precedence.
+    UnusedFile = "unused-file", Warned;
+    /// A key that has no effect, so that the application may behave differently than under Compose.
+    NotApplied = "not-applied", Warned;
     /// A key that has no effect and is safe to ignore.
     Ignored = "ignored", Warned;
 }
@@ -180,6 +186,35 @@ impl StackFileFinding {
     }
 }
 
+/// Formats warnings for display. Those that need no action are folded into one line at the end.
+pub fn render_warnings(warnings: &[StackFileFinding], stack_file: &str) -> Vec<String> {
+    let mut lines = Vec::new();
+    let mut folded: BTreeMap<&str, usize> = BTreeMap::new();
+    for warning in warnings {
+        let topic = match warning.kind {
+            FindingKind::Ignored => "keys without effect",
+            FindingKind::Latest => "images without a fixed version",
+            FindingKind::Profile => "services in other profiles",
+            _ => {
+                lines.push(warning.render(stack_file));
+                continue;
+            }
+        };
+        *folded.entry(topic).or_default() += 1;
+    }
+    if !folded.is_empty() {
+        let topics: Vec<String> = folded
+            .iter()
+            .map(|(topic, count)| format!("{topic} ({count})"))
+            .collect();
+        let topics = topics.join(", ");
+        lines.push(format!(
+            "no action needed: {topics}; 'bulkhead stack validate' lists them"
+        ));
+    }
+    lines
+}
+
 /// The problems that were found in a stack file, with at most one per location and kind.
 #[derive(Debug, Default)]
 pub(crate) struct StackFileFindings(Vec<StackFileFinding>);
@@ -221,6 +256,13 @@ impl StackFileFindings {
         if let Some(found) = all.find(|finding| finding.kind == kind && finding.location() == location) {
             found.is_grantable = true;
         }
+    }
+
+    /// Returns whether any finding is an error.
+    pub(crate) fn has_errors(&self) -> bool {
+        self.0
+            .iter()
+            .any(|finding| finding.kind.severity() == FindingSeverity::Error)
     }
 
     /// Returns whether there is a finding at this location.

@@ -3,7 +3,7 @@
 
 use crate::loader;
 use crate::schema::key::{SchemaKey, SchemaKeySupport};
-use crate::schema::{deploy, resource, service};
+use crate::schema::{build, deploy, resource, service};
 
 /// Returns the table of all stack file keys in Markdown.
 pub fn key_reference() -> String {
@@ -11,6 +11,7 @@ pub fn key_reference() -> String {
         "| key | support | notes |\n|---|---|---|\n".to_owned(),
         rows("", loader::FILE),
         rows("services.NAME.", service::SERVICE),
+        rows("services.NAME.build.", build::BUILD),
         rows("services.NAME.healthcheck.", service::HEALTH),
         rows("services.NAME.deploy.", deploy::DEPLOY),
         rows("services.NAME.deploy.placement.", deploy::PLACEMENT),

@@ -27,12 +27,14 @@ mod syntax;
 mod tests;
 
 pub use error::ComposeError;
-pub use finding::{FindingKind, StackFileFinding};
+pub use finding::{FindingKind, StackFileFinding, render_warnings};
 pub use input::read_limited;
 pub use json::without_empty;
 pub use key_reference::key_reference;
 pub use layer::{build_layer, config_content};
 pub use loader::{LoadOptions, load};
-pub use model::{ComposeApplication, LocalDirectory, ResourceDefinition, ServiceDefinition};
+pub use model::{
+    BuildDefinition, BuildSecret, ComposeApplication, LocalDirectory, ResourceDefinition, ServiceDefinition,
+};
 pub use spec::{StackSpecs, build_specs, cluster_name, service_of};
 pub use syntax::variables::InterpolationVariables;

@@ -3,19 +3,26 @@
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
 
+use crate::syntax::variables::InterpolationVariables;
+
 /// A file that the loader reads, such as a stack file or an environment file.
-#[derive(Debug, PartialEq, Eq)]
+#[derive(Debug, Default)]
 pub(crate) struct SourceFile {
     /// The name shown in findings.
     pub(crate) name: String,
     /// The base directory for relative paths in the file.
     pub(crate) directory: PathBuf,
+    /// The variables that the file can use. An included file has its own.
+    pub(crate) variables: Rc<InterpolationVariables>,
 }
 
 impl SourceFile {
-    pub(crate) fn of(name: String, directory: &Path) -> Rc<Self> {
-        let directory = directory.to_owned();
-        Rc::new(Self { name, directory })
+    pub(crate) fn new(name: String, directory: &Path, variables: &Rc<InterpolationVariables>) -> Rc<Self> {
+        Rc::new(Self {
+            name,
+            directory: directory.to_owned(),
+            variables: variables.clone(),
+        })
     }
 }
 
@@ -48,6 +55,14 @@ impl SourceLocation {
             line: 0,
             path: None,
         }
+    }
+
+    /// Returns the location of a file that refers to no other files.
+    pub(crate) fn of_file(name: String) -> Self {
+        Self::of(&Rc::new(SourceFile {
+            name,
+            ..SourceFile::default()
+        }))
     }
 
     pub(crate) fn step(&self, name: YamlKeyOrIndex, line: usize) -> Self {

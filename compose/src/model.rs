@@ -4,9 +4,10 @@
 //! the cluster's defaults.
 
 use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
 
 use bulkhead_proto::wire::ServiceSpec;
-use serde::Serialize;
+use serde::{Serialize, Serializer};
 use serde_json::{Map, Value};
 
 use crate::finding::StackFileFinding;
@@ -24,9 +25,14 @@ pub struct ComposeApplication {
     pub format: u32,
     /// The stack file's name.
     pub file: String,
-    /// The name that the file gives the stack.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub name: Option<String>,
+    /// The stack file, followed by the files that override it.
+    #[serde(skip)]
+    pub files: Vec<PathBuf>,
+    /// The directory that relative paths refer to.
+    #[serde(skip)]
+    pub directory: PathBuf,
+    /// The stack's name.
+    pub name: String,
     pub errors: Vec<StackFileFinding>,
     pub services: Vec<ServiceDefinition>,
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
@@ -45,6 +51,23 @@ pub struct ComposeApplication {
 }
 
 impl ComposeApplication {
+    /// Returns the output of `stack config`. For an invalid file it has only the errors and the denied settings,
+    /// because a partial result could be misleading.
+    #[must_use]
+    pub fn into_config(self) -> Self {
+        if self.errors.is_empty() {
+            return self;
+        }
+        Self {
+            format: self.format,
+            file: self.file,
+            name: self.name,
+            errors: self.errors,
+            denied: self.denied,
+            ..Self::default()
+        }
+    }
+
     /// Returns whether a config is stored in the cluster under its name. Other configs are uploaded with
     /// their service's files.
     pub(crate) fn is_cluster_config(&self, name: &str) -> bool {
@@ -73,6 +96,9 @@ pub struct ServiceDefinition {
     /// The condition under which a deployment pulls the image, if the file specifies one.
     #[serde(skip)]
     pub pull_policy: Option<PullPolicy>,
+    /// How the service's image is built, if a deployment builds it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub build: Option<BuildDefinition>,
     /// Local files and directories that are uploaded with the service.
     #[serde(skip)]
     pub(crate) local_files: Vec<LocalFile>,
@@ -105,6 +131,42 @@ pub struct LocalDirectory {
     pub is_persistent: bool,
     /// Whether the path has files with which a new volume must start.
     pub has_content: bool,
+}
+
+/// The inputs for building an image.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
+pub struct BuildDefinition {
+    /// An absolute path or a URL.
+    #[serde(serialize_with = "serialize_path")]
+    pub context: PathBuf,
+    /// An absolute path, or a path within a remote context.
+    #[serde(skip)]
+    pub dockerfile: Option<PathBuf>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub dockerfile_inline: Option<String>,
+    /// Options that `docker build` and `buildah build` share, each in the form `--NAME=VALUE`.
+    pub options: Vec<String>,
+    /// Further names for the image on the machine that builds it.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub tags: Vec<String>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub secrets: Vec<BuildSecret>,
+    #[serde(skip)]
+    pub(crate) platforms: Vec<String>,
+}
+
+/// Serializes a path that may not be UTF-8.
+fn serialize_path<S: Serializer>(path: &Path, to: S) -> Result<S::Ok, S::Error> {
+    to.collect_str(&path.display())
+}
+
+/// A secret that a build can mount.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
+pub struct BuildSecret {
+    /// The name by which the Dockerfile refers to the secret.
+    pub id: String,
+    /// The secret's key in the stack file.
+    pub source: String,
 }
 
 /// A network, volume, config or secret.

@@ -8,6 +8,7 @@ mod mount;
 mod names;
 mod port;
 
+pub(crate) mod build;
 pub(crate) mod builder;
 pub(crate) mod deploy;
 pub(crate) mod field;

@@ -39,18 +39,43 @@ fn prefixed(stack: &str, name: &str) -> String {
 /// Builds the specs for the stack called `stack`. Uploaded files are attached later.
 pub fn build_specs(stack: &str, application: &ComposeApplication) -> StackSpecs {
     let mut all = StackSpecs::default();
+    // Each note with the services that it applies to, in the order of their first occurrence.
+    let mut shared_notes: Vec<(String, Vec<&str>)> = Vec::new();
     for service in &application.services {
         let (mut notes, mut errors) = (service.notes.clone(), service.deploy_errors.clone());
         let spec = spec(stack, application, service, &mut notes);
         if let Err(error) = selector::validate_member_name(&spec.name) {
             errors.push(format!("{error} of a service; {}", error.hint()));
         }
+        errors.extend(conflicting_build(application, service));
+        for note in notes {
+            match shared_notes.iter_mut().find(|(known, _)| *known == note) {
+                Some((_, services)) => services.push(&service.name),
+                None => shared_notes.push((note, vec![&service.name])),
+            }
+        }
         let of_service = |what: String| format!("{}: {what}", service.name);
-        all.notes.extend(notes.into_iter().map(of_service));
         all.errors.extend(errors.into_iter().map(of_service));
         all.services.push(spec);
     }
+    for (note, mut services) in shared_notes {
+        services.dedup();
+        all.notes.push(format!("{}: {note}", services.join(", ")));
+    }
     all
+}
+
+/// Returns an error if an earlier service builds the same image name from other inputs.
+fn conflicting_build(application: &ComposeApplication, service: &ServiceDefinition) -> Option<String> {
+    let image = &service.spec.image_name;
+    let mut built = application.services.iter().filter(|other| other.build.is_some());
+    let first = built.find(|other| other.spec.image_name == *image)?;
+    (service.build.is_some() && service.build != first.build).then(|| {
+        format!(
+            "{} builds the image {image} differently; choose another image name",
+            first.name
+        )
+    })
 }
 
 /// Returns the spec of the only service in a generated stack file, with notes on settings that were not

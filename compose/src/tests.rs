@@ -20,7 +20,7 @@ fn config(files: &[(&str, &str)], options: LoadOptions) -> Value {
     let named = options.files.iter().map(|path| below(path));
     let files = [below(Path::new(files[0].0))].into_iter().chain(named).collect();
     let (application, _) = load(&LoadOptions { files, ..options });
-    serde_json::to_value(&application).expect("all keys are strings")
+    serde_json::to_value(application.into_config()).expect("all keys are strings")
 }
 
 /// Returns `kind file:line key` for each finding in a list.
@@ -73,7 +73,7 @@ services:
     command: \"never 'closed\"
     depends_on: [web]
   none:
-    build: .
+    user: nobody
 ";
     let expected = [
         "unknown-key :5 services.web.deploy.replica",
@@ -109,7 +109,7 @@ fn malformed_and_hostile_stack_files_are_rejected_quickly() {
         ("", "wrong-type :0 "),
         ("- web", "wrong-type :1 "),
         ("services:\n\tweb:\n", "syntax :2 "),
-        ("services: {web: {image: a:1}}\n---\nb: 1\n", "syntax :2 "),
+        ("services: {web: {image: a:1}}\n---\nb: 1\n", "unknown-key :3 b"),
         ("services:\n  web:\n    image: [a\n", "syntax :3 "),
         ("services: {}\n", "bad-value :1 "),
     ] {

@@ -1,20 +1,22 @@
 //! `bulkhead stack`: deploys, inspects and removes applications that are defined in Compose files.
 
+mod build;
+mod problems;
 mod storage;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use bulkhead_compose::value::pull_policy::PullPolicy;
 use bulkhead_compose::value::service::labels;
 use bulkhead_compose::{
-    ComposeApplication, InterpolationVariables, LoadOptions, ResourceDefinition, StackSpecs, cluster_name,
-    export,
+    ComposeApplication, ComposeError, InterpolationVariables, LoadOptions, ResourceDefinition, StackSpecs,
+    cluster_name, export,
 };
-use bulkhead_proto::grant::{HostAccess, command, covers};
+use bulkhead_proto::grant::HostAccess;
 use bulkhead_proto::wire::{
-    Config, CreateConfigRequest, DeployStackRequest, DeployStackResponse, Grant, Image, ListItem, Placement,
-    Secret, Service, ServiceSpec, StackChange,
+    Config, CreateConfigRequest, DeployStackRequest, DeployStackResponse, Image, ListItem, Placement, Secret,
+    Service, ServiceSpec, StackChange,
 };
 use clap::{Args, Subcommand};
 use serde_json::json;
@@ -29,16 +31,6 @@ use crate::error::{CliError, Code, Exit};
 use crate::output::{FilterArgs, ListingRow, ObjectListing, text};
 use crate::resource;
 use crate::view::differences;
-
-/// Default stack file names, in search order.
-const DEFAULT_FILES: &[&str] = &[
-    "compose.yaml",
-    "compose.yml",
-    "docker-compose.yml",
-    "docker-compose.yaml",
-    "docker-stack.yml",
-    "stack.yml",
-];
 
 /// Subcommands of `stack`.
 #[derive(Debug, Subcommand)]
@@ -100,8 +92,8 @@ pub(crate) enum StackCommand {
 /// Flags that select the files to read.
 #[derive(Debug, Clone, Default, Args)]
 pub(crate) struct StackFileOptions {
-    /// Stack file in Compose format; further files override the first [default: compose.yaml,
-    /// docker-compose.yml, docker-stack.yml or stack.yml in the current directory]
+    /// Stack file in Compose format; further files override the first [default: $COMPOSE_FILE, or compose.yaml or
+    /// docker-compose.yml with its override file, in this directory or a parent]
     #[arg(
         short = 'c',
         long = "compose-file",
@@ -110,11 +102,24 @@ pub(crate) struct StackFileOptions {
     )]
     files: Vec<PathBuf>,
     /// Environment file to use instead of the .env next to the stack file; shell variables take precedence
+    /// [default: $COMPOSE_ENV_FILES]
     #[arg(long = "env-file", value_name = "FILE")]
     env_files: Vec<PathBuf>,
-    /// Enable the services of this profile; '*' enables all
+    /// Enable the services of this profile; '*' enables all [default: $COMPOSE_PROFILES]
     #[arg(long = "profile", value_name = "PROFILE")]
     profiles: Vec<String>,
+}
+
+impl StackFileOptions {
+    fn load_options(&self) -> LoadOptions {
+        LoadOptions {
+            files: self.files.clone(),
+            env_files: self.env_files.clone(),
+            profiles: self.profiles.clone(),
+            variables: environment::variables(),
+            ..LoadOptions::default()
+        }
+    }
 }
 
 /// Flags shared by `stack deploy` and `stack plan`.
@@ -122,12 +127,16 @@ pub(crate) struct StackFileOptions {
 pub(crate) struct DeployOptions {
     #[command(flatten)]
     source: StackFileOptions,
-    /// Name of the stack, which prefixes its services' names [default: the name in the file]
+    /// Name of the stack, which prefixes its services' names [default: $COMPOSE_PROJECT_NAME, the name in the
+    /// file, or the name of its directory]
     #[arg(value_parser = crate::args::parsers::name)]
     stack: Option<String>,
     /// Remove services that are no longer in the file
     #[arg(long)]
     prune: bool,
+    /// Do not build images; services with a 'build' key use the image that the cluster or a registry has
+    #[arg(long)]
+    no_build: bool,
     /// Fail if the stack has changed since this index, which 'plan' prints
     #[arg(long, value_name = "INDEX", default_value_t = 0, hide_default_value = true)]
     if_index: u64,
@@ -135,41 +144,29 @@ pub(crate) struct DeployOptions {
     pull: image::PullArgs,
 }
 
+impl DeployOptions {
+    fn load_options(&self) -> LoadOptions {
+        LoadOptions {
+            name: self.stack.clone(),
+            no_build: self.no_build,
+            ..self.source.load_options()
+        }
+    }
+}
+
 pub(crate) async fn run(command: StackCommand, app: &mut CliInvocation<'_>) -> Result<Exit, CliError> {
     match command {
         StackCommand::Deploy { wanted, waiting } => return deploy(app, &wanted, waiting).await,
         StackCommand::Plan(wanted) => return plan(app, &wanted).await,
         StackCommand::Config(source) => {
-            let application = LoadedStack::read(&source)?.application;
+            let application = bulkhead_compose::load(&source.load_options()).0.into_config();
             let text = serde_json::to_string_pretty(&application).expect("all keys are strings");
             app.print(&format!("{text}\n"))?;
             if !application.errors.is_empty() {
                 return Ok(Exit::Usage);
             }
         }
-        StackCommand::Validate(source) => {
-            let mut stack = LoadedStack::read(&source)?;
-            let application = &stack.application;
-            for finding in application
-                .errors
-                .iter()
-                .chain(&application.denied)
-                .chain(&application.warned)
-            {
-                app.print(&format!("{}\n", finding.render(&stack.file)))?;
-            }
-            stack.check()?;
-            stack.name = "stack".to_owned();
-            stack.build_specs(app)?;
-            if stack
-                .application
-                .denied
-                .iter()
-                .any(|finding| finding.is_grantable)
-            {
-                app.info("the stack needs grants for the bind mounts, devices or host networks that it uses");
-            }
-        }
+        StackCommand::Validate(source) => LoadedStack::read(&source.load_options()).validate(app)?,
         StackCommand::Ls { filters } => ls(app, &filters).await?,
         StackCommand::Services { stack, filters } => {
             let services = members(&service::all(app).await?, &stack)?;
@@ -202,6 +199,8 @@ struct LoadedStack {
     directory: PathBuf,
     variables: InterpolationVariables,
     specs: StackSpecs,
+    /// For each service, the layer with its local files, if it has any.
+    layers: Vec<Result<Option<Vec<u8>>, ComposeError>>,
 }
 
 async fn deploy(
@@ -209,10 +208,10 @@ async fn deploy(
     wanted: &DeployOptions,
     waiting: WaitOptions,
 ) -> Result<Exit, CliError> {
-    let mut stack = LoadedStack::prepare(app, wanted)?;
-    let mut connection = app.connect()?;
-    stack.check_grants(app, &mut connection).await?;
+    let mut stack = LoadedStack::read(&wanted.load_options());
+    let mut connection = stack.check(app, wanted).await?;
     let volumes = storage::report_local_volumes(app, &mut connection, &stack).await?;
+    stack.build_images(app, &mut connection).await?;
     for (name, policy) in stack.images_to_pull(wanted) {
         image::resolve(app, &mut connection, &name, policy).await?;
     }
@@ -238,9 +237,8 @@ async fn deploy(
 }
 
 async fn plan(app: &mut CliInvocation<'_>, wanted: &DeployOptions) -> Result<Exit, CliError> {
-    let mut stack = LoadedStack::prepare(app, wanted)?;
-    let mut connection = app.connect()?;
-    stack.check_grants(app, &mut connection).await?;
+    let mut stack = LoadedStack::read(&wanted.load_options());
+    let mut connection = stack.check(app, wanted).await?;
     storage::report_local_volumes(app, &mut connection, &stack).await?;
     for (name, policy) in stack.images_to_pull(wanted) {
         if let Some(digest) = image::preview(app, &mut connection, &name, policy).await? {
@@ -254,10 +252,22 @@ async fn plan(app: &mut CliInvocation<'_>, wanted: &DeployOptions) -> Result<Exi
     }
     stack.attach_files(app, &mut connection, false).await?;
     let response = stack.send_deploy(&mut connection, wanted, true).await?;
+    let builds = stack.describe_builds();
+    for line in &builds {
+        app.print(&format!("{line}\n"))?;
+    }
     for change in &response.changes {
         app.print(&format!("{}\n", format_change(change)))?;
         let placement_lines = change.placement.iter().flat_map(format_placement);
-        for detail in details(change).into_iter().chain(placement_lines) {
+        let is_pulled = |spec: &&ServiceSpec| spec.image_id.is_empty() && !stack.is_built(&spec.image_name);
+        let pull_line = change.after.iter().filter(is_pulled);
+        let pull_line =
+            pull_line.map(|_| "its image would be pulled; the registry has not been asked yet".to_owned());
+        for detail in details(change)
+            .into_iter()
+            .chain(pull_line)
+            .chain(placement_lines)
+        {
             app.print(&format!("    {detail}\n"))?;
         }
     }
@@ -276,7 +286,9 @@ async fn plan(app: &mut CliInvocation<'_>, wanted: &DeployOptions) -> Result<Exi
         app.info("a service that no node can run would still be deployed, and stay pending");
         return Ok(Exit::Unplaceable);
     }
-    if response.changes.iter().all(|change| change.orphaned) {
+    if !builds.is_empty() {
+        app.info("a service also has its tasks replaced if its build produces a new image");
+    } else if response.changes.iter().all(|change| change.orphaned) {
         app.info("nothing would change");
         return Ok(Exit::Done);
     }
@@ -288,102 +300,28 @@ async fn plan(app: &mut CliInvocation<'_>, wanted: &DeployOptions) -> Result<Exi
 }
 
 impl LoadedStack {
-    fn read(options: &StackFileOptions) -> Result<Self, CliError> {
-        let mut source = LoadOptions {
-            files: options.files.clone(),
-            env_files: options.env_files.clone(),
-            profiles: options.profiles.clone(),
-            variables: environment::variables(),
-        };
-        if source.files.is_empty() {
-            let default_file = DEFAULT_FILES.iter().map(PathBuf::from).find(|path| path.exists());
-            let help = "specify the stack file with -c FILE";
-            let none = || {
-                CliError::new(
-                    Code::Unreadable,
-                    ".",
-                    "no stack file found in the current directory",
-                    help,
-                )
-            };
-            source.files.push(default_file.ok_or_else(none)?);
-        }
-        let (application, variables) = bulkhead_compose::load(&source);
-        Ok(Self {
-            name: application.name.clone().unwrap_or_default(),
+    fn read(options: &LoadOptions) -> Self {
+        let (application, variables) = bulkhead_compose::load(options);
+        let directory = application.directory.clone();
+        let layer = |service| bulkhead_compose::build_layer(&directory, &application, service, &variables);
+        let layers = application.services.iter().map(layer).collect();
+        let file = application.files.first().unwrap_or(&directory);
+        Self {
+            name: application.name.clone(),
+            file: file.display().to_string(),
+            specs: bulkhead_compose::build_specs(&application.name, &application),
             application,
-            file: source.files[0].display().to_string(),
-            directory: source.files[0].parent().unwrap_or(Path::new("")).to_owned(),
+            directory,
             variables,
-            specs: StackSpecs::default(),
-        })
+            layers,
+        }
     }
 
-    /// Reads the stack file and prints its errors, denied settings and warnings. Fails if the stack cannot be deployed.
-    fn prepare(app: &mut CliInvocation<'_>, wanted: &DeployOptions) -> Result<Self, CliError> {
-        let mut stack = Self::read(&wanted.source)?;
-        if let Some(name) = &wanted.stack {
-            stack.name.clone_from(name);
-        }
-        let application = &stack.application;
-        for finding in application.errors.iter().chain(application.ungrantable_denials()) {
-            app.print_stderr(&finding.render(&stack.file));
-        }
-        for finding in &application.warned {
-            app.info(&finding.render(&stack.file));
-        }
-        stack.check()?;
-        let invalid_name = |why: &str, help| CliError::new(Code::BadField, "STACK", why, help);
-        if stack.name.is_empty() {
-            let help = "give the stack name after the file, like: -c FILE shop";
-            return Err(invalid_name("the stack has no name", help));
-        }
-        crate::args::parsers::name(&stack.name).map_err(|why| invalid_name(&why, "choose another name"))?;
-        stack.build_specs(app)?;
-        Ok(stack)
-    }
-
-    /// Fails if the file is invalid or requests something that cannot be granted. The caller has already
-    /// printed the findings.
-    fn check(&self) -> Result<(), CliError> {
-        let error_count = self.application.errors.len();
-        let denied = self.application.ungrantable_denials().count();
-        if error_count > 0 {
-            return Err(self.invalid(count(error_count, "error")));
-        }
-        if denied > 0 {
-            let reason = format!(
-                "the file has {} that the sandbox does not allow",
-                count(denied, "setting")
-            );
-            let help = "remove those settings or services; nothing was changed";
-            return Err(CliError::new(Code::Denied, &self.file, reason, help));
-        }
-        Ok(())
-    }
-
-    fn invalid(&self, reason: impl Into<String>) -> CliError {
-        let help = "correct the file; nothing was changed";
-        CliError::new(Code::Invalid, &self.file, reason, help)
-    }
-
-    /// Builds the services' specs, and prints any errors and deviations from the file.
-    fn build_specs(&mut self, app: &mut CliInvocation<'_>) -> Result<(), CliError> {
-        self.specs = bulkhead_compose::build_specs(&self.name, &self.application);
-        self.specs.errors.iter().for_each(|error| app.print_stderr(error));
-        if !self.specs.errors.is_empty() {
-            return Err(self.invalid("this version of Bulkhead cannot deploy the file"));
-        }
-        self.specs.notes.iter().for_each(|note| app.info(note));
-        let services = count(self.specs.services.len(), "service");
-        app.info(&format!("{}: {services} can be deployed", self.file));
-        Ok(())
-    }
-
-    /// Returns the images of the services with their pull policies. `--pull` overrides the policies in the file.
+    /// Returns the images that are not built, with their pull policies. `--pull` overrides the policies in the file.
     fn images_to_pull(&self, wanted: &DeployOptions) -> BTreeSet<(String, Option<PullPolicy>)> {
         let services = self.specs.services.iter().zip(&self.application.services);
         services
+            .filter(|(spec, _)| !self.is_built(&spec.image_name))
             .map(|(spec, service)| {
                 (
                     spec.image_name.clone(),
@@ -409,37 +347,6 @@ impl LoadedStack {
         };
         let subject = format!("stack {}", self.name);
         connection.change(&subject, request, Control::deploy_stack).await
-    }
-
-    /// Reports every missing grant for host access, with the command that creates it, before anything is
-    /// changed.
-    async fn check_grants(
-        &self,
-        app: &mut CliInvocation<'_>,
-        connection: &mut ApiConnection,
-    ) -> Result<(), CliError> {
-        let services = &self.specs.services;
-        if services.iter().flat_map(HostAccess::of).next().is_none() {
-            return Ok(());
-        }
-        let grants: Vec<Grant> = connection.all().await?;
-        let mut commands = BTreeSet::new();
-        for spec in services {
-            for access in
-                HostAccess::of(spec).filter(|needed| !grants.iter().any(|grant| covers(grant, spec, *needed)))
-            {
-                let command = command(spec, access);
-                app.print_stderr(&format!("{}: {access} is not granted\n    {command}", spec.name));
-                commands.insert(command);
-            }
-        }
-        if commands.is_empty() {
-            return Ok(());
-        }
-        let reason = format!("the stack is missing {}", count(commands.len(), "grant"));
-        let help = "use volumes instead of host paths, or create the missing grants; nothing was changed";
-        let subject = format!("stack {}", self.name);
-        Err(CliError::new(Code::Denied, subject, reason, help))
     }
 
     /// Stores the secrets whose values the file provides. Services that use a changed secret get the new
@@ -523,10 +430,13 @@ impl LoadedStack {
         connection: &mut ApiConnection,
         upload: bool,
     ) -> Result<(), CliError> {
-        for (spec, service) in self.specs.services.iter_mut().zip(&self.application.services) {
-            let layer =
-                bulkhead_compose::build_layer(&self.directory, &self.application, service, &self.variables)?;
-            let Some(layer) = layer else { continue };
+        for (spec, layer) in self
+            .specs
+            .services
+            .iter_mut()
+            .zip(std::mem::take(&mut self.layers))
+        {
+            let Some(layer) = layer? else { continue };
             let packed = image::pack_layer(&layer)?;
             let digest: String = packed.manifest.hex().chars().take(12).collect();
             let name = format!("{}-files:{digest}", spec.name.replace('_', "/"));

@@ -8,12 +8,12 @@ use serde_json::json;
 
 use crate::finding::FindingKind;
 use crate::input::read_text;
-use crate::location::{SourceFile, SourceLocation};
+use crate::location::SourceLocation;
 use crate::schema::builder::ServiceBuilder;
 use crate::schema::field::SchemaField::{Bool, Text};
 use crate::schema::key::SchemaKey;
 use crate::schema::reader::{KeyValueEntry, StackFileReader};
-use crate::syntax::variables;
+use crate::syntax::variables::{self, InterpolationVariables};
 use crate::syntax::yaml::{YamlNode, YamlValue};
 
 /// An `env_file` entry.
@@ -43,12 +43,18 @@ const FILE: &[SchemaKey<EnvFile>] = &[
 ];
 
 /// Reads the file that is referenced at `location`. Errors and warnings about the file's content point to
-/// that file, not to `location`.
-fn read(reader: &mut StackFileReader<'_>, location: &SourceLocation, file: &EnvFile) -> Vec<KeyValueEntry> {
-    let whole = SourceLocation::of(&SourceFile::of(file.path.clone(), reader.directory));
+/// that file, not to `location`. `known` holds the variables that the file can use, and receives its own.
+fn read(
+    reader: &mut StackFileReader<'_>,
+    location: &SourceLocation,
+    file: &EnvFile,
+    known: &mut InterpolationVariables,
+) -> Vec<KeyValueEntry> {
+    let whole = SourceLocation::of_file(file.path.clone());
+    let outside = &location.source.variables;
     let entries = match read_text(&location.source.directory.join(&file.path)) {
         Ok(text) if file.raw => variables::read_raw(&text),
-        Ok(text) => variables::read_file(&text, reader.variables, &whole, &mut reader.findings),
+        Ok(text) => variables::read_file(&text, outside, known, &whole, &mut reader.findings),
         Err(_) if !file.required || file.path.is_empty() => Vec::new(),
         Err(why) => {
             let help = "correct the path, which is relative to this file's directory";
@@ -61,29 +67,35 @@ fn read(reader: &mut StackFileReader<'_>, location: &SourceLocation, file: &EnvF
             Vec::new()
         }
     };
-    let pair = |(line, name, value): variables::Entry| (name.clone(), value, whole.at(&name, line));
-    entries.into_iter().map(pair).collect()
+    // A name without a value takes the shell's, and is omitted if the shell has none.
+    let pair = |(line, name, value): variables::Entry| {
+        let value = value.or_else(|| outside.get(&name).map(str::to_owned))?;
+        let location = whole.at(&name, line);
+        Some((name, Some(value), location))
+    };
+    entries.into_iter().filter_map(pair).collect()
 }
 
 /// Reads a service's `env_file` key. Variables in the service's `environment` key override the variables from
 /// these files.
 pub(crate) fn env_file(reader: &mut StackFileReader<'_>, node: &YamlNode, to: &mut ServiceBuilder) {
     let mut all = Vec::new();
+    let mut known = InterpolationVariables::clone(&node.location.source.variables);
     for item in node.one_or_more() {
         let file = match &item.value {
             YamlValue::Map(_) => reader.item(item, FILE, EnvFile::at(String::new())),
             _ => EnvFile::at(reader.text(item).unwrap_or_default()),
         };
-        all.extend(read(reader, &item.location, &file));
+        all.extend(read(reader, &item.location, &file, &mut known));
     }
-    all.retain(|(name, value, _)| value.is_some() || reader.variables.get(name).is_some());
     to.environment.splice(..0, all);
 }
 
 /// Reads a service's `label_file`.
 pub(crate) fn label_file(reader: &mut StackFileReader<'_>, node: &YamlNode, to: &mut ServiceBuilder) {
+    let mut known = InterpolationVariables::clone(&node.location.source.variables);
     for (location, path) in reader.texts(node) {
-        for (name, value, _) in read(reader, &location, &EnvFile::at(path)) {
+        for (name, value, _) in read(reader, &location, &EnvFile::at(path), &mut known) {
             to.labels.insert(name, value.unwrap_or_default());
         }
     }
@@ -103,7 +115,7 @@ pub(crate) fn finish(
     let mut all = BTreeMap::new();
     for (name, (value, location)) in last.collect::<BTreeMap<_, _>>() {
         // A variable without a value takes the shell's, and is omitted if the shell has none.
-        let Some(value) = value.or_else(|| reader.variables.get(&name).map(str::to_owned)) else {
+        let Some(value) = value.or_else(|| location.source.variables.get(&name).map(str::to_owned)) else {
             continue;
         };
         if is_password(&name, &value) {

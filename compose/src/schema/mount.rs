@@ -188,7 +188,7 @@ impl MountSpec {
     ) -> Json {
         let source = self.source.as_deref().unwrap_or("");
         let read_only = self.read_only;
-        let home = reader.variables.get("HOME");
+        let home = location.source.variables.get("HOME");
         if let Some(source) = LocalPath::resolve(reader.directory, &location.source.directory, home, source) {
             let shown =
                 json!({ "kind": "beside", "source": source.name, "target": target, "read_only": read_only });
@@ -206,23 +206,25 @@ impl MountSpec {
             path: target.to_owned(),
             read_only,
         };
-        if !source.starts_with('/') || !is_time_zone(&mount) {
-            report_bind_mount(reader, location, source, read_only);
-        } else if !read_only {
+        let is_time_zone = source.starts_with('/') && is_time_zone(&mount);
+        if is_time_zone && !read_only {
             reader.note(format!("{target} is mounted read-only"));
         }
-        ServiceMount::Host(mount).add_to(&mut to.spec);
+        // The managers would suggest a grant for any host path in the spec.
+        if is_time_zone || report_bind_mount(reader, location, source, read_only) {
+            ServiceMount::Host(mount).add_to(&mut to.spec);
+        }
         json!({ "kind": "host", "source": source, "target": target, "read_only": read_only })
     }
 }
 
-/// Reports a bind mount, explaining what it would expose to the task.
+/// Reports a bind mount, explaining what it would expose to the task. Returns whether a grant can allow it.
 fn report_bind_mount(
     reader: &mut StackFileReader<'_>,
     location: &SourceLocation,
     source: &str,
     read_only: bool,
-) {
+) -> bool {
     let is_below = |directory: &str| Path::new(source).starts_with(directory);
     let sockets = ["/docker.sock", "/podman.sock", "/containerd.sock"];
     if sockets.iter().any(|socket| source.ends_with(socket)) {
@@ -237,6 +239,7 @@ fn report_bind_mount(
          and run 'bulkhead grant create bind-mount'";
         reader.add(FindingKind::BindMount, location, what, help);
         reader.findings.mark_grantable(FindingKind::BindMount, location);
+        return true;
     } else {
         let what =
             format!("'{source}' is outside the stack file's directory, which a stack file may not read");
@@ -244,6 +247,7 @@ fn report_bind_mount(
             'tar -C DIRECTORY -c . | bulkhead volume import NAME --node NODE'";
         reader.add(FindingKind::BindMount, location, what, help);
     }
+    false
 }
 
 /// Reports that a service requests the container engine's socket.

@@ -12,7 +12,6 @@ use crate::local_mount::LocalMount;
 use crate::location::SourceLocation;
 use crate::model::{ServiceDefinition, StringMap};
 use crate::syntax::merge::keyed;
-use crate::syntax::variables::InterpolationVariables;
 use crate::syntax::yaml::{YamlNode, YamlValue};
 use crate::value::keyword::EnumKeywords;
 
@@ -23,7 +22,6 @@ pub(crate) type KeyValueEntry = (String, Option<String>, SourceLocation);
 /// resources and the output of `stack config`.
 pub(crate) struct StackFileReader<'a> {
     pub(crate) findings: StackFileFindings,
-    pub(crate) variables: &'a InterpolationVariables,
     /// The stack file's directory.
     pub(crate) directory: &'a Path,
     /// The data collected for the current service in addition to its spec: `stack config` output, notes and
@@ -37,14 +35,9 @@ pub(crate) struct StackFileReader<'a> {
 }
 
 impl<'a> StackFileReader<'a> {
-    pub(crate) fn new(
-        findings: StackFileFindings,
-        variables: &'a InterpolationVariables,
-        directory: &'a Path,
-    ) -> Self {
+    pub(crate) fn new(findings: StackFileFindings, directory: &'a Path) -> Self {
         Self {
             findings,
-            variables,
             directory,
             service: ServiceDefinition::default(),
             references: Vec::new(),
@@ -171,9 +164,9 @@ impl<'a> StackFileReader<'a> {
     }
 
     pub(crate) fn boolean(&mut self, node: &YamlNode) -> Option<bool> {
-        self.parse(node, "true or false", |text| match text {
-            "true" | "yes" | "on" | "1" => Some(true),
-            "false" | "no" | "off" | "0" => Some(false),
+        self.parse(node, "true or false", |text| match &*text.to_lowercase() {
+            "true" | "yes" | "y" | "on" | "1" => Some(true),
+            "false" | "no" | "n" | "off" | "0" => Some(false),
             _ => None,
         })
     }

@@ -132,7 +132,7 @@ pub(crate) const SERVICE: &[SchemaKey<ServiceBuilder>] = &[
         .export(|object| object.spec.extra_hosts.iter().map(value::extra_host_text).collect()),
     SchemaKey::unread("extends"),
     SchemaKey::unread("profiles").note("a service with a profile is skipped unless --profile enables it"),
-    SchemaKey::unread("build").note("images are built elsewhere; has no effect if 'image' is set"),
+    SchemaKey::unread("build").note("'stack deploy' builds the image with docker or buildah"),
     SchemaKey::field("cap_drop", Texts(|object| &mut object.spec.capabilities_dropped)),
     SchemaKey::<ServiceBuilder>::custom("x-egress", |reader, node, to| {
         let destinations = reader.plain_texts(node);
@@ -216,6 +216,9 @@ pub(crate) const SERVICE: &[SchemaKey<ServiceBuilder>] = &[
     SchemaKey::unread("credential_spec").unsupported("it is for Windows"),
     SchemaKey::unread("provider").unsupported("run what it provides as a service"),
     SchemaKey::unread("models").unsupported("run the model as a service, and connect to that"),
+    SchemaKey::unread("pre_start").unsupported(
+        "run it as a service, and depend on that with condition: service_completed_successfully",
+    ),
     SchemaKey::unread("post_start").unsupported("do it in the image's entrypoint script"),
     SchemaKey::unread("pre_stop").unsupported("do it in the application when it receives the stop signal"),
 ];
@@ -227,6 +230,7 @@ pub(crate) const HEALTH: &[SchemaKey<HealthCheck>] = &[
             None => reader.plain_texts(node),
         };
         match test.iter().map(String::as_str).collect::<Vec<_>>()[..] {
+            [] => return,
             ["NONE", ..] => to.none = true,
             ["CMD", ..] => to.command = test[1..].to_vec(),
             ["CMD-SHELL", ..] => to.command = value::shell_command(&test[1..].join(" ")),
@@ -328,6 +332,8 @@ fn devices(reader: &mut StackFileReader<'_>, node: &YamlNode, to: &mut ServiceBu
             reader
                 .findings
                 .mark_grantable(FindingKind::Device, &item.location);
+            // An override file may replace a device.
+            to.spec.bind_mounts.retain(|known| known.path != device.path);
             to.spec.bind_mounts.push(device);
             all.push(text);
         }
@@ -402,7 +408,7 @@ fn networks(reader: &mut StackFileReader<'_>, node: &YamlNode, to: &mut ServiceB
 fn network_mode(reader: &mut StackFileReader<'_>, node: &YamlNode, to: &mut ServiceBuilder) {
     let Some(mode) = reader.text(node) else { return };
     match mode.as_str() {
-        "bridge" | "default" => return,
+        "" | "bridge" | "default" => return,
         "none" => {}
         "host" => {
             report_host_network(reader, &node.location);
@@ -461,6 +467,7 @@ fn restart(reader: &mut StackFileReader<'_>, node: &YamlNode, to: &mut ServiceBu
     let Some(text) = reader.text(node) else { return };
     let (condition, attempts) = text.split_once(':').unwrap_or((&text, ""));
     let condition = match condition {
+        "" => return,
         "no" | "false" => RestartCondition::None,
         "always" | "unless-stopped" => RestartCondition::Any,
         "on-failure" => RestartCondition::OnFailure,

@@ -1,10 +1,11 @@
 //! Merges one part of a stack file into another, for override files, `extends` and `include`.
 
+use std::collections::BTreeSet;
 use std::rc::Rc;
 
 use crate::syntax::yaml::{Map, MergeMode, YamlNode, YamlValue};
 
-/// Lists that are replaced as a whole, because concatenating two commands makes no sense.
+/// Keys that are replaced as a whole, because concatenating two commands makes no sense.
 const REPLACED_LISTS: &[&str] = &["command", "entrypoint", "test"];
 /// The stack file keys whose value can be written as either a list or a map.
 const MAP_LIKE_LISTS: &[&str] = &[
@@ -15,6 +16,7 @@ const MAP_LIKE_LISTS: &[&str] = &[
     "extra_hosts",
     "depends_on",
     "networks",
+    "additional_contexts",
 ];
 
 /// Lists that may be written as a single item.
@@ -22,26 +24,48 @@ const SCALAR_OR_LIST_KEYS: &[&str] = &["env_file", "label_file", "tmpfs", "dns",
 
 /// Merges `over` into `base`: maps are merged, lists are concatenated, and otherwise `over` takes precedence.
 pub(crate) fn merge(base: &YamlNode, over: &YamlNode) -> YamlNode {
-    if over.merge == MergeMode::Replace {
-        return over.clone();
-    }
     let name = over.location.name();
     let is_list = |node: &YamlNode| matches!(node.value, YamlValue::List(_));
+    let is_map = |node: &YamlNode| matches!(node.value, YamlValue::Map(_));
+    if over.merge != MergeMode::Add || (REPLACED_LISTS.contains(&name) && !is_map(base)) {
+        return over.clone();
+    }
+    // Here a name without a value replaces the earlier value: it stands for the shell's variable, or for the
+    // default condition.
+    let has_variables = matches!(name, "environment" | "args") && !is_service(over);
+    if (has_variables && is_map(over)) || ((has_variables || name == "depends_on") && is_list(over)) {
+        return merge_maps(&keyed(base), &keyed(over), |_, over| over.clone());
+    }
     if MAP_LIKE_LISTS.contains(&name) && (is_list(base) || is_list(over)) {
-        return merge_maps(&keyed(base), &keyed(over));
+        return merge_maps(&keyed(base), &keyed(over), merge);
+    }
+    if name == "build" && base.text().or(over.text()).is_some() && (is_map(base) || is_map(over)) {
+        return merge(&with_context_key(base), &with_context_key(over));
     }
     if SCALAR_OR_LIST_KEYS.contains(&name) && base.text().or(over.text()).is_some() {
         return merge(&listed(base), &listed(over));
     }
     match (&base.value, &over.value) {
-        (YamlValue::Map(_), YamlValue::Map(_)) => merge_maps(base, over),
-        (YamlValue::List(_), YamlValue::List(_)) if !REPLACED_LISTS.contains(&name) => {
-            over.with(YamlValue::List(Rc::new([base.items(), over.items()].concat())))
+        (YamlValue::Map(_), YamlValue::Map(_)) => merge_maps(base, over, merge),
+        (YamlValue::List(_), YamlValue::List(_)) => {
+            let known: BTreeSet<&str> = over.items().iter().filter_map(YamlNode::text).collect();
+            let is_repeated = |item: &&YamlNode| item.text().is_some_and(|text| known.contains(text));
+            let items = base
+                .items()
+                .iter()
+                .filter(|item| !is_repeated(item))
+                .chain(over.items());
+            over.with(YamlValue::List(Rc::new(items.cloned().collect())))
         }
         // A bare `web:` overrides nothing.
         (_, YamlValue::Null) => base.clone(),
         _ => over.clone(),
     }
+}
+
+/// Returns whether a node is a service, whose name may be the same as a key.
+fn is_service(node: &YamlNode) -> bool {
+    node.location.key().strip_prefix("services.") == Some(node.location.name())
 }
 
 /// Converts a single string to a list with that item.
@@ -52,30 +76,48 @@ fn listed(node: &YamlNode) -> YamlNode {
     }
 }
 
-fn merge_maps(base: &YamlNode, over: &YamlNode) -> YamlNode {
+/// Converts `build: PATH` to `build: {context: PATH}`.
+fn with_context_key(node: &YamlNode) -> YamlNode {
+    if node.text().is_none() {
+        return node.clone();
+    }
+    let location = node.location.at("context", node.location.line);
+    node.with_entries(vec![(
+        "context".into(),
+        YamlNode::null(location).with(node.value.clone()),
+    )])
+}
+
+/// Merges two maps, and uses `combine` for the values of keys that both have.
+fn merge_maps(base: &YamlNode, over: &YamlNode, combine: fn(&YamlNode, &YamlNode) -> YamlNode) -> YamlNode {
     let mut entries: Map = base.entries().to_vec();
     for (key, node) in over.entries() {
-        let at = entries.iter().position(|(name, _)| name == key);
-        match (at, node.merge) {
-            // Keep the removal marker, so that a later merge with a lower layer does not restore the key.
-            (Some(at), MergeMode::Remove) => entries[at].1 = node.clone(),
-            (Some(at), _) => entries[at].1 = merge(&entries[at].1, node),
-            (None, _) => entries.push((key.clone(), node.clone())),
+        match entries.iter_mut().find(|(name, _)| name == key) {
+            Some((_, known)) => *known = combine(known, node),
+            None => entries.push((key.clone(), node.clone())),
         }
     }
     over.with_entries(entries)
 }
 
-/// Drops the entries that are marked as removed. Called once all merging is done.
+/// Drops the values that are marked as removed. Until then, a mark also removes the value from the files below.
 pub(crate) fn without_removed(node: &YamlNode) -> YamlNode {
-    let YamlValue::Map(map) = &node.value else {
-        return node.clone();
+    let is_kept = |node: &YamlNode| node.merge != MergeMode::Remove;
+    let value = match &node.value {
+        YamlValue::Map(map) => {
+            let kept = map.iter().filter(|(_, node)| is_kept(node));
+            YamlValue::Map(Rc::new(
+                kept.map(|(key, node)| (key.clone(), without_removed(node)))
+                    .collect(),
+            ))
+        }
+        YamlValue::List(items) => {
+            let kept = items.iter().filter(|item| is_kept(item));
+            YamlValue::List(Rc::new(kept.map(without_removed).collect()))
+        }
+        YamlValue::Null | YamlValue::Text(_) => node.value.clone(),
     };
-    let left = map.iter().filter(|(_, node)| node.merge != MergeMode::Remove);
-    node.with_entries(
-        left.map(|(key, node)| (key.clone(), without_removed(node)))
-            .collect(),
-    )
+    YamlNode::null(node.location.clone()).with(value)
 }
 
 /// Converts a list of `NAME=value` items, or of names, to the equivalent map. The source location of each

@@ -2,13 +2,14 @@
 
 use std::collections::BTreeMap;
 
-use bulkhead_proto::text::is_alphanumeric_or;
-
 use crate::finding::{FindingKind, StackFileFindings};
 use crate::location::SourceLocation;
 
 /// Maximum nesting of expressions such as `${A:-${B:-${C}}}`.
 const MAX_DEPTH: usize = 16;
+/// Maximum size of a value after interpolation, and of all values of an environment file. Without a limit, a few
+/// lines that each double a variable would fill the memory.
+const MAX_EXPANDED_BYTES: usize = 4 << 20;
 
 /// Variables with their values.
 #[derive(Debug, Clone, Default)]
@@ -21,8 +22,10 @@ enum InterpolationError {
     Unset(String),
     /// A required variable that is unset, with the message from the file.
     Required(String, String),
-    /// A `$` that does not start a valid variable.
+    /// A `${` that does not start a valid variable.
     Malformed,
+    /// The value exceeds [`MAX_EXPANDED_BYTES`].
+    TooLong,
 }
 
 impl InterpolationError {
@@ -47,6 +50,15 @@ impl InterpolationError {
                 "a '$' is not followed by a valid variable",
                 escape_hint,
             ),
+            InterpolationError::TooLong => {
+                let what = format!("the value expands to more than {MAX_EXPANDED_BYTES} bytes");
+                findings.add(
+                    FindingKind::BadVariable,
+                    location,
+                    what,
+                    "put large data into a file",
+                );
+            }
         }
     }
 }
@@ -62,11 +74,19 @@ impl InterpolationVariables {
         self.0.get(name).map(String::as_str)
     }
 
-    /// Inserts an entry's value, unless the variable is already set.
-    pub(crate) fn set_default(&mut self, (_, name, value): Entry) {
-        if let Some(value) = value {
-            self.0.entry(name).or_insert(value);
-        }
+    /// Returns the items of a variable that holds a list, without empty items.
+    pub(crate) fn list<'a>(
+        &'a self,
+        name: &str,
+        separator: &'a str,
+    ) -> impl Iterator<Item = &'a str> + use<'a> {
+        let items = self.get(name).unwrap_or_default().split(separator);
+        items.map(str::trim).filter(|item| !item.is_empty())
+    }
+
+    /// Sets a variable.
+    pub(crate) fn set(&mut self, name: &str, value: &str) {
+        self.0.insert(name.to_owned(), value.to_owned());
     }
 
     /// Interpolates variables in `text`, and reports errors as findings.
@@ -88,6 +108,10 @@ impl InterpolationVariables {
         let mut expanded = String::with_capacity(text.len());
         let mut rest = text;
         while let Some((before, after)) = rest.split_once('$') {
+            if expanded.len() > MAX_EXPANDED_BYTES {
+                errors.push(InterpolationError::TooLong);
+                return String::new();
+            }
             expanded.push_str(before);
             rest = after;
             if let Some(after) = rest.strip_prefix('$') {
@@ -100,6 +124,8 @@ impl InterpolationVariables {
                 };
                 expanded.push_str(&self.expression(&inside[..end], depth, errors));
                 rest = &inside[end + 1..];
+            } else if name(rest).is_empty() {
+                expanded.push('$'); // as in `$(date)`, `$1` or a regular expression
             } else {
                 // `$NAME` is `${NAME}` at any nesting depth.
                 let name = name(rest);
@@ -150,18 +176,19 @@ fn name(text: &str) -> &str {
     }
 }
 
-/// Returns the position of the brace that closes an expression.
+/// Returns the position of the brace that closes an expression. Braces in a default value count in pairs. If they
+/// are not balanced, the last one closes the expression.
 fn closing(text: &str) -> Option<usize> {
     let mut open = 0;
     for (at, c) in text.char_indices() {
         match c {
-            '{' if text[..at].ends_with('$') => open += 1,
+            '{' => open += 1,
             '}' if open == 0 => return Some(at),
             '}' => open -= 1,
             _ => {}
         }
     }
-    None
+    text.rfind('}')
 }
 
 /// A variable from an environment file: line number, name and value. If the value is `None`, it is taken from
@@ -171,14 +198,17 @@ pub(crate) type Entry = (usize, String, Option<String>);
 /// Parses an environment file as Docker documents it: values are unquoted, literal in `'…'`, or with escapes
 /// such as `\n` in `"…"`. Outside `'…'`, variables are interpolated, including those from earlier lines.
 /// Errors are reported as findings.
+///
+/// `known` holds the variables that the file can use. It receives those of the file, unless `outside` sets them.
 pub(crate) fn read_file(
     text: &str,
-    known: &InterpolationVariables,
+    outside: &InterpolationVariables,
+    known: &mut InterpolationVariables,
     file: &SourceLocation,
     findings: &mut StackFileFindings,
 ) -> Vec<Entry> {
     let mut errors = Vec::new();
-    let entries = entries(text, known, &mut errors);
+    let entries = entries(text, outside, known, &mut errors);
     for (line, error) in errors {
         error.report(&file.on_line(line), findings, "put the value in single quotes");
     }
@@ -209,10 +239,10 @@ pub(crate) fn read_raw(text: &str) -> Vec<Entry> {
 fn entries(
     text: &str,
     outside: &InterpolationVariables,
+    known: &mut InterpolationVariables,
     errors: &mut Vec<(usize, InterpolationError)>,
 ) -> Result<Vec<Entry>, (usize, String)> {
-    let mut known = outside.clone();
-    let mut entries = Vec::new();
+    let (mut entries, mut total_bytes) = (Vec::new(), 0);
     let text = text.replace("\r\n", "\n");
     let mut rest = text.strip_prefix('\u{feff}').unwrap_or(&text);
     let mut line = 1;
@@ -225,18 +255,27 @@ fn entries(
         let mut used = first.len();
         match after.chars().next() {
             _ if content.trim().is_empty() || content.starts_with('#') => {}
-            _ if name.is_empty() || !is_alphanumeric_or(name, "_.-") => {
+            _ if name.is_empty() || !name.chars().all(|c| c.is_alphanumeric() || "_.-[]".contains(c)) => {
                 return Err((line, "expected NAME=value".to_owned()));
             }
             None | Some('#') => entries.push((line, name.to_owned(), None)),
             Some(_) => {
                 let start = first.len() - after.len() + 1;
                 let mut missing = Vec::new();
-                let read = value(&rest[start..], &known, &mut missing);
+                let read = value(&rest[start..], known, &mut missing);
                 let (value, length) = read.map_err(|what| (line, what))?;
                 errors.extend(missing.into_iter().map(|error| (line, error)));
                 used = start + length;
-                known.0.insert(name.to_owned(), value.clone());
+                total_bytes += value.len();
+                if total_bytes > MAX_EXPANDED_BYTES {
+                    return Err((
+                        line,
+                        format!("the values expand to more than {MAX_EXPANDED_BYTES} bytes"),
+                    ));
+                }
+                if outside.get(name).is_none() {
+                    known.set(name, &value);
+                }
                 entries.push((line, name.to_owned(), Some(value)));
             }
         }
@@ -310,7 +349,9 @@ mod tests {
             ("${NONE:-a}b}", "ab}", 0),
             ("$NONE-", "-", 1),
             ("${NONE?why} ${EMPTY:?}", " ", 2),
-            ("${} $(date) ${A $A", " (date) {A $A", 3),
+            ("${} $(date) ${A $A", " $(date) {A $A", 2),
+            ("^a$ $1 $", "^a$ $1 $", 0),
+            ("${A:-{{.x}}} ${NONE:-{a}b}z ${NONE:-{}", "one {a}bz {", 0),
             ("${A:}", "", 1),
             ("${A!x}", "", 1),
             ("Grüße $A", "Grüße one", 0),
@@ -329,7 +370,7 @@ mod tests {
     fn env_file_is_parsed_as_in_docker() {
         let text = "\u{feff}# first\r\n\r\nPLAIN= a b  # said\r\nHASH=a#b\nexport X=1\nLITERAL='$A # \\'it\\''\nDOUBLE=\"$A\\n\\$A \\\"x\\\"\" # more\n\
                     LINES='one\ntwo'\nAFTER=$X${X}\nSHELL_ONE\nCOLON: yes\nNOTHING=\nQ=\"a\\qb\"";
-        let read = entries(text, &known(), &mut Vec::new()).expect("all entries are valid");
+        let read = entries(text, &known(), &mut known(), &mut Vec::new()).expect("all entries are valid");
         let values: Vec<_> = read
             .iter()
             .map(|(line, name, value)| (*line, &**name, value.as_deref()))
@@ -358,7 +399,7 @@ mod tests {
             ("\n\nA=\"\n\n", 3),
         ] {
             assert_eq!(
-                entries(text, &known(), &mut Vec::new()).map_err(|error| error.0),
+                entries(text, &known(), &mut known(), &mut Vec::new()).map_err(|error| error.0),
                 Err(line),
                 "{text}"
             );

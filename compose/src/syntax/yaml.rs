@@ -1,7 +1,7 @@
 //! Parses YAML 1.2.2 into a tree in which each value has its source location. Variables are interpolated
 //! during parsing.
 //!
-//! Anchored values are shared rather than copied, so that a small file cannot expand into a large tree.
+//! An alias counts with the size of its anchor, so that a small file cannot expand into a large tree.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
@@ -10,12 +10,13 @@ use granit_parser::{Event, Parser, ScalarStyle, ScanError, StrInput, Tag};
 
 use crate::finding::{FindingKind, StackFileFindings};
 use crate::location::{SourceFile, SourceLocation, YamlKeyOrIndex};
-use crate::syntax::variables::InterpolationVariables;
 
 /// Maximum nesting of lists and maps. A stack file has about eight levels.
 const MAX_DEPTH: usize = 64;
-/// Maximum number of values in one file, including those that a merge copies.
+/// Maximum number of values in one file, including those that aliases repeat.
 const MAX_VALUES: usize = 100_000;
+/// A long string counts as one more value for each this many bytes.
+const BYTES_PER_VALUE: usize = 256;
 
 /// A value with its location.
 #[derive(Debug, Clone)]
@@ -50,6 +51,15 @@ pub(crate) enum MergeMode {
 }
 
 impl YamlNode {
+    /// Returns an empty value.
+    pub(crate) fn null(location: SourceLocation) -> Self {
+        Self {
+            location,
+            value: YamlValue::Null,
+            merge: MergeMode::Add,
+        }
+    }
+
     /// Returns the entries of a map, or none for any other type.
     pub(crate) fn entries(&self) -> &[(Rc<str>, YamlNode)] {
         match &self.value {
@@ -111,40 +121,33 @@ impl YamlNode {
     }
 }
 
-/// Parses one document. Returns `None` on a syntax error. Any other error is reported as a finding, and
-/// parsing continues.
-pub(crate) fn load(
-    text: &str,
-    source: &Rc<SourceFile>,
-    variables: &InterpolationVariables,
-    findings: &mut StackFileFindings,
-) -> Option<YamlNode> {
+/// Parses the documents of a file. Returns none after a syntax error. Any other error is reported as a finding,
+/// and parsing continues.
+pub(crate) fn load(text: &str, source: &Rc<SourceFile>, findings: &mut StackFileFindings) -> Vec<YamlNode> {
     let text = text.strip_prefix('\u{feff}').unwrap_or(text);
     let mut loader = YamlLoader {
         parser: Parser::new_from_str(text),
         text,
         root: SourceLocation::of(source),
-        variables,
         findings,
         anchors: BTreeMap::new(),
         values: 0,
-        documents: 0,
     };
-    let read = loader.document();
-    let stopped =
-        |(location, what, help): SyntaxError| findings.add(FindingKind::Syntax, &location, what, help);
-    read.map_err(stopped).ok()
+    let documents = loader.documents();
+    documents.unwrap_or_else(|(location, what, help)| {
+        findings.add(FindingKind::Syntax, &location, what, help);
+        Vec::new()
+    })
 }
 
 struct YamlLoader<'a> {
     parser: Parser<'a, StrInput<'a>>,
     text: &'a str,
     root: SourceLocation,
-    variables: &'a InterpolationVariables,
     findings: &'a mut StackFileFindings,
-    anchors: BTreeMap<usize, YamlValue>,
+    /// The anchored nodes, each with the number of values in it.
+    anchors: BTreeMap<usize, (YamlNode, usize)>,
     values: usize,
-    documents: usize,
 }
 
 /// A fatal parse error: location, reason and hint.
@@ -165,13 +168,6 @@ impl<'a> YamlLoader<'a> {
             let (event, span) = next.map_err(|error| self.malformed(&error))?;
             let line = span.start.line();
             match event {
-                Event::DocumentStart(..) if self.documents > 0 => {
-                    return syntax_error(
-                        &self.root.on_line(line),
-                        "the file contains more than one YAML document",
-                    );
-                }
-                Event::DocumentStart(..) => self.documents += 1,
                 Event::Scalar(..)
                 | Event::Alias(_)
                 | Event::SequenceStart(..)
@@ -196,18 +192,12 @@ impl<'a> YamlLoader<'a> {
         (location, error.info(), help)
     }
 
-    fn document(&mut self) -> Result<YamlNode, SyntaxError> {
-        let Some((event, line)) = self.next()? else {
-            let (location, value, merge) = (self.root.clone(), YamlValue::Null, MergeMode::Add);
-            return Ok(YamlNode {
-                location,
-                value,
-                merge,
-            });
-        };
-        let node = self.node(event, self.root.on_line(line), 0)?;
-        self.next()?; // fails on a second document
-        Ok(node)
+    fn documents(&mut self) -> Result<Vec<YamlNode>, SyntaxError> {
+        let mut documents = Vec::new();
+        while let Some((event, line)) = self.next()? {
+            documents.push(self.node(event, self.root.on_line(line), 0)?);
+        }
+        Ok(documents)
     }
 
     /// Parses the value that starts with `event`.
@@ -217,29 +207,55 @@ impl<'a> YamlLoader<'a> {
         location: SourceLocation,
         depth: usize,
     ) -> Result<YamlNode, SyntaxError> {
-        self.count(&location)?;
+        let values_before = self.values;
+        self.count(1, &location)?;
         if depth > MAX_DEPTH {
             return syntax_error(&location, format!("more than {MAX_DEPTH} levels"));
         }
         let (value, anchor, tag) = match event {
-            Event::Scalar(text, style, anchor, tag) => (self.scalar(&text, style, &location), anchor, tag),
+            Event::Scalar(text, style, anchor, tag) => (self.scalar(&text, style, &location)?, anchor, tag),
             Event::SequenceStart(_, anchor, tag) => (self.list(&location, depth)?, anchor, tag),
             Event::MappingStart(_, anchor, tag) => (self.map(&location, depth)?, anchor, tag),
-            Event::Alias(anchor) => match self.anchors.get(&anchor) {
-                Some(value) => (value.clone(), 0, None),
-                None => return syntax_error(&location, "the alias refers to an anchor that contains it"),
-            },
+            Event::Alias(anchor) => return self.alias(anchor, location),
             _ => return syntax_error(&location, "a value is expected here"),
         };
-        if anchor > 0 {
-            self.anchors.insert(anchor, value.clone());
-        }
-        let merge = self.merge(tag.as_deref(), &location);
-        Ok(YamlNode {
+        let node = YamlNode {
             location,
             value,
-            merge,
-        })
+            merge: merge_mode(tag.as_deref()),
+        };
+        if anchor > 0 {
+            self.anchors
+                .insert(anchor, (node.clone(), self.values - values_before));
+        }
+        Ok(node)
+    }
+
+    fn alias(&mut self, anchor: usize, location: SourceLocation) -> Result<YamlNode, SyntaxError> {
+        let Some((node, values)) = self.anchors.get(&anchor).cloned() else {
+            return syntax_error(&location, "the alias refers to an anchor that contains it");
+        };
+        self.count(values, &location)?;
+        Ok(YamlNode { location, ..node })
+    }
+
+    /// Parses the key that starts with `event`. Variables in keys are not interpolated.
+    fn key(&mut self, event: Event<'a>, location: SourceLocation) -> Result<Rc<str>, SyntaxError> {
+        let (value, anchor) = match event {
+            Event::Scalar(text, _, anchor, _) => (YamlValue::Text(text.into()), anchor),
+            Event::Alias(anchor) => (self.alias(anchor, location.clone())?.value, 0),
+            _ => (YamlValue::Null, 0),
+        };
+        let YamlValue::Text(key) = value.clone() else {
+            return syntax_error(&location, "a key must be a scalar");
+        };
+        let values = key.len() / BYTES_PER_VALUE;
+        self.count(values, &location)?;
+        if anchor > 0 {
+            self.anchors
+                .insert(anchor, (YamlNode::null(location).with(value), values));
+        }
+        Ok(key)
     }
 
     fn list(&mut self, location: &SourceLocation, depth: usize) -> Result<YamlValue, SyntaxError> {
@@ -256,11 +272,7 @@ impl<'a> YamlLoader<'a> {
         // The maps merged in with `<<`.
         let mut merged: Vec<YamlNode> = Vec::new();
         while let Some((event, line)) = self.next()?.filter(|(event, _)| *event != Event::MappingEnd) {
-            let key: Rc<str> = match event {
-                Event::Scalar(text, ..) => text.into(),
-                Event::Alias(_) => return syntax_error(&location.on_line(line), "a key cannot be an alias"),
-                _ => return syntax_error(&location.on_line(line), "a key must be a scalar"),
-            };
+            let key = self.key(event, location.on_line(line))?;
             let Some((event, _)) = self.next()? else { break };
             let node = self.node(
                 event,
@@ -286,7 +298,6 @@ impl<'a> YamlLoader<'a> {
             }
         }
         for (key, node) in merged.iter().flat_map(YamlNode::entries) {
-            self.count(location)?;
             if keys.insert(key.clone()) {
                 entries.push((key.clone(), node.clone()));
             }
@@ -294,42 +305,55 @@ impl<'a> YamlLoader<'a> {
         Ok(YamlValue::Map(Rc::new(entries)))
     }
 
-    fn scalar(&mut self, text: &str, style: ScalarStyle, location: &SourceLocation) -> YamlValue {
-        if style == ScalarStyle::Plain {
-            match text {
-                "" | "~" | "null" | "Null" | "NULL" => return YamlValue::Null,
-                "True" | "TRUE" => return YamlValue::Text("true".into()),
-                "False" | "FALSE" => return YamlValue::Text("false".into()),
-                _ => {}
-            }
-        }
-        YamlValue::Text(self.variables.interpolate(text, location, self.findings).into())
+    fn scalar(
+        &mut self,
+        text: &str,
+        style: ScalarStyle,
+        location: &SourceLocation,
+    ) -> Result<YamlValue, SyntaxError> {
+        let text = match (style == ScalarStyle::Plain, text) {
+            (true, "" | "~" | "null" | "Null" | "NULL") => return Ok(YamlValue::Null),
+            (true, "True" | "TRUE") => "true".to_owned(),
+            (true, "False" | "FALSE") => "false".to_owned(),
+            (true, _) if is_file_mode(location) => octal_mode(text),
+            _ => text.to_owned(),
+        };
+        let text = location
+            .source
+            .variables
+            .interpolate(&text, location, self.findings);
+        self.count(text.len() / BYTES_PER_VALUE, location)?;
+        Ok(YamlValue::Text(text.into()))
     }
 
-    /// Returns the merge mode that a tag selects. Standard YAML tags are ignored.
-    fn merge(&mut self, tag: Option<&Tag>, location: &SourceLocation) -> MergeMode {
-        let tag = tag
-            .filter(|candidate| candidate.is_custom())
-            .map(ToString::to_string);
-        match tag.as_deref() {
-            Some("!reset") => return MergeMode::Remove,
-            Some("!override") => return MergeMode::Replace,
-            None | Some("!") => {}
-            Some(tag) => {
-                let what = format!("the tag {tag} is not supported");
-                let help = "the supported tags are !reset and !override";
-                self.findings.add(FindingKind::BadValue, location, what, help);
-            }
-        }
-        MergeMode::Add
-    }
-
-    fn count(&mut self, location: &SourceLocation) -> Result<(), SyntaxError> {
-        self.values += 1;
+    fn count(&mut self, values: usize, location: &SourceLocation) -> Result<(), SyntaxError> {
+        self.values += values;
         if self.values > MAX_VALUES {
             syntax_error(location, format!("more than {MAX_VALUES} values"))
         } else {
             Ok(())
         }
+    }
+}
+
+/// Returns the merge mode that a tag selects. As in Compose, other tags have no effect.
+fn merge_mode(tag: Option<&Tag>) -> MergeMode {
+    match tag.map(ToString::to_string).as_deref() {
+        Some("!reset") => MergeMode::Remove,
+        Some("!override") => MergeMode::Replace,
+        _ => MergeMode::Add,
+    }
+}
+
+/// Returns whether a value is the `mode` of an item in a list, as in a service's `secrets` and `configs`.
+fn is_file_mode(location: &SourceLocation) -> bool {
+    location.name() == "mode" && location.key().ends_with("].mode")
+}
+
+/// Converts a file mode that is a decimal number in YAML, such as 256, to octal. A quoted mode is always octal.
+fn octal_mode(text: &str) -> String {
+    match text.parse::<u32>() {
+        Ok(mode @ ..=0o777) if !text.starts_with('0') => format!("0{mode:o}"),
+        _ => text.to_owned(),
     }
 }

@@ -47,6 +47,7 @@ mod removed_manager;
 mod roles;
 mod rootless;
 mod secret_exposure;
+mod stack_build;
 mod stacks;
 mod timeouts;
 mod volume_export;

@@ -36,6 +36,21 @@ networks:
   meeting: {external: true}
 "#;
 
+const BROKEN: &str = r#"
+services:
+  agent:
+    image: web:1
+    usre: nobody
+    ports: ["8080:80"]
+    volumes: ["/var/run/docker.sock:/var/run/docker.sock", "/srv/reports:/reports:ro"]
+  other:
+    image: web:1
+    ports: ["8080:80"]
+    secrets: [absent]
+secrets:
+  absent: {external: true}
+"#;
+
 /// Waits until the `front` service of the `shop` stack gets the expected response from `target`.
 fn wait_for_response(cluster: &TestCluster, target: &str, expected: &str) {
     eventually(&format!("{target} responds with '{expected}'"), || {
@@ -57,6 +72,21 @@ fn stacks_are_deployed_atomically_and_their_services_can_connect_and_roll_back()
     write("shop.yml", SHOP);
     write("late.yml", LATE);
     write("key.txt", "one");
+
+    // One run reports the problems in the file, and those that only the managers know.
+    write("broken.yml", BROKEN);
+    let mut plan = cluster
+        .run("stack plan -c broken.yml broken")
+        .assert_error(2, "BH-E0066");
+    for problem in [
+        "did you mean user?",
+        "engine's socket",
+        "bulkhead grant create bind-mount /srv/reports --stack broken --read-only\n",
+        "already publishes port 8080",
+        "bulkhead secret create absent",
+    ] {
+        plan = plan.assert_contains(problem);
+    }
 
     // The network is missing, so nothing is deployed.
     cluster

@@ -1,0 +1,266 @@
+//! Finds everything that would stop a deployment, in the files and in the cluster, and reports it together.
+//!
+//! `plan` and `deploy` run the same checks before they change or build anything.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bulkhead_compose::value::pull_policy::PullPolicy;
+use bulkhead_compose::{ResourceDefinition, StackFileFinding, render_warnings};
+use bulkhead_proto::object::StateObject;
+use bulkhead_proto::text::printable;
+use bulkhead_proto::wire::{Config, Secret, StackChange, StackProblem};
+
+use super::{DeployOptions, LoadedStack, count, format_placement};
+use crate::app::CliInvocation;
+use crate::client::connection::ApiConnection;
+use crate::commands::image;
+use crate::error::{CliError, Code};
+
+/// A reason why a stack cannot be deployed.
+#[derive(Debug)]
+struct Problem {
+    code: Code,
+    /// The description, with the fix on a line of its own.
+    text: String,
+}
+
+impl Problem {
+    fn new(code: Code, subject: &str, reason: &str, help: &str) -> Self {
+        let (subject, reason, help) = (printable(subject), printable(reason), printable(help));
+        let text = format!("{subject}: {reason}\n    {help}");
+        Self { code, text }
+    }
+}
+
+impl From<CliError> for Problem {
+    fn from(error: CliError) -> Self {
+        Self::new(error.code(), error.subject(), error.reason(), error.help())
+    }
+}
+
+impl LoadedStack {
+    /// Runs the checks that need no cluster, and prints every finding.
+    pub(super) fn validate(&self, app: &mut CliInvocation<'_>) -> Result<(), CliError> {
+        let application = &self.application;
+        let mut findings = vec![&application.errors, &application.denied];
+        findings.extend(application.errors.is_empty().then_some(&application.warned));
+        for finding in findings.into_iter().flatten() {
+            app.print(&format!("{}\n", finding.render(&self.file)))?;
+        }
+        let mut problems = self.service_problems();
+        problems
+            .iter()
+            .for_each(|problem| app.print_stderr(&problem.text));
+        problems.extend(self.finding_problems());
+        self.conclude(app, &problems)?;
+        if application.denied.iter().any(|finding| finding.is_grantable) {
+            app.info("the stack needs grants for the bind mounts, devices or host networks that it uses");
+        }
+        Ok(())
+    }
+
+    /// Runs all checks and prints the warnings and the problems. Returns a connection to the cluster if there is
+    /// no problem.
+    pub(super) async fn check(
+        &self,
+        app: &mut CliInvocation<'_>,
+        wanted: &DeployOptions,
+    ) -> Result<ApiConnection, CliError> {
+        if self.application.errors.is_empty() {
+            for line in render_warnings(&self.application.warned, &self.file) {
+                app.info(&line);
+            }
+        }
+        let mut problems = self.finding_problems();
+        problems.extend(self.service_problems());
+        problems.extend(self.missing_secret_values());
+        let has_valid_name = crate::args::parsers::name(&self.name).is_ok();
+        if !has_valid_name && !self.application.files.is_empty() {
+            let reason = format!("'{}' is not a valid stack name", self.name);
+            let help = "give the name after the flags, like: bulkhead stack deploy shop";
+            problems.push(Problem::new(Code::BadField, "STACK", &reason, help));
+        }
+        let mut connection = app.connect();
+        if has_valid_name
+            && !self.specs.services.is_empty()
+            && let Ok(open) = &mut connection
+            && let Err(error) = self.add_cluster_problems(open, wanted, &mut problems).await
+        {
+            connection = Err(error);
+        }
+        problems
+            .iter()
+            .for_each(|problem| app.print_stderr(&problem.text));
+        if let Some(error) = connection.as_ref().err().filter(|_| !problems.is_empty()) {
+            let grantable = self
+                .application
+                .denied
+                .iter()
+                .filter(|finding| finding.is_grantable);
+            grantable.for_each(|finding| app.print_stderr(&finding.render(&self.file)));
+            app.info(&format!(
+                "the stack was not checked against a cluster: {}",
+                error.reason()
+            ));
+        }
+        self.conclude(app, &problems)?;
+        connection
+    }
+
+    /// Fails if there are problems. Otherwise prints where the services will differ from the file.
+    fn conclude(&self, app: &mut CliInvocation<'_>, problems: &[Problem]) -> Result<(), CliError> {
+        if let Some(code) = summary_code(problems) {
+            let reason = format!("the stack has {}", count(problems.len(), "problem"));
+            let help = "fix each problem as shown above; nothing was changed";
+            return Err(CliError::new(code, &self.file, reason, help));
+        }
+        self.specs.notes.iter().for_each(|note| app.info(note));
+        let files = self
+            .application
+            .files
+            .iter()
+            .map(|path| path.display().to_string());
+        let files = files.collect::<Vec<_>>().join(" + ");
+        let services = count(self.specs.services.len(), "service");
+        app.info(&format!("{files}: {services} can be deployed"));
+        Ok(())
+    }
+
+    /// Returns the errors in the files, and the settings that no grant can allow.
+    fn finding_problems(&self) -> Vec<Problem> {
+        let problem = |code, finding: &StackFileFinding| Problem {
+            code,
+            text: finding.render(&self.file),
+        };
+        let errors = self
+            .application
+            .errors
+            .iter()
+            .map(|error| problem(Code::Invalid, error));
+        let denials = self.application.ungrantable_denials();
+        errors
+            .chain(denials.map(|denial| problem(Code::Denied, denial)))
+            .collect()
+    }
+
+    /// Returns the reasons why services cannot be deployed although their definitions are valid.
+    fn service_problems(&self) -> Vec<Problem> {
+        let problem = |error: &String| Problem {
+            code: Code::Invalid,
+            text: printable(error),
+        };
+        let mut problems: Vec<Problem> = self.specs.errors.iter().map(problem).collect();
+        // An unreadable or undefined file already has a finding.
+        if self.application.errors.is_empty() {
+            let errors = self.layers.iter().filter_map(|layer| layer.as_ref().err());
+            problems.extend(errors.map(|error| CliError::from(error.clone()).into()));
+        }
+        problems
+    }
+
+    /// Returns a problem for each secret whose variable is not set.
+    fn missing_secret_values(&self) -> Vec<Problem> {
+        let mut used = BTreeSet::new();
+        for service in &self.application.services {
+            used.extend(service.spec.secrets.iter().map(|secret| &secret.source));
+            let build_secrets = service.build.iter().flat_map(|build| &build.secrets);
+            used.extend(build_secrets.map(|secret| &secret.source));
+        }
+        let secrets = self.application.secrets.iter();
+        secrets
+            .filter(|(name, secret)| used.contains(name) && !secret.external && secret.file.is_none())
+            .filter_map(|(name, secret)| Some(self.value(secret, name).err()?.into()))
+            .collect()
+    }
+
+    /// Adds the problems that depend on the cluster's state, or on the managers' validation.
+    async fn add_cluster_problems(
+        &self,
+        connection: &mut ApiConnection,
+        wanted: &DeployOptions,
+        problems: &mut Vec<Problem>,
+    ) -> Result<(), CliError> {
+        let response = self.send_deploy(connection, wanted, true).await?;
+        let problem = |found: &StackProblem| {
+            let subject = if found.service.is_empty() {
+                &self.name
+            } else {
+                &found.service
+            };
+            let code = Code::parse(&found.code).unwrap_or(Code::Invalid);
+            Problem::new(code, subject, &found.message, &found.hint)
+        };
+        problems.extend(response.problems.iter().map(problem));
+        let specs = || self.application.services.iter().map(|service| &service.spec);
+        let secrets = specs()
+            .flat_map(|spec| &spec.secrets)
+            .map(|secret| &secret.source);
+        problems.extend(missing_external::<Secret>(connection, secrets, &self.application.secrets).await?);
+        let configs = specs().flat_map(|spec| &spec.configs).map(|config| &config.name);
+        problems.extend(missing_external::<Config>(connection, configs, &self.application.configs).await?);
+        for (name, policy) in self.images_to_pull(wanted) {
+            // With these policies, nothing is pulled, and the image must be in the cluster.
+            if matches!(policy, Some(PullPolicy::Never | PullPolicy::Build)) {
+                let resolved = image::resolve_quietly(connection, &name, policy).await;
+                problems.extend(resolved.err().map(Problem::from));
+            }
+        }
+        // A service that no node can run does not stop a deployment, but the user should learn of it now.
+        if !problems.is_empty() {
+            problems.extend(response.changes.iter().filter_map(unplaceable));
+        }
+        Ok(())
+    }
+}
+
+/// Returns a problem for each of the `used` resources that is external and not in the cluster.
+async fn missing_external<T: StateObject + Default>(
+    connection: &mut ApiConnection,
+    used: impl Iterator<Item = &String>,
+    defined: &BTreeMap<String, ResourceDefinition>,
+) -> Result<Vec<Problem>, CliError> {
+    let external = used
+        .filter_map(|key| defined.get(key))
+        .filter(|resource| resource.external);
+    let names: BTreeSet<&String> = external.map(|resource| &resource.name).collect();
+    let noun = T::ABOUT.noun;
+    let mut problems = Vec::new();
+    for name in names {
+        match connection.get::<T>(name).await {
+            Ok(_) => {}
+            Err(error) if error.code() == Code::NotFound => {
+                let (subject, reason) = (format!("{noun} {name}"), "it is external, but not in the cluster");
+                let quoted = shlex::try_quote(name).unwrap_or("NAME".into());
+                let command = format!("bulkhead {noun} create {quoted} FILE");
+                problems.push(Problem::new(Code::UnknownReference, &subject, reason, &command));
+            }
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(problems)
+}
+
+/// Returns a problem if no node can ever run the changed service.
+fn unplaceable(change: &StackChange) -> Option<Problem> {
+    let placement = change
+        .placement
+        .as_ref()
+        .filter(|placement| !placement.schedulable_when_empty)?;
+    Some(Problem {
+        code: Code::Unplaceable,
+        text: format!(
+            "{}: {}",
+            change.after.as_ref()?.name,
+            format_placement(placement).join("\n  ")
+        ),
+    })
+}
+
+/// Returns the error code for a list of problems: an invalid file comes first, and then a denied setting.
+fn summary_code(problems: &[Problem]) -> Option<Code> {
+    let codes = || problems.iter().map(|problem| problem.code);
+    let preferred = [Code::Invalid, Code::Denied].into_iter();
+    preferred
+        .chain(codes())
+        .find(|wanted| codes().any(|code| code == *wanted))
+}

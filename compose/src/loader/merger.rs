@@ -1,0 +1,249 @@
+//! Merges stack files into one document: override files, `include` and `extends`.
+//!
+//! As in Compose, each document resolves its own `include` and `extends` before it overrides the earlier ones.
+
+use std::path::{Path, PathBuf};
+use std::rc::Rc;
+
+use super::discovery::{project_directory, with_default_env_file, with_env_files};
+use super::relative;
+use crate::finding::FindingKind;
+use crate::input::read_text;
+use crate::location::{SourceFile, SourceLocation};
+use crate::schema::field::SchemaField::{Text, Texts};
+use crate::schema::key::SchemaKey;
+use crate::schema::reader::StackFileReader;
+use crate::syntax::merge::{merge, without_removed};
+use crate::syntax::yaml::{self, YamlNode, YamlValue};
+use crate::value::is_remote;
+
+/// Maximum length of a chain of `extends`.
+const MAX_EXTENDS_DEPTH: usize = 16;
+/// Maximum number of files that `include` and `extends` read for one stack.
+const MAX_REFERENCED_FILES: usize = 256;
+
+/// An `include` entry.
+#[derive(Debug, Default)]
+struct IncludeEntry {
+    /// The included file, followed by the files that override it.
+    paths: Vec<(SourceLocation, String)>,
+    /// The base directory for the included files' relative paths. Defaults to the first file's directory.
+    directory: Option<String>,
+    env_files: Vec<String>,
+}
+
+const INCLUDE: &[SchemaKey<IncludeEntry>] = &[
+    SchemaKey::custom("path", |reader, node, to| to.paths = reader.texts(node)),
+    SchemaKey::field(
+        "project_directory",
+        Text(|object| object.directory.get_or_insert_default()),
+    ),
+    SchemaKey::field("env_file", Texts(|object| &mut object.env_files)),
+];
+
+/// Parses and merges the files of one stack.
+pub(super) struct FileMerger<'r, 'a> {
+    reader: &'r mut StackFileReader<'a>,
+    /// The number of files that `include` and `extends` have read.
+    referenced_files: usize,
+    /// The canonical paths of the files that are being included, outermost first.
+    including: Vec<PathBuf>,
+    /// The files that `extends` has read.
+    extended_files: Vec<(PathBuf, YamlNode)>,
+}
+
+impl<'r, 'a> FileMerger<'r, 'a> {
+    pub(super) fn new(reader: &'r mut StackFileReader<'a>) -> Self {
+        Self {
+            reader,
+            referenced_files: 0,
+            including: Vec::new(),
+            extended_files: Vec::new(),
+        }
+    }
+
+    /// Merges the documents of a file into `merged`.
+    pub(super) fn add_file(&mut self, merged: &mut Option<YamlNode>, text: &str, source: &Rc<SourceFile>) {
+        for document in self.parse(text, source) {
+            let document = self.with_includes(document);
+            let document = self.with_extends(&document);
+            *merged = Some(overridden(merged.take(), document));
+        }
+    }
+
+    /// Returns the documents of a file that are not empty.
+    fn parse(&mut self, text: &str, source: &Rc<SourceFile>) -> Vec<YamlNode> {
+        let mut documents = yaml::load(text, source, &mut self.reader.findings);
+        documents.retain(|document| match document.value {
+            YamlValue::Map(_) => true,
+            YamlValue::Null => false,
+            YamlValue::Text(_) | YamlValue::List(_) => {
+                let what = "the file does not contain a map of services";
+                let help = "a stack file begins with 'services:'";
+                self.reader
+                    .add(FindingKind::WrongType, &document.location, what, help);
+                false
+            }
+        });
+        documents
+    }
+
+    /// Reads the file that the stack refers to at `location`, and returns its path and its text.
+    fn read(&mut self, written: &str, location: &SourceLocation) -> Option<(PathBuf, String)> {
+        let path = location.source.directory.join(written);
+        self.referenced_files += 1;
+        let (kind, what, help) = if is_remote(written) {
+            let what = "remote stack files are not supported".to_owned();
+            (
+                FindingKind::Unsupported,
+                what,
+                "download the file, and write its path",
+            )
+        } else if self.referenced_files > MAX_REFERENCED_FILES {
+            let what = format!("the stack refers to more than {MAX_REFERENCED_FILES} files");
+            (FindingKind::BadValue, what, "split it into several stacks")
+        } else {
+            match read_text(&path) {
+                Ok(text) => return Some((path, text)),
+                Err(why) => (
+                    FindingKind::Unreadable,
+                    format!("{written}: {why}"),
+                    "correct the path",
+                ),
+            }
+        };
+        self.reader.add(kind, location, what, help);
+        None
+    }
+
+    /// Merges the files that a document includes into it. The document takes precedence.
+    fn with_includes(&mut self, document: YamlNode) -> YamlNode {
+        let Some(list) = document.get("include").cloned() else {
+            return document;
+        };
+        let items = self.reader.items(&list, "write include: [other.yml]");
+        let included = items.iter().filter_map(|item| self.include(item));
+        match included.reduce(|first, second| merge(&first, &second)) {
+            Some(included) => merge(&included, &document),
+            None => document,
+        }
+    }
+
+    /// Loads an `include` entry, which has its own project directory and its own variables.
+    fn include(&mut self, item: &YamlNode) -> Option<YamlNode> {
+        let mut entry = IncludeEntry::default();
+        match item.value {
+            YamlValue::Map(_) => entry = self.reader.item(item, INCLUDE, entry),
+            _ => entry.paths = self.reader.texts(item),
+        }
+        let outer = &item.location.source;
+        let directory = match &entry.directory {
+            Some(directory) => outer.directory.join(directory),
+            None => project_directory(&outer.directory.join(&entry.paths.first()?.1)).to_owned(),
+        };
+        let env_files = entry.env_files.iter().map(|file| outer.directory.join(file));
+        let env_files: Vec<PathBuf> = env_files.collect();
+        let findings = &mut self.reader.findings;
+        let variables = Rc::new(if env_files.is_empty() {
+            with_default_env_file(&outer.variables, &directory, findings)
+        } else {
+            with_env_files(&outer.variables, &env_files, self.reader.directory, findings)
+        });
+        let mut merged = None;
+        for (location, written) in &entry.paths {
+            let (path, text) = self.read(written, location)?;
+            let source = SourceFile::new(relative(&path, self.reader.directory), &directory, &variables);
+            let canonical = path.canonicalize().unwrap_or(path);
+            if self.including.contains(&canonical) {
+                let help = "remove one of the 'include' entries in the cycle";
+                self.reader
+                    .bad_value(location, "files include each other in a cycle", help);
+                return None;
+            }
+            self.including.push(canonical);
+            self.add_file(&mut merged, &text, &source);
+            self.including.pop();
+        }
+        merged
+    }
+
+    /// Resolves the `extends` key of each service in a document.
+    fn with_extends(&mut self, document: &YamlNode) -> YamlNode {
+        let mut entries = document.entries().to_vec();
+        for (key, services) in &mut entries {
+            if **key == *"services" && !services.entries().is_empty() {
+                let all = services.entries().iter();
+                let all =
+                    all.map(|(name, node)| (name.clone(), self.extend(node, document, MAX_EXTENDS_DEPTH)));
+                *services = services.with_entries(all.collect());
+            }
+        }
+        document.with_entries(entries)
+    }
+
+    /// Merges a service of `document` into the service that it extends.
+    fn extend(&mut self, service: &YamlNode, document: &YamlNode, depth: usize) -> YamlNode {
+        let base = service
+            .get("extends")
+            .and_then(|extends| self.base(extends, document, depth));
+        base.map_or_else(|| service.clone(), |base| merge(&without_removed(&base), service))
+    }
+
+    /// Returns the service that an `extends` key refers to.
+    fn base(&mut self, extends: &YamlNode, document: &YamlNode, depth: usize) -> Option<YamlNode> {
+        let location = &extends.location;
+        if depth == 0 {
+            let what = "services extend each other in a cycle";
+            let help = "remove one of the 'extends' keys in the cycle";
+            self.reader
+                .add(FindingKind::DependencyCycle, location, what, help);
+            return None;
+        }
+        let Some(name) = extends.get("service").unwrap_or(extends).text() else {
+            let what = "'extends' does not name the service to extend";
+            self.reader
+                .add(FindingKind::WrongType, location, what, "write service: NAME");
+            return None;
+        };
+        let document = match extends.get("file").and_then(YamlNode::text) {
+            Some(written) => self.extended_file(written, location)?,
+            None => document.clone(),
+        };
+        let Some(base) = document.get("services").and_then(|services| services.get(name)) else {
+            let what = format!("there is no service '{name}' to extend");
+            let help = "correct the name; for a service in another file, add file: PATH";
+            self.reader
+                .add(FindingKind::UndefinedService, location, what, help);
+            return None;
+        };
+        Some(self.extend(base, &document, depth - 1))
+    }
+
+    /// Loads a file for `extends`. It has its own directory, and the variables of the file that refers to it.
+    fn extended_file(&mut self, written: &str, location: &SourceLocation) -> Option<YamlNode> {
+        let variables = &location.source.variables;
+        let wanted: &Path = &location.source.directory.join(written);
+        let known = self.extended_files.iter().find(|(path, document)| {
+            path == wanted && Rc::ptr_eq(&document.location.source.variables, variables)
+        });
+        if let Some((_, document)) = known {
+            return Some(document.clone());
+        }
+        let (path, text) = self.read(written, location)?;
+        let name = relative(&path, self.reader.directory);
+        let source = SourceFile::new(name, project_directory(&path), variables);
+        let documents = self.parse(&text, &source).into_iter();
+        let document = documents.reduce(|first, second| overridden(Some(first), second));
+        let document = document.unwrap_or_else(|| YamlNode::null(SourceLocation::of(&source)));
+        self.extended_files.push((path, document.clone()));
+        Some(document)
+    }
+}
+
+/// Applies a document to the result of the earlier documents.
+fn overridden(earlier: Option<YamlNode>, document: YamlNode) -> YamlNode {
+    without_removed(&match earlier {
+        Some(earlier) => merge(&earlier, &document),
+        None => document,
+    })
+}

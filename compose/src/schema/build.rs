@@ -1,0 +1,237 @@
+//! Reads a service's `build` key into options for `docker build` and `buildah build`.
+//!
+//! The file chooses only the values of options, never the options themselves. Keys that would give the build
+//! more access to the user's machine than to its context are rejected.
+
+use std::path::{Path, PathBuf};
+
+use bulkhead_oci::ImageReference;
+use bulkhead_proto::text::is_alphanumeric_or;
+use serde_json::json;
+
+use crate::finding::FindingKind;
+use crate::location::SourceFile;
+use crate::model::{BuildDefinition, BuildSecret, ServiceDefinition};
+use crate::schema::field::SchemaField::{Text, Texts};
+use crate::schema::key::SchemaKey;
+use crate::schema::reader::StackFileReader;
+use crate::syntax::yaml::YamlNode;
+use crate::value::{is_remote, quantity};
+
+const BUILD_YOURSELF: &str =
+    "build the image yourself, load it with 'bulkhead image load', and deploy with --no-build";
+
+pub(crate) const BUILD: &[SchemaKey<BuildDefinition>] = &[
+    SchemaKey::unread("context").note("a directory, or the URL of a Git repository"),
+    SchemaKey::custom("dockerfile", |reader, node, to| {
+        to.dockerfile = reader
+            .text(node)
+            .filter(|path| !path.is_empty())
+            .map(PathBuf::from);
+    }),
+    SchemaKey::field(
+        "dockerfile_inline",
+        Text(|object| object.dockerfile_inline.get_or_insert_default()),
+    ),
+    SchemaKey::custom("args", |reader, node, to| {
+        for (name, value, location) in reader.pairs(node) {
+            if let Some(value) = value.as_deref().or(location.source.variables.get(&name)) {
+                to.add_option("build-arg", &format!("{name}={value}"));
+            }
+        }
+    }),
+    SchemaKey::custom("target", |reader, node, to| {
+        if let Some(target) = reader.text(node) {
+            to.add_option("target", &target);
+        }
+    }),
+    SchemaKey::custom("labels", |reader, node, to| {
+        for (name, value) in reader.plain_pairs(node) {
+            to.add_option("label", &format!("{name}={value}"));
+        }
+    }),
+    SchemaKey::<BuildDefinition>::field("tags", Texts(|object| &mut object.tags))
+        .note("further names for the image on the machine that builds it"),
+    SchemaKey::<BuildDefinition>::field("platforms", Texts(|object| &mut object.platforms))
+        .note("only one platform is built"),
+    SchemaKey::custom("no_cache", |reader, node, to| {
+        if reader.boolean(node) == Some(true) {
+            to.add_option("no-cache", "true");
+        }
+    }),
+    SchemaKey::custom("no_cache_filter", |reader, node, to| {
+        for stage in reader.plain_texts(node) {
+            to.add_option("no-cache-filter", &stage);
+        }
+    }),
+    SchemaKey::custom("pull", |reader, node, to| {
+        if reader.boolean(node) == Some(true) {
+            to.add_option("pull", "true");
+        }
+    }),
+    SchemaKey::custom("shm_size", |reader, node, to| {
+        if let Some(bytes) = reader.quantity(node, quantity::size) {
+            to.add_option("shm-size", &bytes.to_string());
+        }
+    }),
+    SchemaKey::custom("extra_hosts", extra_hosts),
+    SchemaKey::custom("additional_contexts", additional_contexts).note("except service:NAME"),
+    SchemaKey::custom("secrets", secrets),
+    SchemaKey::<BuildDefinition>::custom("network", |reader, node, to| match reader.text(node).as_deref() {
+        None | Some("" | "default") => {}
+        Some("none") => to.add_option("network", "none"),
+        Some(_) => {
+            let what = "a build cannot join a network of this machine";
+            reader.add(FindingKind::HostNetwork, &node.location, what, BUILD_YOURSELF);
+        }
+    })
+    .denied("unless it is default or none"),
+    SchemaKey::<BuildDefinition>::custom("privileged entitlements ssh", |reader, node, _| {
+        let is_off = matches!(node.text(), None | Some("false"));
+        if !is_off || !node.items().is_empty() || !node.entries().is_empty() {
+            let what = "the build would get privileges or SSH keys on this machine";
+            reader.add(FindingKind::Privileged, &node.location, what, BUILD_YOURSELF);
+        }
+    })
+    .denied(BUILD_YOURSELF),
+    SchemaKey::unread("cache_from cache_to").ignored_with_warning("the builder uses its local cache"),
+    SchemaKey::unread("provenance sbom").ignored_with_warning("the cluster stores no attestations"),
+    SchemaKey::unread("ulimits").ignored_with_warning("the builder uses its own limits"),
+    SchemaKey::unread("isolation").ignored("for Windows"),
+];
+
+impl BuildDefinition {
+    /// Adds an option and its value as one argument, so that the builder cannot read the value as another
+    /// option. An empty value selects the builder's default.
+    fn add_option(&mut self, name: &'static str, value: &str) {
+        if !value.is_empty() {
+            self.options.push(format!("--{name}={value}"));
+        }
+    }
+}
+
+/// Reads the `build` key of a service. A service without an image name gets `default_image`.
+pub(crate) fn read(
+    reader: &mut StackFileReader<'_>,
+    node: &YamlNode,
+    service: &mut ServiceDefinition,
+    default_image: String,
+) {
+    let context = node.get("context").unwrap_or(node);
+    let written = context.text().unwrap_or(".");
+    let is_local = !is_remote(written);
+    let mut build = BuildDefinition {
+        context: resolve_context(written, &context.location.source),
+        ..BuildDefinition::default()
+    };
+    let has_context = !is_local || build.context.is_dir();
+    if service.spec.image_name.is_empty() {
+        service.spec.image_name = default_image;
+    } else if !has_context {
+        // A server often has only the stack file, and runs the image that CI has built.
+        let note = format!("the image is not built, because the build context {written} does not exist");
+        return service.notes.push(note);
+    }
+    if node.text().is_none() {
+        build = reader.item(node, BUILD, build);
+    }
+    if build.dockerfile.is_some() && build.dockerfile_inline.is_some() {
+        let what = "dockerfile and dockerfile_inline are both set";
+        reader.bad_value(&node.location, what, "remove one of them");
+    }
+    for name in std::iter::once(&service.spec.image_name).chain(&build.tags) {
+        if name.contains('@') || name.parse::<ImageReference>().is_err() {
+            let what = format!("'{name}' is not a valid name for a built image");
+            reader.bad_value(&node.location, what, "write image: NAME:TAG, in lowercase");
+        }
+    }
+    if !has_context {
+        let error = format!("the build context {written} is not a directory; correct the path");
+        service.deploy_errors.push(error);
+    } else if is_local && build.dockerfile_inline.is_none() {
+        let name = build.dockerfile.as_deref().unwrap_or(Path::new("Dockerfile"));
+        let path = build.context.join(name);
+        if !path.is_file() {
+            let error = format!(
+                "{} does not exist; create it, or set build.dockerfile",
+                path.display()
+            );
+            service.deploy_errors.push(error);
+        }
+        build.dockerfile = Some(path);
+    }
+    match (&*service.spec.platform, &build.platforms.clone()[..]) {
+        ("", []) => {}
+        ("", [platform]) => build.add_option("platform", platform),
+        ("", _) => {
+            let note = "the image is built only for this machine's platform; for several platforms, build and push \
+                it yourself, and deploy with --no-build";
+            service.notes.push(note.to_owned());
+        }
+        (platform, _) => build.add_option("platform", platform),
+    }
+    service
+        .shown
+        .insert("image".to_owned(), json!(service.spec.image_name));
+    service.build = Some(build);
+}
+
+/// Returns a URL unchanged, and any other context as an absolute path, which a builder cannot mistake for an
+/// option or a URL.
+fn resolve_context(written: &str, source: &SourceFile) -> PathBuf {
+    let path = match (written.strip_prefix("~/"), source.variables.get("HOME")) {
+        _ if is_remote(written) => return written.into(),
+        (Some(rest), Some(home)) => Path::new(home).join(rest),
+        _ => source.directory.join(written),
+    };
+    std::path::absolute(&path).unwrap_or(path)
+}
+
+fn extra_hosts(reader: &mut StackFileReader<'_>, node: &YamlNode, to: &mut BuildDefinition) {
+    for (name, addresses) in node.entries() {
+        for address in reader.plain_texts(addresses) {
+            to.add_option("add-host", &format!("{name}:{address}"));
+        }
+    }
+    for entry in node.items().iter().filter_map(YamlNode::text) {
+        to.add_option("add-host", &entry.replacen('=', ":", 1));
+    }
+}
+
+fn additional_contexts(reader: &mut StackFileReader<'_>, node: &YamlNode, to: &mut BuildDefinition) {
+    for (name, value, location) in reader.pairs(node) {
+        let written = value.unwrap_or_default();
+        if written.starts_with("service:") {
+            let what = "the image of another service cannot be a build context";
+            let help = "list that service first, and write docker-image://IMAGE with the name of its image";
+            reader.add(FindingKind::Unsupported, &location, what, help);
+        }
+        let context = resolve_context(&written, &location.source);
+        to.add_option("build-context", &format!("{name}={}", context.display()));
+    }
+}
+
+fn secrets(reader: &mut StackFileReader<'_>, node: &YamlNode, to: &mut BuildDefinition) {
+    const SECRET: &[SchemaKey<BuildSecret>] = &[
+        SchemaKey::field("source", Text(|object| &mut object.source)),
+        SchemaKey::field("target", Text(|object| &mut object.id)),
+        SchemaKey::unread("uid gid mode").ignored("the Dockerfile sets them"),
+    ];
+    for item in reader.items(node, "write secrets: [NAME]") {
+        let mut secret = BuildSecret::default();
+        match item.text() {
+            Some(name) => name.clone_into(&mut secret.source),
+            None => secret = reader.item(item, SECRET, secret),
+        }
+        if secret.id.is_empty() {
+            secret.id.clone_from(&secret.source);
+        }
+        // The id becomes part of a comma-separated option.
+        if !is_alphanumeric_or(&secret.id, "_.-/") {
+            let what = format!("'{}' is not a valid id for a build secret", secret.id);
+            reader.bad_value(&item.location, what, "use letters, digits, '_', '.' and '-'");
+        }
+        reader.refer(FindingKind::UndefinedSecret, &secret.source, &item.location);
+        to.secrets.push(secret);
+    }
+}
