@@ -31,6 +31,29 @@ pub(super) fn check(
     current: Option<&ServiceSpec>,
     stack_ports: &BTreeSet<u32>,
 ) -> Result<(), Status> {
+    let Some((rule, command)) = missing_grants(state, spec, current, stack_ports)
+        .into_iter()
+        .next()
+    else {
+        return Ok(());
+    };
+    Err(Code::Denied.to_status(
+        format!(
+            "service {} has an egress rule for {rule}, a port on a cluster host that no operator has granted",
+            spec.name
+        ),
+        format!("remove the rule, or grant the port: `{command}`"),
+    ))
+}
+
+/// Returns each rule that [`check`] rejects, with the command that grants its port.
+pub(super) fn missing_grants(
+    state: &State,
+    spec: &ServiceSpec,
+    current: Option<&ServiceSpec>,
+    stack_ports: &BTreeSet<u32>,
+) -> Vec<(Egress, String)> {
+    let mut missing = Vec::new();
     let new_rules = spec
         .egress
         .iter()
@@ -48,18 +71,9 @@ pub(super) fn check(
         {
             continue;
         }
-        return Err(Code::Denied.to_status(
-            format!(
-                "service {} has an egress rule for {rule}, a port on a cluster host that no operator has granted",
-                spec.name
-            ),
-            format!(
-                "remove the rule, or grant the port: `{}`",
-                host_port_command(spec, port, node.map(|node| &*node.name))
-            ),
-        ));
+        missing.push((rule, host_port_command(spec, port, node.map(|node| &*node.name))));
     }
-    Ok(())
+    missing
 }
 
 /// Returns the node that `host` names, by its address or by its name.

@@ -105,13 +105,12 @@ pub(super) fn check(state: &State, spec: &ServiceSpec) -> Result<(), Status> {
     ))
 }
 
-/// Returns an error for each host resource of a service that has no grant. Its hint is the command that creates
-/// the grant.
-pub(super) fn all_missing(state: &State, spec: &ServiceSpec) -> Vec<Status> {
+/// Describes each host resource of a service that has no grant, with the command that creates the grant.
+pub(super) fn all_missing(state: &State, spec: &ServiceSpec) -> Vec<(String, String)> {
     let is_granted = |access: &HostAccess<'_>| state.all::<Grant>().any(|grant| covers(grant, spec, *access));
     HostAccess::of(spec)
         .filter(|access| !is_granted(access))
-        .map(|access| Code::Denied.to_status(format!("{access} is not granted"), command(spec, access)))
+        .map(|access| (access.to_string(), command(spec, access)))
         .collect()
 }
 

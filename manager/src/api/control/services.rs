@@ -217,11 +217,18 @@ pub(super) fn resolve(
         with.collect(check::spec(&spec))?;
     }
     if with.dry_run {
-        with.errors.borrow_mut().extend(grants::all_missing(state, &spec));
+        let host_ports = egress::missing_grants(state, &spec, current, &with.published_ports);
+        let host_ports = host_ports
+            .into_iter()
+            .map(|(rule, command)| (format!("host port {rule}"), command));
+        let missing = grants::all_missing(state, &spec).into_iter().chain(host_ports);
+        let errors =
+            missing.map(|(what, command)| Code::Denied.to_status(format!("{what} is not granted"), command));
+        with.errors.borrow_mut().extend(errors);
     } else {
         grants::check(state, &spec)?;
+        egress::check(state, &spec, current, &with.published_ports)?;
     }
-    with.collect(egress::check(state, &spec, current, &with.published_ports))?;
     Ok(spec)
 }
 
